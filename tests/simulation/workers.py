@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import multiprocessing
 import os
+import threading
 from collections import deque
 from collections.abc import Generator, Iterable, Iterator
 from concurrent.futures import Future, ProcessPoolExecutor
@@ -15,8 +16,8 @@ from time import process_time
 from tests.simulation.subject import Subject
 from tests.simulation.tier import Outcome
 
-AHEAD = 2
-"""Runs under way or waiting, for each process."""
+AHEAD = 16
+"""Runs asked for, for each process. One may take ten times as long as the next: the other cores go on meanwhile."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,11 +61,23 @@ def carry_out_all(tasks: Iterable[Task], processes: int | None, hash_seed: int) 
 
 @contextmanager
 def _pool(processes: int) -> Iterator[tuple[ProcessPoolExecutor, int]]:
-    pool = ProcessPoolExecutor(processes, multiprocessing.get_context("spawn"))
+    pool = ProcessPoolExecutor(processes, multiprocessing.get_context("spawn"), _end_with_parent)
     try:
         yield pool, processes * AHEAD
     finally:
         pool.shutdown(cancel_futures=True)
+
+
+def _end_with_parent() -> None:
+    """A worker whose parent was killed would wait for work for ever, and hold the pipes of its output open."""
+
+    def watch() -> None:
+        parent = multiprocessing.parent_process()
+        assert parent is not None
+        parent.join()
+        os._exit(1)
+
+    threading.Thread(target=watch, daemon=True).start()
 
 
 @contextmanager
