@@ -43,7 +43,9 @@ class Resolver:
         self._background = Background()
         self._at_work: set[bytes] = set()
         self._since: dict[bytes, float] = {}
-        self._resolved: defaultdict[int, list[Attempt]] = defaultdict(list)
+        self._resolved: set[bytes] = set()
+        """Until the anchor was asked to forget them, and has answered."""
+        self._to_forget: defaultdict[int, list[Attempt]] = defaultdict(list)
 
     async def run(self) -> None:
         """Look after what is left, until cancelled."""
@@ -73,36 +75,39 @@ class Resolver:
 
     def resolve(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
         """It is committed: have its parts done, then have the anchor forget it."""
-        self._begin(name_of(attempt), self._resolve(attempt, staged))
+        if (name := name_of(attempt)) not in self._resolved:
+            self._begin(name, self._resolve(attempt, staged))
 
     def drop(self, attempt: Attempt, staged: Iterable[Staged]) -> Awaitable[object]:
         """It is not, and will not be: its parts may go. Ends once they are gone, or cannot be reached."""
-        return self._background.start(self._drop(attempt, list(staged)))
-
-    async def _drop(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
-        await asyncio.gather(*(self._end(attempt, Keys(each.start, each.end), ()) for each in staged))
+        return self._background.start(self._end(attempt, list(staged), ()))
 
     async def _resolve(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
-        ended = await asyncio.gather(*(self._end(attempt, Keys(each.start, each.end), staged) for each in staged))
-        if not all(ended):  # it is looked after again
+        if not await self._end(attempt, staged, staged):  # it is looked after again
             return
         group = self._router.layout.shard_of(attempt.anchor).group
-        self._resolved[group].append(attempt)
-        is_first = len(self._resolved[group]) == 1
-        await self._clock.sleep(FORGET_S)  # all of them, or they would be resolved once more meanwhile
-        if is_first:
-            request = ForgetRequest(attempts=self._resolved.pop(group))
-            await self._asking.ask("forget", request, self._clock.now() + ANSWER_S)
+        if group not in self._to_forget:
+            self._background.start(self._forget(group))
+        self._to_forget[group].append(attempt)
+        self._resolved.add(name_of(attempt))
 
-    async def _end(self, attempt: Attempt, keys: Keys, staged: Sequence[Staged]) -> bool:
+    async def _forget(self, group: int) -> None:
+        """Where that fails, they are looked after again."""
+        await self._clock.sleep(FORGET_S)
+        attempts = self._to_forget.pop(group)
+        await self._asking.ask("forget", ForgetRequest(attempts=attempts), self._clock.now() + ANSWER_S)
+        self._resolved.difference_update(map(name_of, attempts))
+
+    async def _end(self, attempt: Attempt, ranges: Sequence[Keys | Staged], staged: Sequence[Staged]) -> bool:
         """Whether all shards that have these keys now have done what is staged, or dropped it where none is named."""
-        requests = []
-        for shard in self._router.layout.within(keys.start, keys.end or None):
-            start = max(keys.start, shard.start)
-            end = min(keys.end or shard.end, shard.end or keys.end)
-            requests.append(ResolveRequest(attempt=attempt, start=start, end=end, staged=staged))
-        deadline = self._clock.now() + ANSWER_S
-        replies = await asyncio.gather(*(self._asking.ask("resolve", each, deadline) for each in requests))
+        asked, deadline = [], self._clock.now() + ANSWER_S
+        for keys in ranges:
+            for shard in self._router.layout.within(keys.start, keys.end or None):
+                start = max(keys.start, shard.start)
+                end = min(keys.end or shard.end, shard.end or keys.end)
+                request = ResolveRequest(attempt=attempt, start=start, end=end, staged=staged)
+                asked.append(self._asking.ask("resolve", request, deadline))
+        replies = [await asked[0]] if len(asked) == 1 else await asyncio.gather(*asked)  # one needs no task
         return all(reply.HasField("resolve") for reply in replies)
 
     async def _ask_after(self, stage: Stage, keys: Keys) -> None:
@@ -110,7 +115,7 @@ class Resolver:
         deadline = self._clock.now() + ANSWER_S
         reply = await self._asking.ask("outcome", OutcomeRequest(attempt=stage.attempt), deadline)
         if reply.HasField("outcome") and not reply.outcome.pending:
-            await self._end(stage.attempt, keys, reply.outcome.staged)
+            await self._end(stage.attempt, [keys], reply.outcome.staged)
 
     def _begin(self, name: bytes, work: Coroutine[Any, Any, None]) -> None:
         """Unless it is under way."""

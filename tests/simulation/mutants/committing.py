@@ -32,7 +32,7 @@ def given_up_unasked() -> Patches:
 
     async def ask_after(self: Resolver, stage: Stage, keys: Keys) -> None:
         if stage.slot >= WAKES_AT:
-            await self._end(stage.attempt, keys, ())
+            await self._end(stage.attempt, [keys], ())
 
     return [
         patch.object(Resolver, "_ask_after", ask_after),
