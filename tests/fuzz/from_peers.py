@@ -44,7 +44,7 @@ from tests.fuzz.traffic import Traffic
 from tests.machine.bases import DictBase, apply, empty, flush
 from tests.machine.commands import delete, entry, put
 from tests.replication.receiving import answers
-from tests.rpc.cluster import Cluster, ManualClock, SplitterSeen, UpgradeSeen, View, Wire
+from tests.rpc.cluster import Cluster, ManualClock, SplitterSeen, SpreaderSeen, UpgradeSeen, View, Wire
 
 _HELLO_TAG = replica_pb2.Frame(hello=replica_pb2.Hello()).SerializeToString()[:1]
 OWNER = Owner("cluster", "n1", 1)
@@ -239,7 +239,13 @@ class _Transfer:
         cluster.elect("n1")
         self._wire = Wire()
         self._service = ClusterService(
-            View(cluster, "n2"), cluster.open_gateway("n2"), UpgradeSeen(), SplitterSeen(), self._wire, cluster.clock
+            View(cluster, "n2"),
+            cluster.open_gateway("n2"),
+            UpgradeSeen(),
+            SplitterSeen(),
+            SpreaderSeen(),
+            self._wire,
+            cluster.clock,
         )
 
     def __call__(self, answer: bytes) -> None:

@@ -16,7 +16,7 @@ from ostraka_server.calls import refusals
 from ostraka_server.rpc.cluster_service import ANSWERED_AT, SPLIT_TIMEOUT_S, ClusterService
 from tests.machine.splitting import split_shard
 from tests.replication.script import new_group
-from tests.rpc.cluster import Cluster, SplitterSeen, UpgradeSeen, View, Wire
+from tests.rpc.cluster import Cluster, SplitterSeen, SpreaderSeen, UpgradeSeen, View, Wire
 
 
 class Aborted(Exception):
@@ -51,7 +51,7 @@ class Asked:
         self.groups = cluster.nodes[name]
         self.splitter, self.wire = SplitterSeen(), Wire()
         self.service = ClusterService(
-            View(cluster, name), self.gateway, UpgradeSeen(), self.splitter, self.wire, cluster.clock
+            View(cluster, name), self.gateway, UpgradeSeen(), self.splitter, SpreaderSeen(), self.wire, cluster.clock
         )
 
     def __call__(self, timeout_s: float | None = None, **request: Any) -> SplitResponse:

@@ -260,6 +260,15 @@ class UpgradeSeen:
         return self.finishes
 
 
+class SpreaderSeen:
+    """Stands in for the node's."""
+
+    declines_shards = False
+
+    def drain(self) -> None:
+        self.declines_shards = True
+
+
 class SplitterSeen:
     """Splits shards of a node (`rpc.cluster_service.Splitter`), as it is told to."""
 

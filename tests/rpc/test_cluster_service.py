@@ -18,7 +18,7 @@ from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.levels import HIGHEST
 from ostraka_server.rpc.cluster_service import FINISH_TIMEOUT_S, TRANSFER_TIMEOUT_S, ClusterService
-from tests.rpc.cluster import CLUSTER, Cluster, SplitterSeen, UpgradeSeen, View, Wire
+from tests.rpc.cluster import CLUSTER, Cluster, SplitterSeen, SpreaderSeen, UpgradeSeen, View, Wire
 from tests.rpc.serving import serving
 
 if TYPE_CHECKING:
@@ -35,7 +35,9 @@ class Node:
         self.upgrade = UpgradeSeen()
         gateway = gateway or cluster.open_gateway(name)
         self.splitter = SplitterSeen()
-        self.service = ClusterService(self.view, gateway, self.upgrade, self.splitter, self.wire, cluster.clock)
+        self.service = ClusterService(
+            self.view, gateway, self.upgrade, self.splitter, SpreaderSeen(), self.wire, cluster.clock
+        )
 
     @asynccontextmanager
     async def client(self) -> AsyncIterator[ClusterAsyncStub]:

@@ -27,7 +27,7 @@ from ostraka_server.rpc.load import LoadService
 from ostraka_server.rpc.lock_service import LockService
 from ostraka_server.rpc.services import SERVICES, add_services
 from ostraka_server.rpc.session_service import SessionService
-from tests.rpc.cluster import Cluster, SplitterSeen, UpgradeSeen, View, Wire
+from tests.rpc.cluster import Cluster, SplitterSeen, SpreaderSeen, UpgradeSeen, View, Wire
 from tests.rpc.loads import SteadyLoad
 from tests.rpc.serving import serving
 
@@ -50,7 +50,9 @@ def add_all(server: grpc.aio.Server, *, reflection: bool = True) -> None:
         lock=LockService(gateway, Random(0)),
         session=SessionService(gateway),
         exchange=ExchangeService(gateway, Limits(), cluster.clock, Random(0), SteadyLoad()),
-        cluster=ClusterService(View(cluster, "n1"), gateway, UpgradeSeen(), SplitterSeen(), Wire(), cluster.clock),
+        cluster=ClusterService(
+            View(cluster, "n1"), gateway, UpgradeSeen(), SplitterSeen(), SpreaderSeen(), Wire(), cluster.clock
+        ),
         health=health,
         load=LoadService(SteadyLoad(), cluster.clock),
         reflection=reflection,

@@ -180,7 +180,8 @@ def _member_row(member: Member) -> tuple[object, ...]:
 def transfer_leader(session: Session, shard: int, node: str) -> None:
     """Hand the leadership of SHARD to NODE.
 
-    Returns once NODE leads.
+    Returns once NODE leads. For an hour, or until it restarts, the node that led is handed no shards to even out the
+    leaders: so a node can be drained.
 
     \b
     Example:

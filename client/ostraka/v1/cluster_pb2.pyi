@@ -51,12 +51,15 @@ class StatusResponse(_message.Message):
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     TRANSACTIONS_FIELD_NUMBER: _builtins.int
     SAMPLES_FIELD_NUMBER: _builtins.int
+    DECLINES_SHARDS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     uptime_ms: _builtins.int
     ready: _builtins.bool
     """every replica here follows or leads with a quorum"""
     feature_level: _builtins.int
     """the highest that the node knows; absent: 4"""
+    declines_shards: _builtins.bool
+    """others hand it none by themselves: its disk is full, or one was lately taken from it by hand"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -80,10 +83,11 @@ class StatusResponse(_message.Message):
         feature_level: _builtins.int = ...,
         transactions: _abc.Iterable[Global___UnfinishedTransaction] | None = ...,
         samples: _abc.Iterable[Global___CallSample] | None = ...,
+        declines_shards: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["feature_level", b"feature_level", "header", b"header", "ready", b"ready", "replicas", b"replicas", "samples", b"samples", "transactions", b"transactions", "uptime_ms", b"uptime_ms", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["declines_shards", b"declines_shards", "feature_level", b"feature_level", "header", b"header", "ready", b"ready", "replicas", b"replicas", "samples", b"samples", "transactions", b"transactions", "uptime_ms", b"uptime_ms", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -144,8 +144,8 @@ def no_number(shard: int) -> Reply:
     """The system group sets aside the number of the next shard, once it can."""
     return _failure(
         Status.UNAVAILABLE,
-        f"no number is set aside yet for what is split off from shard {shard}: the system group has to be led, and to "
-        "have the newest feature level (see `ostraka upgrade`)",
+        f"no number is set aside yet for what is split off from shard {shard}: the system group has to be led, by a "
+        "node with free disk space, and to have the newest feature level (see `ostraka upgrade`)",
         ErrorDetail(reason=Reason.NO_LEADER, surely_not_done=True, retry_after_ms=100),
     )
 

@@ -93,6 +93,7 @@ class Node:
         self.peers = Peers(self.handshake, replica_addresses, clock, surroundings.sockets)
         self.status = NodeStatus(config, self.peers, self.handshake, clock)
         self.splitter = Splitter(config, clock)
+        self.spreader = Spreader(clients, addresses, clock, config.paxos.election_timeout_ms / 1000)
         self.upgrade = Upgrade(config, self.handshake.levels, self.peers, clock)
         self.load = Load(self.gateway, clock, surroundings.cpu_seconds, config.paxos.window_entries)
         self.services = Services(
@@ -101,7 +102,7 @@ class Node:
             LockService(self.gateway, surroundings.random),
             SessionService(self.gateway),
             ExchangeService(self.gateway, config.limits, clock, surroundings.random, self.load),
-            ClusterService(self.status, self.gateway, self.upgrade, self.splitter, clients, clock),
+            ClusterService(self.status, self.gateway, self.upgrade, self.splitter, self.spreader, clients, clock),
         )
         self.replicas: Replicas | None = None
         """Once the cluster is formed."""
@@ -158,7 +159,7 @@ class Node:
             self.handshake.run(),
             self.upgrade.run(replicas.groups),
             self.splitter.run(replicas.hosted, replicas.publisher.next_number),
-            Spreader(self._surroundings.clock, self.config.paxos.election_timeout_ms / 1000).run(replicas.groups),
+            self.spreader.run(replicas.groups, lambda: replicas.reserve.refusal is not None),
         )
         tasks = [asyncio.create_task(each) for each in work]
         try:

@@ -17,7 +17,7 @@ from ostraka.v1.common_pb2 import ResponseHeader
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import refusals
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.layout import Shard
+from ostraka_server.gateway.layout import SYSTEM_GROUP, Shard
 from ostraka_server.gateway.router import Router
 from ostraka_server.levels import HIGHEST
 from ostraka_server.replication.group import Group
@@ -107,6 +107,17 @@ class Splitter(Protocol):
         serves. The key, once the new shard has a leader; else why that is not so."""
 
 
+class Spreader(Protocol):
+    """Shares the leaders of shards with the other nodes."""
+
+    @property
+    def declines_shards(self) -> bool:
+        """Whether they are to hand this one none of their own accord."""
+
+    def drain(self) -> None:
+        """A shard was taken from this node by hand."""
+
+
 ANSWERED_AT = 0.95
 """Of the time that a caller has: our answer knows more than its own."""
 
@@ -120,6 +131,7 @@ class ClusterService(ClusterServicer):
         gateway: Gateway,
         upgrade: Upgrade,
         splitter: Splitter,
+        spreader: Spreader,
         transport: Transport,
         clock: Clock,
     ) -> None:
@@ -127,6 +139,7 @@ class ClusterService(ClusterServicer):
         self._gateway = gateway
         self._upgrade = upgrade
         self._splitter = splitter
+        self._spreader = spreader
         self._transport = transport
         self._clock = clock
 
@@ -158,6 +171,7 @@ class ClusterService(ClusterServicer):
                 for each in view.unfinished()[:TRANSACTIONS_MAX]
             ],
             samples=view.samples if with_samples else (),
+            declines_shards=self._spreader.declines_shards,
         )
 
     async def Members(self, request: pb.MembersRequest, context: Any) -> pb.MembersResponse:
@@ -195,9 +209,12 @@ class ClusterService(ClusterServicer):
         timeout = timeout_s(context, TRANSFER_TIMEOUT_S)
         if group.replica.leader != target and not group.leads:
             return await self._pass_on(TRANSFER_LEADER, group, request, timeout, context)
+        gives_shard = group.replica.leader != target and group.id != SYSTEM_GROUP
         why = await transfer(group, target, self._clock, self._clock.now() + timeout)
         if why is not None:
             await self._refuse(context, refusals.transfer_failed(request.shard, request.node, why))
+        if gives_shard:
+            self._spreader.drain()
         return pb.TransferLeaderResponse(header=self._header())
 
     async def Split(self, request: pb.SplitRequest, context: Any) -> pb.SplitResponse:

@@ -1,0 +1,69 @@
+"""Nodes share the leaders of shards, but not against an operator or a full disk."""
+
+from __future__ import annotations
+
+from ostraka_server.gateway.layout import SYSTEM_GROUP
+from ostraka_server.node import spreader
+from tests.simulation.stack.cluster import Cluster, run
+
+
+def led_by(node):
+    return [group.shard for group in node.up.replicas.groups.values() if group.leads and group.id != SYSTEM_GROUP]
+
+
+async def six_shards(cluster, client):
+    for key in "bcdef":
+        await client.split(key)
+    await shared_by(cluster, cluster.nodes)
+
+
+async def shared_by(cluster, nodes):
+    await cluster.until(lambda: all(len(led_by(node)) == 6 // len(nodes) for node in nodes), 90.0)
+    await cluster.sleep(0.5)
+
+
+def test_a_node_that_was_drained_by_hand_stays_so_for_a_while(monkeypatch):
+    monkeypatch.setattr(spreader, "DRAINED_S", 30.0)
+
+    async def scenario(cluster: Cluster) -> None:
+        client, drained, (named, other) = cluster.client(), cluster.must_lead, cluster.followers
+        await six_shards(cluster, client)
+        for shard in (moved := led_by(drained)):
+            await client.transfer_leader(shard, named.name)
+        await cluster.sleep(20.0)
+        assert [len(led_by(node)) for node in (drained, named, other)] == [0, 3, 3]
+        assert set(moved) < set(led_by(named))
+        await shared_by(cluster, cluster.nodes)
+
+    run(scenario)
+
+
+def test_a_shard_that_was_moved_by_hand_is_not_the_one_to_be_handed_on():
+    async def scenario(cluster: Cluster) -> None:
+        client, named, (one, other) = cluster.client(), cluster.must_lead, cluster.followers
+        await six_shards(cluster, client)
+        assert min(led_by(one)) < min(led_by(named))  # so that the order of numbers would choose it
+        await cluster.sleep(spreader.REST_S)
+        for shard in (moved := led_by(one)):
+            await client.transfer_leader(shard, named.name)
+        await shared_by(cluster, (named, other))
+        assert set(moved) < set(led_by(named))
+
+    run(scenario)
+
+
+def test_a_node_that_would_refuse_writes_gets_no_shards_until_it_has_space():
+    async def scenario(cluster: Cluster) -> None:
+        client, first, (full, other) = cluster.client(), cluster.must_lead, cluster.followers
+        await six_shards(cluster, client)
+        reserve = full.up.replicas.reserve
+        needed, reserve.needed_bytes = reserve.needed_bytes, 1 << 62
+        await cluster.until(lambda: reserve.refusal is not None, 2.0)
+        cluster.cut_off([full], 5.0)  # others are elected
+        await shared_by(cluster, (first, other))
+        await cluster.sleep(20.0)
+        assert led_by(full) == []
+        reserve.needed_bytes = needed
+        await shared_by(cluster, cluster.nodes)
+
+    run(scenario)
