@@ -1,4 +1,4 @@
-"""A progress bar on standard error, where that is a terminal."""
+"""A progress bar on standard error, where that is a terminal; elsewhere a line now and then."""
 
 from __future__ import annotations
 
@@ -11,19 +11,31 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
 from tests.simulation.swarm import Size, Summary
 
+TOLD_EVERY = 100
+"""Runs between two lines."""
+
 
 @contextmanager
 def progress(label: str, size: Size) -> Iterator[Callable[[Summary], None]]:
     """Yields a function to call with the summary of what was done so far."""
     if not sys.stderr.isatty():
-        yield lambda summary: None
+        yield _tell_now_and_then
         return
     columns = (TextColumn(label), BarColumn(), TextColumn("{task.fields[so_far]}"), TimeElapsedColumn())
     with Progress(*columns, console=Console(stderr=True)) as bar:
         task = bar.add_task(label, total=size.amount, so_far="")
 
         def update(summary: Summary) -> None:
-            so_far = f"{summary.runs:,} seeds, {summary.hours:.2f} h simulated, {len(summary.failed)} failed"
-            bar.update(task, completed=size.done(summary), so_far=so_far)
+            bar.update(task, completed=size.done(summary), so_far=_so_far(summary))
 
         yield update
+
+
+def _tell_now_and_then(summary: Summary) -> None:
+    if summary.runs % TOLD_EVERY == 0:
+        seeds = "".join(f" SEED={each.plan.seed}" for each in summary.failed[-5:])
+        sys.stderr.write(f"{summary.subject.tier}: {_so_far(summary)}{seeds}\n")
+
+
+def _so_far(summary: Summary) -> str:
+    return f"{summary.runs:,} seeds, {summary.hours:.2f} h simulated, {len(summary.failed)} failed"
