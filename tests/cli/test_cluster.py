@@ -62,6 +62,14 @@ def test_status_shows_every_node_and_says_which_is_down(cluster: Runner) -> None
     assert rows["n3"].split() == ["n3", "h:7403", "down"]
 
 
+def test_status_names_the_nodes_that_take_no_shards(cluster: Runner, client: FakeClient) -> None:
+    before = cluster("status")
+    client.statuses["h:7402"].declines_shards = True
+    after = cluster("status")
+    assert (before.err, before.out) == (b"", after.out)
+    assert after.err.startswith(b"n2 takes no shards")
+
+
 def test_columns_of_the_status_line_up(cluster: Runner) -> None:
     header, first, second, _ = cluster("status").out.decode().splitlines()
     assert header.index("ROLE") == first.index("leader") == second.index("follower")

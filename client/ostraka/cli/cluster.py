@@ -96,6 +96,9 @@ def status(session: Session) -> None:
         write_json({"nodes": [_status_json(*answer) for answer in answers]})
         return
     write_table(STATUS_COLUMNS, [row for answer in answers for row in _status_rows(*answer)], breakable=())
+    for node, _, said in answers:
+        if isinstance(said, Message) and said.declines_shards:
+            click.echo(f"{node} takes no shards: its disk is full, or shards were taken from it by hand", err=True)
 
 
 Answer = tuple[str, str, "StatusResponse | OstrakaError"]
@@ -180,8 +183,7 @@ def _member_row(member: Member) -> tuple[object, ...]:
 def transfer_leader(session: Session, shard: int, node: str) -> None:
     """Hand the leadership of SHARD to NODE.
 
-    Returns once NODE leads. For an hour, or until it restarts, the node that led is handed no shards to even out the
-    leaders: so a node can be drained.
+    Returns once NODE leads. The node that led is handed no other shard for a minute; for an hour if this was its last.
 
     \b
     Example:

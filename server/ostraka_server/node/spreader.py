@@ -5,6 +5,7 @@ shard down in turn, a shard is handed over once in a while only. The one that wa
 newer one may have been put here by hand.
 
 The other node is asked first. It declines while it would refuse writes, and after a shard was taken from it by hand.
+A node that refuses writes offers all that it leads, however it came by it. With one shard nothing is offered.
 
 A node that is far behind with its work has others lead all of its groups. No election would do that: its heartbeats are
 late, but none is missing. Where that does not help, as when all nodes are behind, it does so ever less often.
@@ -29,13 +30,13 @@ LOOK_S = 1.0
 """One shard at a time is handed over, and at most this often."""
 
 REST_S = 60.0
-"""A shard that was handed over stays for as long."""
+"""A shard that was handed over stays for as long, and a node declines others after one was taken from it by hand."""
 
 DRAINED_S = 3600.0
-"""A node declines shards for so long after one was taken from it by hand."""
+"""For so long where that was its last one, unless it leads one again."""
 
 DECLINED_S = 10.0
-"""A node that has declined, or not answered, is asked again so much later."""
+"""A node that has declined, or not taken over, is asked again so much later."""
 
 LATE_LOOKS = 2
 """A node is behind once so many looks in a row came half an election timeout late."""
@@ -61,17 +62,19 @@ class Spreader:
         self._led_since: dict[Group, float] = {}
         self._declined: dict[str, float] = {}
         """When each other node did."""
-        self._drained_at = -inf
+        self._taken_at = -inf
+        self._is_drained = False
         self._refuses_writes: Callable[[], bool] = lambda: False
 
     @property
     def declines_shards(self) -> bool:
         """Whether other nodes are to hand this one none of their own accord."""
-        return self._refuses_writes() or self._clock.now() < self._drained_at + DRAINED_S
+        until = self._taken_at + (DRAINED_S if self._is_drained else REST_S)
+        return self._refuses_writes() or self._clock.now() < until
 
     def drain(self) -> None:
         """A shard was taken from this node by hand."""
-        self._drained_at = self._clock.now()
+        self._taken_at, self._is_drained = self._clock.now(), True
 
     async def run(self, groups: Mapping[int, Group], refuses_writes: Callable[[], bool]) -> None:
         """Hand over what is to be, for ever."""
@@ -85,23 +88,30 @@ class Spreader:
             self._late_looks, self._tolerated = 0, LATE_LOOKS
             shards = [group for number, group in groups.items() if number != SYSTEM_GROUP]
             self._led_since = {group: self._led_since.get(group, due) for group in shards if group.leads}
-            if (move := self._choose(shards)) is not None:
+            self._is_drained = self._is_drained and not self._led_since
+            if len(shards) > 1 and (move := self._choose(shards, groups[SYSTEM_GROUP])) is not None:
                 await self._offer(*move)
 
     async def _offer(self, group: Group, target: int) -> None:
         node = group.members[target]
-        if await self._takes_shards(node):
+        why = await self._declines(node)
+        if why is None:
             self._moved[group.id] = now = self._clock.now()
-            await transfer(group, target, self._clock, now + 2 * self._election_timeout_s)
-        else:
-            self._declined[node] = self._clock.now()
+            why = await transfer(group, target, self._clock, now + 2 * self._election_timeout_s)
+        if why is None:
+            self._declined.pop(node, None)
+            return
+        if node not in self._declined:
+            log.warning("a node takes no shards", extra=fields(node=node, why=why))
+        self._declined[node] = self._clock.now()
 
-    async def _takes_shards(self, node: str) -> bool:
+    async def _declines(self, node: str) -> str | None:
+        """Why it is to get no shard now."""
         try:
             status = await STATUS.call(self._transport, self._addresses[node], StatusRequest(), LOOK_S)
-        except TransportError:
-            return False
-        return not status.declines_shards
+        except TransportError as failed:
+            return f"it cannot be asked at its client address, {self._addresses[node]}: {failed}"
+        return "its disk is full, or shards were taken from it by hand" if status.declines_shards else None
 
     def _was_late(self, late_s: float, groups: Iterable[Group]) -> None:
         led = [lead for group in groups if (lead := group.replica.leadership) and group.replica.others]
@@ -113,18 +123,19 @@ class Spreader:
             for lead in led:
                 lead.give_way()
 
-    def _choose(self, shards: list[Group]) -> tuple[Group, int] | None:
-        """A shard that is led here, and the replica that is to lead it."""
+    def _choose(self, shards: list[Group], system: Group) -> tuple[Group, int] | None:
+        """A group that is led here, and the replica that is to lead it."""
         led = Counter(group.leader_node for group in shards)
         now = self._clock.now()
         declined = {node for node, at in self._declined.items() if now < at + DECLINED_S}
-        for group in sorted(self._led_since, key=self._led_since.__getitem__):
+        is_full, own = self._refuses_writes(), sorted(self._led_since, key=self._led_since.__getitem__)
+        for group in [*own, system] if is_full else own:
             lead = group.replica.leadership
-            if lead is None or not lead.serving or now < self._moved.get(group.id, -inf) + REST_S:
+            if lead is None or not lead.serving or (now < self._moved.get(group.id, -inf) + REST_S and not is_full):
                 continue
             willing = [other for other in group.replica.others if group.members[other] not in declined]
             fit = [other for other in willing if lead.is_prompt(other, now)]
             target = min(fit, key=lambda other: led[group.members[other]], default=None)
-            if target is not None and led[group.members[target]] + 2 <= led[group.leader_node]:
+            if target is not None and (is_full or led[group.members[target]] + 2 <= led[group.leader_node]):
                 return group, target
         return None

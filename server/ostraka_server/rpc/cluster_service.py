@@ -209,7 +209,7 @@ class ClusterService(ClusterServicer):
         timeout = timeout_s(context, TRANSFER_TIMEOUT_S)
         if group.replica.leader != target and not group.leads:
             return await self._pass_on(TRANSFER_LEADER, group, request, timeout, context)
-        gives_shard = group.replica.leader != target and group.id != SYSTEM_GROUP
+        gives_shard = group.replica.leader != target and group.id != SYSTEM_GROUP and not router.is_whole
         why = await transfer(group, target, self._clock, self._clock.now() + timeout)
         if why is not None:
             await self._refuse(context, refusals.transfer_failed(request.shard, request.node, why))

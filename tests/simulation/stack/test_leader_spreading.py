@@ -24,6 +24,7 @@ async def shared_by(cluster, nodes):
 
 def test_a_node_that_was_drained_by_hand_stays_so_for_a_while(monkeypatch):
     monkeypatch.setattr(spreader, "DRAINED_S", 30.0)
+    monkeypatch.setattr(spreader, "REST_S", 5.0)
 
     async def scenario(cluster: Cluster) -> None:
         client, drained, (named, other) = cluster.client(), cluster.must_lead, cluster.followers
@@ -65,5 +66,46 @@ def test_a_node_that_would_refuse_writes_gets_no_shards_until_it_has_space():
         assert led_by(full) == []
         reserve.needed_bytes = needed
         await shared_by(cluster, cluster.nodes)
+
+    run(scenario)
+
+
+def test_a_node_whose_disk_is_full_has_others_lead_so_that_writes_go_on():
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client()
+        await six_shards(cluster, client)
+        full = next(node for node in cluster.nodes if node.up.replicas.groups[SYSTEM_GROUP].leads)
+        full.up.replicas.reserve.needed_bytes = 1 << 62
+        await cluster.until(lambda: not any(group.leads for group in full.up.replicas.groups.values()), 6.0)
+        for key in "abcdef":
+            assert (await client.put(key, "v")).revision
+
+    run(scenario)
+
+
+def test_nodes_that_are_all_full_keep_their_shards():
+    async def scenario(cluster: Cluster) -> None:
+        await six_shards(cluster, cluster.client())
+        for node in cluster.nodes:
+            node.up.replicas.reserve.needed_bytes = 1 << 62
+        await cluster.sleep(2.0)
+        groups = cluster.nodes[0].up.replicas.groups.values()
+        ballots = [group.replica.ballot for group in groups]
+        await cluster.sleep(25.0)
+        assert [group.replica.ballot for group in groups] == ballots
+
+    run(scenario)
+
+
+def test_a_drained_node_that_is_given_a_shard_gets_its_share_again():
+    async def scenario(cluster: Cluster) -> None:
+        client, drained, (named, _) = cluster.client(), cluster.must_lead, cluster.followers
+        await six_shards(cluster, client)
+        for shard in led_by(drained):
+            await client.transfer_leader(shard, named.name)
+        await cluster.sleep(5.0)
+        await client.transfer_leader(shard, drained.name)
+        await shared_by(cluster, cluster.nodes)
+        assert not (await client.status(drained.address)).declines_shards
 
     run(scenario)
