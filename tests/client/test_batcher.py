@@ -205,6 +205,19 @@ async def test_callers_that_were_answered_together_come_to_take_turns(clock: Vir
 
 
 @virtual_time
+async def test_a_few_callers_beyond_a_half_get_no_batch_of_their_own(clock: VirtualClock) -> None:
+    cluster, callers = FakeCluster(1), 2 * CALLS_MAX - 12
+
+    async def call(client: Client) -> None:
+        for _ in range(4):
+            await client.put("k", "v")
+
+    async with client_of(cluster, clock) as client:
+        await asyncio.gather(*(call(client) for _ in range(callers)))
+    assert batch_sizes(cluster) == [CALLS_MAX, callers - CALLS_MAX] * 4
+
+
+@virtual_time
 async def test_any_number_of_calls_may_be_made_at_once(clock: VirtualClock) -> None:
     async with client_of(FakeCluster(1), clock) as client:
         assert len(await asyncio.gather(*(client.put(f"k{i}", "") for i in range(12_000)))) == 12_000

@@ -314,13 +314,14 @@ async def resolve_in_halves(answered: Sequence[Answered], waiting: int, resolve:
     """Let callers go on with their answers; where these are for most of the `waiting` ones, one half after the other.
 
     What the first half asks for next is then under way while the second goes on. Else callers that were answered
-    together would always ask together, and node and client would take turns instead of both working."""
+    together would always ask together, and node and client would take turns instead of both working. A small rest
+    goes with its half: by itself it would cost a frame, an entry and a sync."""
     half = max(HALF_MIN, waiting // 2)
     left = iter(answered)
     try:
         for taken, each in enumerate(left, 1):
             resolve(each)
-            if taken % half == 0 and taken < len(answered):
+            if taken % half == 0 and len(answered) - taken >= half // 4:
                 await next_turn()
     finally:  # also where this is cancelled just now: what was answered is known
         for each in left:
