@@ -284,6 +284,17 @@ def test_what_takes_long_to_apply_is_applied_over_several_turns(monkeypatch: pyt
     assert script.host.wakes - woken == 3
 
 
+def test_a_turn_is_asked_for_once_only_the_log_has_what_is_yet_to_be_applied(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(applier, "TURN_BYTES_MAX", 4000)
+    monkeypatch.setattr(applier, "BACKLOG_BYTES_MAX", 5000)
+    script = Script()
+    script.led_by_2(*(entry_of(put(b"%d" % number, bytes(1000)).SerializeToString()) for number in range(12)))
+    woken = script.host.wakes
+    script.group.applier.go_on()
+    assert script.group.applier.unread == (6, 12)
+    assert script.host.wakes == woken + 1
+
+
 # Start and news
 
 

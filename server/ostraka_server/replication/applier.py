@@ -184,6 +184,8 @@ class Applier:
         """Apply what waits, now that the store has caught up or another turn has come."""
         self._apply_backlog()
         self._on_progress()
+        if self.unread is not None:  # only a turn reads the log, and a group at rest takes none by itself
+            self._wake()
 
     def flushed(self) -> None:
         """The store has what was last set apart for it: there may be room for more."""
