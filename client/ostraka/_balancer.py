@@ -125,9 +125,10 @@ def _live_weights(endpoints: Sequence[Endpoint], now: float) -> dict[str, float]
     usual_load = median(told) if told else 0.0
     weights = {}
     for each in endpoints:
-        speed = (usual / _latency(each, usual, now)) ** 2
-        load = each.utilization(now)
-        free = max(FREE_MIN, 1.0 - (usual_load if load is None else load))
+        latency, load = _latency(each, usual, now), each.utilization(now)
+        if load is None or (load < usual_load and latency > ALIKE * usual):  # it is idle because it is avoided
+            load = usual_load
+        speed, free = (usual / latency) ** 2, max(FREE_MIN, 1.0 - load)
         weights[each.address] = each.weight * free * min(SPEED_MAX, max(SPEED_MIN, speed))
     return weights
 

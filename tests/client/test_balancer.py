@@ -157,6 +157,14 @@ def test_weights_follow_what_nodes_have_left() -> None:
     assert shares(chosen, candidates, UPDATE_S) == pytest.approx([1 / 3] * 3, abs=0.02)
 
 
+def test_a_slow_node_gains_nothing_by_being_idle() -> None:
+    candidates = endpoints()
+    now = answering(candidates, 0.002, 0.002, 0.02)
+    for endpoint, load in zip(candidates, (0.8, 0.8, 0.0), strict=True):
+        endpoint.reported(now, LoadReport(application_utilization=load))
+    assert shares(policy("weighted", random.Random(1)), candidates, now)[2] < 0.01
+
+
 def test_the_users_weights_count_with_what_is_seen() -> None:
     for balancer in ("weighted", "least_loaded"):
         found = shares(policy(balancer, random.Random(1)), endpoints(4, 1, 1), 0.0)
