@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import chain, islice
+from itertools import chain
+
+from sortedcontainers import SortedDict
 
 from ostraka.v1.kv_pb2 import PutRequest
 from ostraka_server.machine.layers import Layers
@@ -35,9 +36,7 @@ class Workspace(Rows):
     def __init__(self, rows: Rows, revision: int) -> None:
         self._below = rows
         self._begun = revision
-        self._changes: dict[bytes, Row | None] = {}
-        self._sorted: list[bytes] = []
-        """Their keys, as far as a range was read since: most transactions read none."""
+        self._changes: SortedDict[bytes, Row | None] = SortedDict()
         self._new: set[bytes] = set()
         self.writes: list[Write] = []
         """In the order in which they took effect."""
@@ -52,7 +51,8 @@ class Workspace(Rows):
     @property
     def changed(self) -> Iterable[bytes]:
         """The keys that were put or deleted."""
-        return sorted(self._changes)
+        keys: Iterable[bytes] = self._changes.keys()
+        return keys
 
     def get(self, key: bytes) -> Row | None:
         row: Row | Unknown | None = self._changes.get(key, UNKNOWN)
@@ -100,9 +100,5 @@ class Workspace(Rows):
                 digest.delete(self.revision, write)
 
     def _changed(self, start: bytes, end: bytes | None, *, descending: bool = False) -> Iterator[bytes]:
-        keys = self._sorted
-        if len(keys) < len(self._changes):
-            keys.extend(islice(self._changes, len(keys), None))
-            keys.sort()
-        within = keys[bisect_left(keys, start) : None if end is None else bisect_left(keys, end)]
-        return reversed(within) if descending else iter(within)
+        keys: Iterator[bytes] = self._changes.irange(start, end, inclusive=(True, False), reverse=descending)
+        return keys
