@@ -361,7 +361,6 @@ class Driver:
             entries = self._read(group, *unread)
             assert entries, f"group {group.id}: the log has lost slot {unread[0]}, which was decided"
             group.applier.refill(entries)
-            self.wake(group.id)
         elif group.applier.lags:
             group.applier.go_on()
 
