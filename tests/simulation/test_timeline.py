@@ -6,6 +6,7 @@ import pytest
 
 from tests.simulation.clock import Clock
 from tests.simulation.timeline import Timeline
+from tests.simulation.violation import Violation
 
 
 def test_calls_happen_in_order_of_time_and_then_of_asking() -> None:
@@ -32,6 +33,18 @@ def test_running_ends_with_the_call_that_makes_it_done() -> None:
     assert timeline.run_until(10.0, lambda: len(happened) == 2)
     assert timeline.now == 2.0
     assert not timeline.run_until(10.0, lambda: False)
+
+
+def test_calls_that_multiply_fail_the_run() -> None:
+    timeline = Timeline()
+
+    def double() -> None:
+        timeline.after(1.0, double)
+        timeline.after(1.0, double)
+
+    double()
+    with pytest.raises(Violation, match="multiply"):
+        timeline.run_until(18.0)
 
 
 def test_a_clock_drifts_and_jumps_but_never_goes_back() -> None:

@@ -5,6 +5,11 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable
 
+from tests.simulation.violation import Violation
+
+CALLS_MAX = 50_000
+"""Calls that are yet to happen. Runs have a few thousand; one whose messages multiply would never end."""
+
 
 class Timeline:
     """Seconds since the start of a run. Time passes only from one call to the next."""
@@ -27,6 +32,8 @@ class Timeline:
         """Let time pass until the next call. False where none is to come."""
         if not self._calls:
             return False
+        if len(self._calls) > CALLS_MAX:
+            raise Violation("P14", f"more than {CALLS_MAX:,} messages and timers are under way: they multiply")
         self.now, _, call = heapq.heappop(self._calls)
         call()
         return True
@@ -35,8 +42,7 @@ class Timeline:
         """Let time pass until `end`, or until `done()` holds after some call. Returns whether it held."""
         calls = self._calls
         while calls and calls[0][0] <= end:
-            self.now, _, call = heapq.heappop(calls)
-            call()
+            self.step()
             if done is not None and done():
                 return True
         self.now = end
