@@ -7,7 +7,7 @@ import pytest
 from ostraka_server.paxos import Durable, PaxosConfig, Ready
 from ostraka_server.paxos.acceptor import Acceptor
 from ostraka_server.paxos.leadership import Leadership
-from ostraka_server.paxos.messages import Accept, HeartbeatAck, Message
+from ostraka_server.paxos.messages import Accept, Heartbeat, HeartbeatAck, Message, Send, TakeOver
 from ostraka_server.values import Ballot, Entry
 
 BALLOT = Ballot(1, 5, 1)
@@ -227,3 +227,29 @@ def test_whoever_accepts_is_heard() -> None:
     assert not leader.lead.hears_quorum(late)
     leader.accepted(2, now=late)
     assert leader.lead.hears_quorum(late + CONFIG.election_timeout_s)
+
+
+# Hand-over
+
+
+def test_a_target_that_lags_is_asked_again_once_however_often_its_answer_comes() -> None:
+    leader = Leader()
+    assert leader.lead.begin_transfer(2, 0.0, leader.ready)
+    leader.turn()
+    lagging = HeartbeatAck(BALLOT, leader.lead.nonce, BARRIER - 1)
+    sent = []
+    for now in (0.1, 0.2, 0.3):
+        leader.lead.acknowledged(2, lagging, now, leader.ready)
+        leader.lead.tick(now, leader.ready)
+        sent.append([type(send.message) for send in leader.turn().at_once if send.to == 2])
+    assert sent == [[Heartbeat], [], []]
+
+
+def test_an_answer_to_an_earlier_heartbeat_shows_as_well_that_the_target_has_everything() -> None:
+    leader = Leader()
+    assert leader.lead.begin_transfer(2, 0.0, leader.ready)
+    level = HeartbeatAck(BALLOT, leader.lead.nonce, BARRIER)
+    leader.lead.tick(CONFIG.heartbeat_s, leader.ready)
+    leader.turn()
+    leader.lead.acknowledged(2, level, CONFIG.heartbeat_s, leader.ready)
+    assert leader.turn().at_once == [Send(2, TakeOver(BALLOT))]

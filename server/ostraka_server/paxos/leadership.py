@@ -7,6 +7,7 @@ Rule 4: entries that a follower did not accept within a heartbeat are sent to it
 one at a time. The next piece leaves as soon as this one is accepted.
 Rule 5: a slow follower is not sent more than it takes. Where it accepts a piece later than within a heartbeat, the next
 one waits for the leader's next heartbeat; a piece without an answer is repeated after ever longer waits.
+Rule 6: only an answer to the latest heartbeat brings the next one forward. Else duplicates would multiply.
 """
 
 from __future__ import annotations
@@ -297,7 +298,7 @@ class Leadership:
         self._confirm_reads(ready)
         transfer = self.transfer
         if transfer is not None and transfer.target == replica and not self.pending:
-            self._hand_over(transfer, ack.decided_through, now, ready)
+            self._hand_over(transfer, ack, now, ready)
 
     # Hand-over
 
@@ -320,12 +321,12 @@ class Leadership:
             self._successor = max(untried)[-1]
             self._successors_tried.add(self._successor)
 
-    def _hand_over(self, transfer: LeadershipTransfer, target_decided: int, now: float, ready: Ready) -> None:
+    def _hand_over(self, transfer: LeadershipTransfer, ack: HeartbeatAck, now: float, ready: Ready) -> None:
         """The target has everything: let it run. If it knows less, tell it how far things are decided."""
-        if target_decided == self.decided_through and not transfer.asked:
+        if ack.decided_through == self.decided_through and not transfer.asked:
             transfer.asked = True
             ready.at_once.append(Send(transfer.target, TakeOver(self.ballot)))
-        elif target_decided < self.decided_through:
+        elif ack.decided_through < self.decided_through and ack.nonce == self.nonce:  # rule 6
             self.heartbeat_at = now
 
     # Output
