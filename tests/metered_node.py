@@ -118,7 +118,7 @@ class Sequenced:
     def takes_part(self, node: str) -> bool:
         return True
 
-    def sequence(self) -> int:
+    def sequence(self, node: str) -> int:
         return 0
 
 

@@ -45,7 +45,7 @@ class Handler:
     def takes_part(self, node: str) -> bool:
         return node not in self.silent_to
 
-    def sequence(self) -> int:
+    def sequence(self, node: str) -> int:
         return 7
 
     def on_messages(self, node: str, messages: Sequence[bytes], sequence: int) -> None:

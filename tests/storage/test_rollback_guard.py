@@ -12,7 +12,7 @@ from ostraka_server.storage.rollback_guard import FILE, RollbackGuard, load, sav
 
 
 def test_a_log_that_was_seen_further_is_refused_and_stays_so() -> None:
-    guard = RollbackGuard({"n2": 5})
+    guard = RollbackGuard("n1", {"n2": 5})
     for sequence in (5, 6, 6, 9):
         guard.saw("n2", sequence)
     for _ in range(2):
@@ -23,14 +23,25 @@ def test_a_log_that_was_seen_further_is_refused_and_stays_so() -> None:
 
 
 def test_a_node_of_which_more_was_seen_refuses_its_own_directory() -> None:
-    guard = RollbackGuard({})
-    guard.check_own(0, Path("data"))
+    guard = RollbackGuard("n1", {})
+    guard.check_own(0, 0, Path("data"))
     guard.told("n2", 8)
     guard.told("n3", 4)
-    guard.check_own(8, Path("data"))
+    guard.check_own(8, 8, Path("data"))
     told = r"data is an old copy: its log ends at 7, but node n2 .* at 8.*ostraka dump"
     with pytest.raises(DirectoryRefused, match=told):
-        guard.check_own(7, Path("data"))
+        guard.check_own(7, 9, Path("data"))
+
+
+def test_a_node_hears_of_new_batches_only_once_it_has_told_what_it_saw_before() -> None:
+    guard = RollbackGuard("n1", {})
+    guard.told("n2", 7)
+    assert [guard.to_tell(node, 7, 9) for node in ("n2", "n3")] == [9, 7]
+    guard.told("n2", 9)
+    guard.check_own(7, 9, Path("data"))
+    guard.told("n2", 10)
+    with pytest.raises(DirectoryRefused, match="ends at 9"):
+        guard.check_own(7, 9, Path("data"))
 
 
 def test_what_was_seen_is_kept_over_restarts(tmp_path: Path) -> None:

@@ -83,6 +83,8 @@ class AcceptorLog:
         self._has_promise = False
         self._has_decided = False
         self._dead: str | None = None
+        self.recovered_sequence = found.last.sequence
+        """`sequence` as `open` found it."""
         self.recovered: Mapping[int, RecoveredGroup] = {
             group: RecoveredGroup(*state, self.above(group, state.decided_through), self._reader.faulty(group))
             for group, state in self._states.items()

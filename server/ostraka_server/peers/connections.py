@@ -53,8 +53,8 @@ class Handler(Protocol):
     def takes_part(self, node: str) -> bool:
         """Whether messages may be sent to the node."""
 
-    def sequence(self) -> int:
-        """How far this node's log is durable."""
+    def sequence(self, node: str) -> int:
+        """How far `node` is told that this node's log is durable."""
 
     def on_messages(self, node: str, messages: Sequence[bytes], sequence: int) -> None:
         """Replica messages from a peer whose Hello was taken, and how far its log is durable. Raises Stranger."""
@@ -200,7 +200,7 @@ class Peers:
         """See `replication.driver.Transport`."""
         link = self._links.get(node) if self.handler.takes_part(node) else None
         for share in _shares(messages):
-            frame = encode(Frame(messages=share, sequence=self.handler.sequence()))
+            frame = encode(Frame(messages=share, sequence=self.handler.sequence(node)))
             if link is not None and link.write(frame):
                 self.frames_sent += 1
                 self.bytes_sent += len(frame)

@@ -60,7 +60,7 @@ class Handshake:
         self._clock = clock
         record = self._record = storage.record(config.cluster, config.node, tuple(SHARDS), random)
         self._formation = Formation(record.announcement, frozenset(member.node for member in config.members))
-        self._rollback_guard = RollbackGuard(storage.seen_logs())
+        self._rollback_guard = RollbackGuard(config.node, storage.seen_logs())
         self.levels = MemberLevels(config.node, clock)
         self._log: AcceptorLog | None = None
         self._driver: Driver | None = None
@@ -158,9 +158,8 @@ class Handshake:
             self.levels.hear(node, hello)
         except UnknownLevel as error:
             self._refuse(error)
-        for each in hello.seen:
-            if each.node == self._config.node:
-                self._rollback_guard.told(node, each.sequence)
+        seen = (each.sequence for each in hello.seen if each.node == self._config.node)
+        self._rollback_guard.told(node, max(seen, default=0))
         self._check_own_log()
         if moved_on or not self.formed.is_set():
             try:
@@ -173,9 +172,11 @@ class Handshake:
         """Whether messages may be sent to the node."""
         return node not in self.levels.outdated
 
-    def sequence(self) -> int:
-        """How far this node's log is durable; 0 until it is open, when no messages are sent either."""
-        return 0 if self._log is None else self._log.sequence
+    def sequence(self, node: str) -> int:
+        """How far `node` is told that this node's log is durable; 0 until it is open, when no messages are sent."""
+        if self._log is None:
+            return 0
+        return self._rollback_guard.to_tell(node, self._log.recovered_sequence, self._log.sequence)
 
     def on_messages(self, node: str, messages: Sequence[bytes], sequence: int) -> None:
         """Replica messages; dropped until this node serves. Raises Stranger for a node that has forgotten something, or
@@ -192,7 +193,7 @@ class Handshake:
     def _check_own_log(self) -> None:
         if self._log is not None:
             try:
-                self._rollback_guard.check_own(self._log.sequence, self._storage.path)
+                self._rollback_guard.check_own(self._log.recovered_sequence, self._log.sequence, self._storage.path)
             except DirectoryRefused as refusal:
                 self._refuse(refusal)
 

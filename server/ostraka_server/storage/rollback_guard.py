@@ -1,7 +1,8 @@
 """How far the nodes' logs have been seen to be, which tells an old copy of a directory from the newest.
 
 A log's durable sequence only rises. Every frame of messages tells the sender's, every hello what was seen of the
-receiver's.
+receiver's. An old copy must not catch up by writing: so until a node's first hello it is told how far the log was when
+it was opened, and that hello is held against the same.
 """
 
 from __future__ import annotations
@@ -21,14 +22,17 @@ FILE = "sightings.json"
 class RollbackGuard:
     """One node's."""
 
-    def __init__(self, seen: Mapping[str, int]) -> None:
-        """`seen`: what was saved, by node."""
+    def __init__(self, node: str, seen: Mapping[str, int]) -> None:
+        """`node`: its own name. `seen`: what was saved, by node."""
+        self._node = node
         self._seen = dict(seen)
-        self._own: tuple[int, str] = (0, "")
+        self._heard: set[str] = set()
+        self._before_start = self._own = (0, "")
+        """How far its own log was seen, and by whom: as first hellos tell, and as any does."""
 
     @property
     def seen(self) -> Mapping[str, int]:
-        """The furthest that each other node's log has been seen."""
+        """The furthest that each other node's log has been seen. Its own is among them once it was found to be old."""
         return self._seen
 
     def saw(self, node: str, sequence: int) -> None:
@@ -41,19 +45,32 @@ class RollbackGuard:
         self._seen[node] = sequence
 
     def told(self, by: str, sequence: int) -> None:
-        """The node `by` has seen this node's own log at `sequence`."""
+        """With every hello: the node `by` has seen this node's own log at `sequence`, or at 0."""
+        if by not in self._heard:
+            self._heard.add(by)
+            self._before_start = max(self._before_start, (sequence, by))
         self._own = max(self._own, (sequence, by))
 
-    def check_own(self, sequence: int, directory: Path) -> None:
-        """This node's log is durable through `sequence`. Raises DirectoryRefused where somebody has seen more."""
-        seen, by = self._own
-        if sequence < seen:
-            raise DirectoryRefused(
-                f"{directory} is an old copy: its log ends at {sequence}, but node {by} has seen it at {seen}. What "
-                f"was promised since is forgotten, so this node must not take part. Put the newest directory back; "
-                f"or, where it is lost, run `ostraka dump` from the remaining majority and `ostraka load` into a new "
-                f"cluster"
-            )
+    def to_tell(self, node: str, recovered: int, sequence: int) -> int:
+        """What `node` is told of a log that ended at `recovered` when it was opened, and ends at `sequence` now."""
+        return sequence if node in self._heard else recovered
+
+    def check_own(self, recovered: int, sequence: int, directory: Path) -> None:
+        """Raises DirectoryRefused where somebody has seen more of such a log, and from then on."""
+        for end, (seen, by) in ((recovered, self._before_start), (sequence, self._own)):
+            if end < seen:
+                self._seen[self._node] = seen
+                raise _old_copy(directory, f"its log ends at {end}, but node {by} has seen it at {seen}")
+        if self._node in self._seen:
+            raise _old_copy(directory, "at an earlier start, another node had seen more of its log")
+
+
+def _old_copy(directory: Path, why: str) -> DirectoryRefused:
+    return DirectoryRefused(
+        f"{directory} is an old copy: {why}. What was promised since is forgotten, so this node must not take part. "
+        "Put the newest directory back; or, where it is lost, run `ostraka dump` from the remaining majority and "
+        "`ostraka load` into a new cluster"
+    )
 
 
 def load(directory: Path) -> dict[str, int]:

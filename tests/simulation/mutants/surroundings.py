@@ -60,9 +60,9 @@ def old_directories_welcome() -> Patches:
         known = self._seen.get(node, 0)
         saw(self, node, sequence if known < WAKES_AT else max(sequence, known))
 
-    def welcome(self: RollbackGuard, sequence: int, directory: Path) -> None:
+    def welcome(self: RollbackGuard, recovered: int, sequence: int, directory: Path) -> None:
         if sequence < WAKES_AT:
-            check_own(self, sequence, directory)
+            check_own(self, recovered, sequence, directory)
 
     return [patch.object(RollbackGuard, "saw", see), patch.object(RollbackGuard, "check_own", welcome)]
 
