@@ -189,3 +189,20 @@ def test_upgrade_finish(ostraka: Runner, client: FakeClient) -> None:
     outcome = ostraka("upgrade", "--finish")
     assert (outcome.code, outcome.out) == (4, b"")
     assert b"n3 is not connected" in outcome.err
+
+
+def test_a_transaction_is_listed_until_it_has_ended(cluster: Runner, client: FakeClient) -> None:
+    assert cluster("txn-status", "1-4-6e-33").code == 1
+    client.statuses["h:7401"].transactions.add(id="1-4-6e-33", shard=1, anchor=b"a", age_ms=1500)
+    listed, told = cluster("txns"), cluster("txn-status", " 1-4-6E-33")
+    assert (listed.out.splitlines()[1].split()[:2], listed.err) == ([b"1-4-6e-33", b"staged"], b"")
+    assert (told.code, told.out) == (0, b"staged in shard 1 for 1.5 s, waits for its anchor\n")
+    assert cluster("txn-status", "nonsense").code == 2
+
+
+def test_without_a_leader_no_transaction_is_said_to_have_ended(cluster: Runner, client: FakeClient) -> None:
+    del client.statuses["h:7401"]
+    told = cluster("txn-status", "1-4-6e-33")
+    assert (told.code, told.out) == (3, b"")
+    assert b"no leader answers for shard 1" in told.err
+    assert b"no leader answers for shard 1" in cluster("txns").err

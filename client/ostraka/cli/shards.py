@@ -26,8 +26,8 @@ MEASURED = ("keys", "bytes", "writes_per_s", "reads_per_s")
 def shards(session: Session) -> None:
     """List the shards: their keys, size, load and leaders.
 
-    Sizes are those of the leader's store, as of its last checkpoint and with the history in it. Rates are averages over
-    some seconds.
+    Keys and sizes are those of the leader's store at its last checkpoint, by default up to 10 s ago; sizes include the
+    history. Rates are averages over some seconds.
 
     \b
     Examples:

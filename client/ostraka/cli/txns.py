@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import re
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import click
@@ -10,7 +11,7 @@ import click
 from ostraka.cli.cluster import as_json, ask_all
 from ostraka.cli.exits import Exit
 from ostraka.cli.output import printable, write, write_json, write_table
-from ostraka.cli.session import Session, global_options
+from ostraka.cli.session import Failure, Session, global_options
 from ostraka.errors import OstrakaError
 
 if TYPE_CHECKING:
@@ -38,7 +39,9 @@ def txns(session: Session) -> None:
       ostraka txns
       ostraka txns --json
     """
-    found = _all(session)
+    found, silent = _all(session)
+    if silent:
+        click.echo(f"the list may be incomplete: {_no_leader(silent)}", err=True)
     if session.json:
         write_json({"transactions": [as_json(each) for each in found]})
         return
@@ -54,13 +57,19 @@ def txn_status(session: Session, id: str) -> Exit:
 
     ID is one that `ostraka txns` has listed.
 
-    Exit code 1: it has ended, and nothing is left of it.
+    Exit code 1: it has ended, and nothing is left of it. 3: a shard that may know of it has no leader.
 
     \b
     Examples:
       ostraka txn-status 1-4-64e646575352-33
     """
-    found = [each for each in _all(session) if each.id == id]
+    id = id.strip().lower()
+    if not re.fullmatch(r"\d+-\d+-[\da-f]+-\d+", id):
+        raise click.UsageError(f"{id!r} is no ID of a transaction: take one from `ostraka txns`")
+    listed, silent = _all(session)
+    found = [each for each in listed if each.id == id]
+    if silent and not found:
+        raise Failure(f"cannot tell whether it has ended: {_no_leader(silent)}", Exit.UNAVAILABLE)
     if session.json:
         write_json({"id": id, "transactions": [as_json(each) for each in found]})
     elif not found:
@@ -71,13 +80,21 @@ def txn_status(session: Session, id: str) -> Exit:
     return Exit.OK if found else Exit.ABSENT
 
 
-def _all(session: Session) -> list[UnfinishedTransaction]:
-    """What the nodes say that can be asked."""
-    answers = session.run(ask_all)
-    said: Iterable[UnfinishedTransaction] = (
-        each for *_, status in answers if not isinstance(status, OstrakaError) for each in status.transactions
-    )
-    return sorted(said, key=lambda each: -each.age_ms)
+def _all(session: Session) -> tuple[list[UnfinishedTransaction], list[int]]:
+    """What the leaders say, and the shards for which none speaks."""
+    shards = session.run(lambda client: client.shards()).shards
+    statuses = [status for *_, status in session.run(ask_all) if not isinstance(status, OstrakaError)]
+    led = {each.shard for status in statuses for each in status.replicas if each.role == "leader"}
+    said = (each for status in statuses for each in status.transactions)
+    return sorted(said, key=lambda each: -each.age_ms), sorted({each.shard for each in shards} - led)
+
+
+def _no_leader(shards: Sequence[int]) -> str:
+    return f"no leader answers for {_named(shards)}; see `ostraka status`"
+
+
+def _named(shards: Sequence[int]) -> str:
+    return f"shard{'s' * (len(shards) > 1)} {', '.join(map(str, shards))}"
 
 
 def _state(each: UnfinishedTransaction) -> str:
@@ -85,9 +102,7 @@ def _state(each: UnfinishedTransaction) -> str:
 
 
 def _waits_for(each: UnfinishedTransaction) -> str:
-    if not each.committed:
-        return "its anchor"
-    return f"shard{'s' * (len(each.shards) > 1)} {', '.join(map(str, each.shards))}"
+    return _named(each.shards) if each.committed else "its anchor"
 
 
 def _row(each: UnfinishedTransaction) -> tuple[object, ...]:

@@ -34,7 +34,7 @@ def unfinished(groups: Iterable[Group], since: Mapping[bytes, float], now: float
     """Of the groups that are led here, the oldest first."""
     found = []
     for group in groups:
-        if group.lost or not group.replica.serving:
+        if group.lost or not group.leads:
             continue
         for name, stage in group.machine.staging.stages.items():
             id, anchor = text_of(stage.attempt), stage.attempt.anchor
