@@ -46,7 +46,7 @@ class PutResult:
     """A put that took effect."""
 
     revision: int
-    """The shard's revision that this put made."""
+    """The shard's revision that this put made. 0 where its transaction or fence also names an earlier shard."""
     prev: KeyValue | None = None
     """The previous value: only if asked for, and if the key existed."""
 
@@ -56,7 +56,7 @@ class DeleteResult:
     """A delete that took effect, even if there was no key to delete."""
 
     revision: int
-    """The shard's revision afterwards; made by this delete if it deleted anything."""
+    """The shard's revision afterwards; made by this delete if it deleted anything. May be 0, as with a put."""
     deleted: int
     """How many keys there were."""
     prev: tuple[KeyValue, ...] = ()

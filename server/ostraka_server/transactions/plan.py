@@ -128,6 +128,8 @@ class Plan:
 
     def answer(self, responses: dict[int, Sequence[OperationResponse]], response: TxnResponse) -> None:
         """Make one answer of those of the parts."""
+        for shard in responses.keys() - {0}:
+            _clear_staged_revision(responses[shard])
         _fill(self._request, iter(self.guesses), iter(self._merged(responses)), response)
 
     # Inside
@@ -152,8 +154,8 @@ class Plan:
         places = []
         for number, keys in enumerate(self.shards):
             part = clipped_operation(operation, keys.start, keys.end)
-            if part is not None and part.range.keys_only and part is not operation:
-                part.range.keys_only = False  # by which they may have to be sorted
+            if part is not None and part.range.sort_target == BY_VALUE and part is not operation:
+                part.range.keys_only = False  # the parts are merged by their values
             if part is not None:
                 places.append(Place(number, len(self.parts[number].operations)))
                 self.parts[number].operations.append(part)
@@ -184,8 +186,6 @@ class Plan:
             whole = found[0] if len(found) == 1 else _together(operation, found)
             if whole.HasField("range") and len(found) > 1:
                 self._tell_position(operation.range, places, found, whole.range)
-            elif places[0].shard and whole.WhichOneof("response") in ("put", "delete"):
-                getattr(whole, str(whole.WhichOneof("response"))).header.revision = 0  # only its end will tell
             yield whole
 
     def _tell_position(
@@ -251,6 +251,22 @@ def _exists(compare: Compare, keys: Keys) -> Compare:
     if own is None:
         return Compare(key=keys.start or b"\0", operator=Compare.LESS, version=0)  # which never holds
     return Compare(key=own.key, range_end=own.range_end, operator=Compare.GREATER, version=0)
+
+
+def _clear_staged_revision(responses: Sequence[OperationResponse]) -> None:
+    """What a staged part writes gets its revision when it is resolved: until then that is told as 0."""
+    staged = 0
+    for each in responses:
+        if each.HasField("put"):
+            staged, each.put.header.revision = each.put.header.revision, 0
+        elif each.HasField("delete"):
+            each.delete.header.revision = 0
+        elif staged:
+            for kv in (each.get.kv, *each.range.kvs):
+                if kv.mod_revision == staged:
+                    kv.mod_revision = 0
+                if kv.create_revision == staged:
+                    kv.create_revision = 0
 
 
 def _together(operation: Operation, found: Sequence[OperationResponse]) -> OperationResponse:

@@ -40,5 +40,5 @@ def answer_to(call: Call, done: TxnResponse) -> Reply:
     header = getattr(reply, kind).header
     revision = header.revision
     header.CopyFrom(done.header)
-    header.revision = revision or done.header.revision
+    header.revision = revision
     return reply
