@@ -64,7 +64,7 @@ class Transaction:
 
     def commit(self) -> bool:
         """Do all writes at once. False, and nothing is done, if what was read does not hold any more. Raises Aborted if
-        that does, and what it requires does not."""
+        that does, and what it requires does not. A second call only tells what came of the first."""
         return self._portal.run(self._inner.commit())
 
     def holds(self) -> bool:
@@ -95,7 +95,7 @@ def transact(
             try:
                 result = function(transaction)
             except Exception:
-                if transaction.holds():
+                if not portal.run(transaction._inner._was_overtaken()):
                     raise
             else:
                 if inspect.iscoroutine(result):

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from ostraka._codec import END_OF_KEYS, Fence, Leased, as_bytes, key_or_range, key_range, next_key
 from ostraka.clock import Clock
-from ostraka.errors import Aborted
+from ostraka.errors import Aborted, OutcomeUnknown
 from ostraka.txn import Compare, Delete, Operation, Put, Txn, mod_revision
 from ostraka.v1 import kv_pb2
 from ostraka.values import KeyValue
@@ -35,9 +35,6 @@ __all__ = ["Transaction"]
 
 Result = TypeVar("Result")
 Bytes = bytes | str
-
-MIN_TIMEOUT_S: Final = 0.001
-"""Of a call that begins when all time is over."""
 
 PATIENCE_S: Final = 0.5
 """So long a transaction waits for its turn to be tried again: whoever has it may take long over it."""
@@ -70,8 +67,8 @@ class Transaction:
         self._ranges: list[Compare] = []
         self._writes = Writes()
         self._required: list[Compare] = []
-        self._committed: bool | None = None
-        """None until it has ended."""
+        self._outcome: bool | Exception | None = None
+        """What `commit` returns or raises; None until it has ended."""
         self.revision = 0
         """Of the commit; 0 before it, and where there was nothing to do."""
 
@@ -81,7 +78,8 @@ class Transaction:
         if self._writes.has(raw):
             return self._writes.get(raw)
         if raw not in self._reads:
-            self._reads[raw] = await self._client.get(raw, timeout=self._timeout())
+            found = await self._client.get(raw, timeout=self._timeout())
+            self._reads.setdefault(raw, found)  # another task may have read it meanwhile, and counts on that
         return self._reads[raw]
 
     async def range(
@@ -112,32 +110,42 @@ class Transaction:
 
     def require(self, *compares: Compare) -> None:
         """Have these hold when it commits, too: `tx.require(held(lock))`."""
+        self._check_open()
         self._required.extend(compares)
 
     async def commit(self) -> bool:
         """Do all writes at once. False, and nothing is done, if what was read does not hold any more. Raises Aborted if
-        that does, and what it requires does not."""
-        if self._committed is None:
-            self._committed = False  # also where the next line raises
-            self._committed = await self._commit()
-        return self._committed
+        that does, and what it requires does not. A second call only tells what came of the first."""
+        if self._outcome is None:
+            self._outcome = OutcomeUnknown("the commit was cancelled, or is still under way")
+            try:
+                self._outcome = await self._commit()
+            except Exception as error:
+                self._outcome = error
+        if isinstance(self._outcome, Exception):
+            raise self._outcome
+        return self._outcome
 
     async def _commit(self) -> bool:
         operations = list(self._writes.operations())
-        if not operations and not self._required:
+        if not operations and not self._required and self._fence is None:
             return await self.holds()
-        compares = [*self._unchanged(), *self._required]
-        required = Txn(self._required)
+        unchanged = self._unchanged()
+        reads = [Txn(unchanged)] if self._required else []  # tells which of the two has failed
         done = await self._client.txn(
-            compares, then=operations, otherwise=[required], fence=self._fence, timeout=self._timeout()
+            [*unchanged, *self._required], then=operations, otherwise=reads, fence=self._fence, timeout=self._timeout()
         )
         self.revision = done.revision
-        if not done.succeeded and not done[required].succeeded:
+        if not done.succeeded and reads and done[reads[0]].succeeded:
             raise Aborted("what it requires does not hold")
         return done.succeeded
 
+    async def _was_overtaken(self) -> bool:
+        """Whether others have changed what it had read, and it has surely done nothing."""
+        return not await self.holds() if self._outcome is None else self._outcome is False
+
     def _check_open(self) -> None:
-        if self._committed is not None:
+        if self._outcome is not None:
             raise RuntimeError("the transaction has ended: what is written now would never take effect")
 
     async def holds(self) -> bool:
@@ -157,7 +165,7 @@ class Transaction:
     ) -> None:
         if kind is None and not await self.commit():
             raise Aborted("what it had read was changed before it ended")
-        self._committed = self._committed or False
+        self._outcome = self._outcome or False
 
 
 class Writes:
@@ -262,30 +270,35 @@ class Tries:
 
     def __init__(self, repeating: Repeating, fence: Fence | Iterable[Fence] | None, timeout: float) -> None:
         self._of = repeating
-        self._fence = fence
+        self._fence = list(fence) if isinstance(fence, Iterator) else fence  # every try needs them
         self._timeout = timeout
         self._deadline = repeating.clock.now() + timeout
-        self._made = 0
+        self._conflicts = 0
         self._has_turn = False
 
     def transaction(self) -> Transaction:
         """For the next one."""
-        self._made += 1
         return Transaction(self._of.client, self._fence, self._left)
 
     def _left(self) -> float:
-        return max(MIN_TIMEOUT_S, self._deadline - self._of.clock.now())
+        """Seconds. Raises Aborted where there are none: a commit that left now would end in doubt."""
+        left = self._deadline - self._of.clock.now()
+        if left > 0:
+            return left
+        if not self._conflicts:
+            raise Aborted(f"it took longer than its timeout, {self._timeout:g} s")
+        raise Aborted(f"others changed what it had read, {self._conflicts} times in {self._timeout:g} s")
 
     async def pause(self) -> None:
         """Before another one. Raises Aborted where there is no time for that."""
+        self._conflicts += 1
         if self._has_turn:
-            pause = self._of.rng.uniform(0, min(PAUSE_MAX_S, PAUSE_S * self._made))  # of each client there is but one
+            pause = self._of.rng.uniform(0, min(PAUSE_MAX_S, PAUSE_S * self._conflicts))  # each client has but one
             await self._of.clock.sleep(min(pause, self._left()))
         else:
             patient_until = min(self._deadline, self._of.clock.now() + PATIENCE_S)
             self._has_turn = await self._of.queue.enter(patient_until)
-        if self._of.clock.now() >= self._deadline:
-            raise Aborted(f"others changed what it had read, {self._made} times in {self._timeout:g} s")
+        self._left()
 
     async def end(self) -> None:
         """It has committed, or will not."""
@@ -329,7 +342,7 @@ class Repeating:
                 try:
                     result = await _running(function, transaction)
                 except Exception:
-                    if await transaction.holds():
+                    if not await transaction._was_overtaken():
                         raise
                 else:
                     if await transaction.commit():

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 
-from ostraka.errors import Aborted, Fenced
-from ostraka.txn import Put, exists
+from ostraka.errors import Aborted, Fenced, OutcomeUnknown
+from ostraka.txn import Delete, Get, Put, Range, exists
 from tests.client.fake_cluster import client_of
 from tests.client.lone_cluster import LoneCluster
 from tests.client.virtual_time import virtual_time
@@ -220,3 +221,142 @@ async def test_functions_of_the_other_kind_are_refused_by_name(clock):
     async with over_shards(clock) as client:
         with pytest.raises(TypeError, match="async def"):
             await client.transact(lambda tx: None)
+
+
+@virtual_time
+async def test_gets_of_one_key_that_overlap_agree_and_the_commit_checks_what_they_said(clock):
+    async with over_shards(clock) as client:
+        await client.put("a", "1")
+        tx, get, changed = client.transaction(), client.get, asyncio.Event()
+
+        async def late_get(key, **options):
+            await changed.wait()
+            return await get(key, **options)
+
+        with patch.object(client, "get", late_get):
+            late = asyncio.create_task(tx.get("a"))
+            await clock.sleep(0.001)
+        first = await tx.get("a")
+        await client.put("a", "2")
+        changed.set()
+        assert await late == first
+        tx.put("a", first.value + b"+")
+        assert not await tx.commit()
+
+
+@pytest.mark.parametrize("error", [OutcomeUnknown("no answer"), asyncio.CancelledError()], ids=repr)
+def test_a_commit_of_unknown_outcome_stays_so(error):
+    @virtual_time
+    async def check(clock):
+        async with over_shards(clock) as client:
+            tx = client.transaction()
+            tx.put("a", "1")
+            with patch.object(client, "txn", side_effect=error), pytest.raises(type(error)):
+                await tx.commit()
+            with pytest.raises(OutcomeUnknown):
+                await tx.commit()
+            with pytest.raises(OutcomeUnknown):
+                await tx.__aexit__(None, None, None)
+
+    check()
+
+
+@virtual_time
+async def test_a_function_that_fails_after_its_own_commit_is_not_run_again(clock):
+    async with over_shards(clock) as client:
+
+        async def fail_late(tx):
+            await tx.get("a"), await tx.get("z")
+            tx.put("a", "")
+            await tx.commit()
+            raise LookupError
+
+        with pytest.raises(LookupError):
+            await client.transact(fail_late, timeout=0.5)
+        assert (await client.get("a")).version == 1
+
+
+@virtual_time
+async def test_nothing_is_committed_once_the_time_is_over(clock):
+    async with over_shards(clock) as client:
+
+        async def slow(tx):
+            await tx.get("a")
+            await clock.sleep(1.0)
+            tx.put("a", "")
+
+        with pytest.raises(Aborted, match=r"longer than its timeout, 0.5 s"):
+            await client.transact(slow, timeout=0.5)
+        assert await client.get("a") is None
+
+
+@pytest.mark.parametrize("keys", ["", "a", "az"])
+def test_a_fence_holds_for_a_function_that_only_reads(keys):
+    @virtual_time
+    async def check(clock):
+        async def read(tx):
+            return [await tx.get(key) for key in keys]
+
+        async with over_shards(clock, b"m") as client:
+            async with client.lock("lock") as lock:
+                fence = ("lock", lock.token)
+                assert await client.transact(read, fence=fence) == [None] * len(keys)
+            with pytest.raises(Fenced):
+                await client.transact(read, fence=fence)
+
+    check()
+
+
+@virtual_time
+async def test_fences_of_a_generator_hold_for_every_try(clock):
+    async with over_shards(clock) as client:
+        lock = client.lock("lock")
+        await lock.acquire()
+
+        async def lose_the_lock(tx):
+            await (lock.release() if await tx.get("a") else client.put("a", ""))
+            tx.put("b", "")
+
+        with pytest.raises(Fenced):
+            await client.transact(lose_the_lock, fence=iter([("lock", lock.token)]))
+
+
+@virtual_time
+async def test_what_is_required_because_of_an_outdated_read_is_tried_again(clock):
+    async with over_shards(clock, b"m") as client:
+        await client.txn(then=[Put("a", "y"), Put("y", "")])
+
+        async def follow(tx):
+            target = (await tx.get("a")).value
+            if target == b"y":
+                await client.txn(then=[Put("a", "z"), Put("z", ""), Delete("y")])
+            tx.require(exists(target))
+            return target
+
+        assert await client.transact(follow) == b"z"
+
+
+@virtual_time
+async def test_no_revision_is_told_that_a_key_will_never_have(clock):
+    async with over_shards(clock, b"m") as client:
+        await client.put("x", "")
+        created = (await client.put("y", "")).revision
+        reads = Get("z"), Range("a", "zz")
+        done = await client.txn(then=[Put("a", ""), Put("y", ""), Put("z", ""), *reads])
+        a, x, y, z = done[reads[1]].kvs
+        assert (a, x) == (await client.get("a"), await client.get("x"))
+        assert [(kv.create_revision, kv.mod_revision) for kv in (y, z)] == [(created, 0), (0, 0)]
+        assert done[reads[0]] == z
+        async with client.lock("b") as lower, client.lock("w") as higher:
+            assert (await client.put("z", "", fence=lower)).revision == 0
+            assert (await client.delete("z", fence=lower)).revision == 0
+            assert (await client.put("a", "", fence=higher)).revision == (await client.get("a")).mod_revision
+
+
+@virtual_time
+async def test_keys_of_several_shards_are_listed_however_large_their_values(clock):
+    async with over_shards(clock, b"m") as client:
+        for key in "wxyz":
+            await client.put(key, bytes(1_000_000))
+        done = await client.txn(then=[Range("a", "zz", keys_only=True)])
+        assert [kv.key for kv in done.results[0].kvs] == [b"w", b"x", b"y", b"z"]
