@@ -68,8 +68,8 @@ class RollbackGuard:
 def _old_copy(directory: Path, why: str) -> DirectoryRefused:
     return DirectoryRefused(
         f"{directory} is an old copy: {why}. What was promised since is forgotten, so this node must not take part. "
-        "Put the newest directory back; or, where it is lost, run `ostraka dump` from the remaining majority and "
-        "`ostraka load` into a new cluster"
+        "Put the newest directory back, in place of this whole one; or, where it is lost, run `ostraka dump` from the "
+        "remaining majority and `ostraka load` into a new cluster"
     )
 
 
