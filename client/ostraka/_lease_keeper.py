@@ -5,14 +5,16 @@ that run apart. So it is reported lost before the servers can give to another wh
 Rule 2. A renewal without an answer has not happened, as far as this side knows. It is tried again until rule 1 ends it.
 Rule 3. What nobody holds any more is not renewed: a lease of a task or thread ends with it.
 Rule 4. A lease that has keys in several shards is renewed in each of them, and lost with any.
+Rule 5. Leases that were renewed together may be in several shards by now. That one is unknown counts only where the
+renewal went by its own key; that it lives, only once the shards that the answer names are known.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable
 from heapq import heapify, heappop, heappush
-from itertools import repeat
 from math import inf
 from typing import Final
 
@@ -21,6 +23,7 @@ from ostraka._codec import SMALLEST_KEY
 from ostraka.clock import Clock
 from ostraka.errors import ClientClosed, OstrakaError
 from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.lease_pb2 import RenewResponse, RevokeResponse
 
 RENEWED_AT: Final = 1 / 3
 """Of a lease's time to live: two more tries fit in before it runs out."""
@@ -135,8 +138,15 @@ class LeaseKeeper:
 
     def reaches(self, held: Held, key: bytes) -> bool:
         """Whether the shard of this key is known to have something of the lease."""
-        shard = self._caller.shard_of(key)
-        return any(self._caller.shard_of(each.key) == shard for each in (held, *held.parts))
+        return self._caller.shard_of(key) in self._shards_of(held)
+
+    def _shards_of(self, held: Held) -> frozenset[int]:
+        return frozenset([self._caller.shard_of(each.key) for each in (held, *held.parts)])
+
+    def knows_shards(self, answer: RenewResponse | RevokeResponse) -> bool:
+        """Whether the layout has the shards that an answer tells of; else it is asked for."""
+        named = (answer.header.shard, *answer.shards) if answer.shards else ()
+        return all(self._caller.key_in(shard) is not None for shard in named)
 
     def extend(self, held: Held, key: bytes) -> None:
         """The shard of this key has something of the lease, too, as far as is known."""
@@ -167,7 +177,8 @@ class LeaseKeeper:
             first, now = self._first(), self._clock.now()
             if first is None or first.due_at > now:
                 await self._until(inf if first is None else first.due_at)
-            elif due := self._take_due(now):  # one shard's: no other waits for it
+                continue
+            for due in self._by_shards(self._take_due(now)):  # no shard's wait for another's
                 task = asyncio.create_task(self._renew_in_turn(due, now))
                 self._renewals.add(task)
                 task.add_done_callback(self._renewals.discard)
@@ -215,13 +226,11 @@ class LeaseKeeper:
         return None
 
     def _take_due(self, now: float) -> list[Held]:
-        """Leases to be renewed together: of one shard, those that are due, and others that soon are."""
+        """Leases to be renewed now: those that are due, and others that soon are."""
         due: list[Held] = []
         while len(due) < RENEWED_TOGETHER_MAX and (held := self._first()) is not None:
             early = 1 - TOGETHER if len(due) < MANY else 0.0
             if now < held.due_at - held.ttl * RENEWED_AT * early:
-                break
-            if due and self._caller.shard_of(held.key) != self._caller.shard_of(due[0].key):
                 break
             heappop(self._order)
             if not held.is_believed(now):
@@ -232,30 +241,37 @@ class LeaseKeeper:
                 self.drop(held)
         return due
 
+    def _by_shards(self, due: Iterable[Held]) -> Iterable[list[Held]]:
+        """Those of one shard that have the same other shards: an answer does not tell of which lease it names one."""
+        together: defaultdict[tuple[int, frozenset[int]], list[Held]] = defaultdict(list)
+        for held in due:
+            together[self._caller.shard_of(held.key), self._shards_of(held.whole or held)].append(held)
+        return together.values()
+
     async def _renew(self, due: list[Held], now: float) -> bool:
-        """Whether the servers answered."""
-        command = Command()
-        command.renew.key = due[0].key
+        """Whether the servers gave an answer that is of use. What it does not settle stays due (rule 5)."""
+        command, key = Command(), due[0].key
+        command.renew.key = key
         command.renew.leases.extend([held.id for held in due])
         timeout = max(AGAIN_S, min(held.believed_until for held in due) - now)
         try:
-            reply = await self._caller.call(command.SerializeToString(), due[0].key, write=True, timeout=timeout)
+            reply = await self._caller.call(command.SerializeToString(), key, write=True, timeout=timeout)
         except ClientClosed:
             self._held.clear()
             return True
         except OstrakaError:
-            lefts: Sequence[int] = ()
-        else:
-            lefts = reply.renew.remaining_ms
-            for held in due:
-                self.name_shards(held, reply.renew.shards)
-        for held, left_ms in zip(due, lefts or repeat(None), strict=False):
-            if left_ms == 0 and held.name in self._held:  # else it was given back meanwhile
-                self._end(held)
-            elif left_ms:
+            return False
+        if not self.knows_shards(reply.renew):
+            return False
+        shard, others = self._caller.shard_of(key), list(reply.renew.shards)
+        for held, left_ms in zip(due, reply.renew.remaining_ms, strict=False):
+            if left_ms and self._caller.shard_of(held.key) == shard:
+                self.name_shards(held, others)
                 held.is_sure = True
                 held.renewed(now, left_ms / 1000)
-        return bool(lefts)
+            elif held.key == key and self._held.get(held.name) is held:  # else it was given back meanwhile
+                self._end(held)
+        return bool(reply.renew.remaining_ms)
 
     def _end(self, held: Held) -> None:
         """A shard does not know it. Where it was only thought to, nothing is lost."""

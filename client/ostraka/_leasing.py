@@ -6,7 +6,7 @@ import asyncio
 import os
 import random
 import socket
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
@@ -17,7 +17,7 @@ from ostraka._lease_keeper import Held, LeaseKeeper
 from ostraka.clock import Clock
 from ostraka.errors import ClientClosed, DeadlineExceeded, NoSuchLease, OutcomeUnknown
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka.v1.lease_pb2 import LeaseInfo
+from ostraka.v1.lease_pb2 import LeaseInfo, RenewResponse, RevokeResponse
 from ostraka.v1.lock_pb2 import LockClient, LockInfo
 
 DEFAULT_TTL_S: Final = 10.0
@@ -104,20 +104,23 @@ class Leasing:
             raise failed[0]
         return any(ended)
 
-    async def grant(self, held: Held, key: bytes, timeout: float | None = None) -> None:
-        """Have the shard of this key know it."""
+    async def grant(self, held: Held, key: bytes, timeout: float | None = None) -> int:
+        """Have the shard of this key know it; the number of that shard."""
         command = Command()
         command.grant.key, command.grant.lease, command.grant.ttl_ms = key, held.id, ms_of(held.ttl)
-        await self.write(command, key, timeout)
+        return (await self.write(command, key, timeout)).grant.header.shard
 
     async def _revoke(self, held: Held, timeout: float | None) -> bool:
         command = Command()
         command.revoke.key, command.revoke.lease = held.key, held.id
         answer = (await self.write(command, held.key, timeout)).revoke
-        if answer.shards:
-            await self.caller.refresh(self.clock.now() + self.timeout)
-            self.keeper.name_shards(held, answer.shards)
+        await self._learn_shards(held, answer)
         return answer.revoked
+
+    async def _learn_shards(self, held: Held, answer: RenewResponse | RevokeResponse) -> None:
+        if not self.keeper.knows_shards(answer):
+            await self.caller.refresh(self.clock.now() + self.timeout)
+        self.keeper.name_shards(held, answer.shards)
 
     async def renew(self, held: Held, ttl_ms: int = 0, *, add: bool = False) -> float:
         """Renew a lease now, as RenewRequest says, in every shard that has something of it; the seconds left, 0 where
@@ -137,7 +140,7 @@ class Leasing:
         request.key, request.ttl_ms, request.add = held.key, ttl_ms, add
         request.leases.append(held.id)
         answer = (await self.write(command, held.key)).renew
-        self.keeper.name_shards(held, answer.shards)
+        await self._learn_shards(held, answer)
         left = answer.remaining_ms[0] / 1000
         held.renewed(sent_at, left)
         self.keeper.renewed(held)
@@ -162,33 +165,54 @@ class Leasing:
         reply = await self.caller.call(command.SerializeToString(), key, write=False, timeout=self.timeout)
         return next(iter(reply.leases.leases), None)
 
-    async def bring(self, lease: int, key: bytes) -> bool:
-        """Have the shard of this key know a lease that was granted elsewhere, and its holder renew it there, too;
-        whether there is one that was not known there."""
-        held = Held(lease, key, DEFAULT_TTL_S, lambda: None)
-        if not await self.find(held) or self.keeper.reaches(held, key):
-            return False
-        await self.grant(held, key)
-        command = Command()  # which adds nothing to its time
-        command.renew.key, command.renew.add = held.key, True
-        command.renew.leases.append(lease)
-        command.renew.shards.append(self.caller.shard_of(key))
-        await self.write(command, held.key)
-        return True
-
-    async def reach(self, leased: Iterable[tuple[bytes, Any]], *, again: bool = False) -> bool:
-        """Have leases known in the shards of the keys that are to be put with them; whether one was not. `again`: after
-        a shard did not know one: then also those that are named by their ids."""
-        reached = False
-        if again:
+    async def put(self, leased: Sequence[tuple[bytes, Any]], write: Callable[[], Awaitable[Reply]]) -> Reply:
+        """Do a write that puts these keys with these leases, which are first brought to the shards of their keys."""
+        for key, lease in self._one_a_shard(leased):
+            if isinstance(lease, Held) and not self.keeper.reaches(lease, key):
+                await self._bring(lease, key)
+        try:
+            return await write()
+        except NoSuchLease:  # it may be another shard's
             await self.caller.refresh(self.clock.now() + self.timeout)
-        for key, lease in leased:
-            held = getattr(lease, "_inner", lease)  # of its twin for threads
-            if isinstance(held, Lease):
-                reached |= await held._reach(key)
-            elif again:
-                reached |= await self.bring(held, key)
-        return reached
+            if not self.caller.is_divided:
+                raise
+        for key, lease in self._one_a_shard(leased):
+            held = lease if isinstance(lease, Held) else Held(lease, key, DEFAULT_TTL_S, lambda: None)
+            if held is lease or await self.find(held):
+                await self._bring(held, key)
+        return await write()
+
+    def _one_a_shard(self, leased: Iterable[tuple[bytes, Any]]) -> Iterable[tuple[bytes, Held | int]]:
+        """A key of each shard for each lease; those that were granted elsewhere by their ids."""
+        named = ((key, _held_or_id(lease)) for key, lease in leased)
+        return {(self.caller.shard_of(key), lease): (key, lease) for key, lease in named}.values()
+
+    async def _bring(self, held: Held, key: bytes) -> None:
+        """Have the shard of this key know a lease, unless that has ended. Both shards name each other from then on: so
+        whoever renews or revokes it in one finds all."""
+        if self.caller.shard_of(key) == self.caller.shard_of(held.key):
+            return
+        first = await self._name_shard(held.id, held.key, await self.grant(held, key))
+        if first.remaining_ms[0]:
+            await self._name_shard(held.id, key, first.header.shard)
+            self.keeper.extend(held, key)
+        else:
+            await self._revoke(Held(held.id, key, held.ttl, held.on_lost), None)
+
+    async def _name_shard(self, lease: int, key: bytes, shard: int) -> RenewResponse:
+        """Tell the shard of this key that another has something of a lease: by a renewal that adds no time."""
+        command = Command()
+        command.renew.key, command.renew.add = key, True
+        command.renew.leases.append(lease)
+        command.renew.shards.append(shard)
+        return (await self.write(command, key)).renew
+
+
+def _held_or_id(lease: Any) -> Held | int:
+    lease = getattr(lease, "_inner", lease)  # of its twin for threads
+    if isinstance(lease, Lease) and not lease._is_foreign:
+        return lease._held
+    return int(getattr(lease, "id", lease))
 
 
 class Lease:
@@ -240,31 +264,6 @@ class Lease:
         held.renewed(sent_at, held.ttl)
         if renew:
             self._leasing.keeper.keep(held)
-
-    async def attach(self, key: bytes, put: Callable[[], Coroutine[Any, Any, Reply]]) -> Reply:
-        """Put a key with it: what `Client.put` does. Where the key is in another shard, the lease is granted there
-        first."""
-        caller, deadline = self._leasing.caller, self._leasing.clock.now() + self._leasing.timeout
-        await self._reach(key)
-        try:
-            reply = await put()
-        except NoSuchLease:  # as far as the shards are known here, it should have been there
-            await caller.refresh(deadline)
-            if not await self._reach(key):
-                raise
-            reply = await put()
-        if reply.put.header.shard != caller.shard_of(key):
-            await caller.refresh(deadline)
-        self._leasing.keeper.extend(self._held, key)
-        return reply
-
-    async def _reach(self, key: bytes) -> bool:
-        """Whether the lease had to be granted in the shard of this key."""
-        if self._leasing.keeper.reaches(self._held, key):
-            return False
-        await self._leasing.grant(self._held, key)
-        self._leasing.keeper.extend(self._held, key)
-        return True
 
     async def renew(self) -> float:
         """Give it its whole time to live again; returns the seconds left, 0 if it has ended. A lease that was granted

@@ -57,7 +57,7 @@ from ostraka._scan import PAGE_KEYS, Scan
 from ostraka._writer import CLOSE_TIMEOUT_S, Writer
 from ostraka.clock import BootClock, Clock
 from ostraka.election import Election
-from ostraka.errors import NoSuchLease, NotUpgraded
+from ostraka.errors import NotUpgraded
 from ostraka.locks import Lock
 from ostraka.position import Position
 from ostraka.tls import Tls
@@ -239,17 +239,9 @@ class Client(Administration, Named):
             command = fenced(fence, leased_put=leased_put(request, lease, ttl, self._leasing.draw))
         seconds, anchor = self._seconds(timeout), lowest(raw_key, command)
         alone = prev or self._caller.shard_of(anchor) != self._caller.shard_of(raw_key)
-        write = partial(self._writer.write, key=anchor) if alone else partial(self._batcher.write, key=raw_key)
-        lease = getattr(lease, "_inner", lease)  # of its twin for threads
-        if isinstance(lease, Lease):
-            return put_result((await lease.attach(raw_key, lambda: write(command, timeout=seconds))).put)
-        try:
-            reply = await write(command, timeout=seconds)
-        except NoSuchLease:  # it may be another shard's
-            if not isinstance(lease, int) or not await self._leasing.bring(lease, raw_key):
-                raise
-            reply = await write(command, timeout=seconds)
-        return put_result(reply.put)
+        write = self._writer.write if alone else self._batcher.write
+        leased = [] if lease is None else [(raw_key, lease)]
+        return put_result((await self._leasing.put(leased, lambda: write(command, anchor, seconds))).put)
 
     async def delete(
         self,
@@ -274,7 +266,7 @@ class Client(Administration, Named):
         named: bytes = request.key
         write, key = self._writer.write, lowest(named, command)
         if not (prev or request.range_end) and self._caller.shard_of(key) == self._caller.shard_of(named):
-            write, key = self._batcher.write, named
+            write = self._batcher.write
         return delete_result((await write(command, key, seconds)).delete)
 
     def range(
@@ -361,14 +353,8 @@ class Client(Administration, Named):
         key, seconds = routing_key(command.txn) or SMALLEST_KEY, self._seconds(timeout)
         if transaction.writes or fence is not None:
             write = fenced(fence, txn=command.txn)
-            leased = [*transaction.leased()]
-            await self._leasing.reach(leased)
-            try:
-                reply = await self._writer.write(write, lowest(key, write), seconds)
-            except NoSuchLease:  # it may be another shard's
-                if not await self._leasing.reach(leased, again=True):
-                    raise
-                reply = await self._writer.write(write, lowest(key, write), seconds)
+            send = partial(self._writer.write, write, lowest(key, write), seconds)
+            reply = await self._leasing.put([*transaction.leased()], send)
         else:
             reply = await self._caller.call(command.SerializeToString(), key, write=False, timeout=seconds)
         return transaction.read(reply.txn)
@@ -404,7 +390,8 @@ class Client(Administration, Named):
 
     async def position(self, *, at: datetime | None = None, timeout: float | None = None) -> Position:
         """Where all shards are at this moment, or were at a time: to read keys as they are now, later or again and
-        again, or to discard what was before."""
+        again, or to discard what was before. At a time, each shard is taken by itself: a transaction over several that
+        was made around then may show in part."""
         request = kv_pb2.RangeRequest(key=SMALLEST_KEY, range_end=END_OF_KEYS, count_only=True, without_count=True)
         ReadOptions(at=at).put_into(request)
         answer = await self._range(request, self._seconds(timeout))

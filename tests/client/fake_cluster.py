@@ -25,9 +25,9 @@ Behaviour = Callable[[Call], Reply | None]
 """What a node does with a call; None is silence."""
 
 
-def client_of(cluster: FakeCluster, clock: Clock, *endpoints: str) -> Client:
+def client_of(cluster: FakeCluster, clock: Clock, *endpoints: str, seed: int = 1) -> Client:
     """Its first node's, where no endpoint is given."""
-    return Client(endpoints or "a1:1", _transport=cluster, _clock=clock, _random=random.Random(1))
+    return Client(endpoints or "a1:1", _transport=cluster, _clock=clock, _random=random.Random(seed))
 
 
 def refused(message: str = "connection refused") -> TransportError:

@@ -240,8 +240,8 @@ def test_a_lease_that_runs_out_right_behind_the_split_ends_no_keys_of_the_other_
 
 def test_a_lease_without_keys_stays_with_both():
     shards = Shards(grant(5)).go_on()
-    for machine, own in ((shards.parent, b"a"), (shards.child, b"z")):
-        assert one(machine, renew(5)).numbers == (1000,)
+    for machine, own, other in ((shards.parent, b"a", CHILD), (shards.child, b"z", PARENT)):
+        assert one(machine, renew(5)).numbers == (1000, other)
         assert isinstance(one(machine, leased(own, 5)), PutResult)
 
 
@@ -249,7 +249,7 @@ def test_a_lease_that_was_granted_for_itself_goes_on_where_it_has_no_key():
     shards = Shards(grant(5), leased(b"z", 5)).go_on()
     assert leases_of(shards.parent) == {5: (set(), b"")}
     assert one(shards.parent, renew(5)).numbers == (1000, CHILD)
-    assert one(shards.child, renew(5)).numbers == (1000,)
+    assert one(shards.child, renew(5)).numbers == (1000, PARENT)
 
 
 def test_a_lease_that_came_with_a_key_goes_with_it():

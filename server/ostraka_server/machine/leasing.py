@@ -53,10 +53,11 @@ class Leasing:
 
     def divide(self) -> None:
         """The shard was split, or began as a part of another: what is not its own any more is the other's. A lease
-        without keys and locks stays with both, as nobody knows for which keys it was granted."""
+        that was granted by itself stays with both, and each names the other: keys may yet be put with it in either."""
         leases, locks, domain = self.leases, self.locks, self._domain
         keys = [key for key in leases.attached if not domain.has(key)]
         parted = dict.fromkeys(leases.attached[key] for key in keys)
+        parted.update((lease.id, None) for lease in leases.after(0) if not (lease.of_key or lease.lock))
         leases.detach(keys)
         holders = locks.let_go([name for name in locks.names if not domain.has(name)])
         for lease in parted.keys() - holders:
