@@ -14,6 +14,8 @@ Rules:
 4. A call that is cancelled cannot be taken out of a batch that was sent, since a write in doubt is repeated in the
    same bytes. The batch goes on for the others, and the writer holds later writes back until it has ended. When all of
    its calls are cancelled, so is the batch.
+5. A batch of writes goes by its lowest key, as it does on the nodes: its shard may have been split, and the session has
+   to be one of the part that answers.
 """
 
 from __future__ import annotations
@@ -106,11 +108,11 @@ class Batcher:
         command = Command()
         command.puts.keys.extend(keys)
         command.puts.values.extend(values)
-        last = (await self._writer.write(command, keys[0], timeout)).put.header.revision
+        last = (await self._writer.write(command, min(keys), timeout)).put.header.revision
         return [PutResult(revision) for revision in range(last - len(rows) + 1, last + 1)]
 
     async def _send_writes(self, writes: Sequence[tuple[bytes, Command]], timeout: float) -> Sequence[Reply]:
-        key, command = writes[0]
+        key, command = min(writes, key=lambda each: each[0])
         if len(writes) == 1:
             return [await self._writer.write(command, key, timeout)]
         batch = Command()

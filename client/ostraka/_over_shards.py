@@ -45,10 +45,11 @@ class OverShards:
             return await self._compact(0, SMALLEST_KEY, revision, deadline)
         response = await self._caller.call_any(SHARDS, ShardsRequest(), write=False, timeout=timeout)
         refused = list[Compacted]()  # by shards without a change since they were compacted last
-        for shard in response.shards:
-            key = shard.start or SMALLEST_KEY
+        keys = {shard.shard: shard.start or SMALLEST_KEY for shard in response.shards}
+        revisions = {shard: revision.revision_of(key) for shard, key in keys.items()}  # may raise: before anything goes
+        for shard, key in keys.items():
             try:
-                await self._compact(shard.shard, key, revision.revision_of(key), deadline)
+                await self._compact(shard, key, revisions[shard], deadline)
             except Compacted as error:
                 refused.append(error)
         if len(refused) == len(response.shards):

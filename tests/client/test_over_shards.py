@@ -1,7 +1,8 @@
-"""Each fails today. Virtual time, but for the last two."""
+"""What the SDK and the command line do where there are several shards."""
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import pytest
@@ -127,3 +128,40 @@ def test_an_option_goes_before_the_environment():
 def test_a_shard_with_too_large_a_number_is_a_wrong_argument(command):
     session = Session(connect=lambda *_: Client(ADDRESS, _transport=LoneCluster(BootClock())))
     assert ostraka((*command, str(1 << 64), *["n1"][: len(command) % 2]), session) != 70
+
+
+@virtual_time
+async def test_a_position_of_some_keys_compacts_nothing(clock):
+    async with holding(clock) as here:
+        old = (await here.client.put("a", "1")).revision
+        new = (await here.client.put("a", "2")).revision
+        with pytest.raises(ValueError, match="other keys"):
+            await here.client.compact(Position.at(new, b"\0", b"m"))
+        assert (await here.client.get("a", revision=old)).value == b"1"
+
+
+@virtual_time
+async def test_keys_are_sorted_by_version_however_large_their_values(clock):
+    async with holding(clock) as here:
+        for key in "abcxyza":
+            await here.client.put(key, bytes(1_000_000))
+        assert b"".join([kv.key async for kv in here.client.range(keys_only=True, sort_by="version")]) == b"bcxyza"
+
+
+@pytest.mark.parametrize("how", ["plain", "with a ttl", "fenced"])
+def test_first_writes_of_a_client_are_done_on_both_sides_of_a_split_that_it_has_not_heard_of(how):
+    @virtual_time
+    async def check(clock):
+        async with (
+            holding(clock) as here,
+            client_of(here.cluster, clock, seed=2) as late,
+            here.client.lock("u") as lock,
+        ):
+            await late.get("a")
+            await clock.sleep(1.0)
+            here.cluster.node.split(b"t", b"x")
+            options = {"plain": {}, "with a ttl": {"ttl": 60}, "fenced": {"fence": lock}}[how]
+            await asyncio.gather(*(late.put(key, "", **options) for key in "zv"))
+            assert await late.count() == 2
+
+    check()

@@ -118,8 +118,8 @@ class Gathering:
         parts = [_part(request, shard) for shard in _as_told(request, shards)]
         reply = Reply()
         if request.sort_target != BY_KEY and not request.count_only:
-            for part in parts:
-                part.keys_only = False  # by which they may have to be sorted
+            for part in parts if request.sort_target == BY_VALUE else ():
+                part.keys_only = False  # the parts are merged by their values
             self._merge(request, parts, await self._ask_all(call, parts), reply.range)
             return reply
         if not (request.HasField("position") and request.without_count):
@@ -261,7 +261,8 @@ def _problem_of(request: RangeRequest, shards: Sequence[Shard]) -> str:
     if request.HasField("position"):
         start, end = span(request.key, request.range_end)
         position = request.position
-        if len(position.parts) > MAX_GROUPS or any(a.start >= b.start for a, b in pairwise(position.parts)):
+        ascends = all(a.start < b.start for a, b in pairwise(position.parts))
+        if len(position.parts) > MAX_GROUPS or not ascends or not all(part.revision for part in position.parts):
             return "its position is none that an answer has told"
         if (
             not position.parts
