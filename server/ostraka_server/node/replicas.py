@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Mapping, Sequence
 
+from ostraka.background import Background
 from ostraka_server.calls import refusals
 from ostraka_server.calls.call import Call
 from ostraka_server.config import Config
@@ -19,7 +20,7 @@ from ostraka_server.machine import Birth, Caches
 from ostraka_server.node.surroundings import Surroundings
 from ostraka_server.paxos.formation import Announcement, members_of
 from ostraka_server.replication.births import Births
-from ostraka_server.replication.driver import Driver
+from ostraka_server.replication.driver import EXPIRY_STEP_S, Driver
 from ostraka_server.replication.group import Group
 from ostraka_server.replication.handover import hand_over, within
 from ostraka_server.replication.hosted_group import Descriptor, HostedGroup, NodeParts
@@ -133,7 +134,9 @@ class Replicas:
     async def run(self) -> None:
         """Turn the groups until cancelled. Any exception means that the node must not go on; UnknownLevel comes by
         itself, others in groups."""
-        checking = asyncio.create_task(self.reserve.run())
+        beside, is_ending = Background(), asyncio.Event()
+        beside.start(self.reserve.run())
+        beside.start(self._end_calls(is_ending))
         try:
             async with asyncio.TaskGroup() as tasks:
                 self._tasks = tasks
@@ -147,15 +150,27 @@ class Replicas:
                     tasks.create_task(self._host_all(hosted.group.machine.domain.births))
                     if hosted.group.applier.stands:
                         self.has_split(hosted)
+                try:
+                    await is_ending.wait()  # until it is cancelled, as it is by the first task that fails
+                finally:
+                    is_ending.set()
         except BaseExceptionGroup as failures:
             unknown: BaseException | None = failures.subgroup(UnknownLevel)
             while isinstance(unknown, BaseExceptionGroup):
                 unknown = unknown.exceptions[0]
             raise unknown or failures from None
         finally:
-            checking.cancel()
-            await asyncio.gather(checking, return_exceptions=True)
+            await beside.cancel()
             self.reserve.close()
+
+    async def _end_calls(self, is_ending: asyncio.Event) -> None:
+        """A node that ends waits for its disk, which may take long: it takes no call then, and keeps its deadlines."""
+        await is_ending.wait()
+        self._gateway.refusal = refusals.shutting_down(self._members.identity.node)
+        while True:
+            await self._clock.sleep(EXPIRY_STEP_S)
+            for group in list(self.groups.values()):
+                group.expire(self._clock.now())
 
     # For the groups: see `hosted_group.Others`
 

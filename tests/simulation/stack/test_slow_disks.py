@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
+from ostraka.v1.common_pb2 import DEADLINE, SHUTTING_DOWN
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.kv_pb2 import PutRequest
 from tests.simulation.stack.cluster import Cluster, run
 
 
@@ -19,5 +22,22 @@ def test_a_sync_that_takes_longer_than_an_election_timeout_deposes_nobody() -> N
         for node in cluster.nodes:
             assert node.up.group.replica.ballot == ballot
         assert cluster.leader is leader
+
+    run(scenario)
+
+
+def test_a_node_that_has_failed_answers_in_time_and_takes_nothing_new_while_it_waits_for_its_disk() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        leader, replies = cluster.must_lead, list[Reply]()
+        await cluster.client().put("for the store", "")
+        leader.disk.slowness["log"] = 1e7
+        put = Command(put=PutRequest(key=b"a")).SerializeToString()
+        leader.process.call(leader.up.gateway.submit, put, 6000, replies.append)
+        await cluster.sleep(0.01)
+        leader.disk.fill(0)  # the next flush of the store fails
+        await cluster.sleep(6.1)
+        leader.process.call(leader.up.gateway.submit, put, 6000, replies.append)
+        told = [(each.error.detail.reason, each.error.detail.surely_not_done) for each in replies]
+        assert told == [(DEADLINE, False), (SHUTTING_DOWN, True)]
 
     run(scenario)
