@@ -78,7 +78,7 @@ class Transaction:
         if self._writes.has(raw):
             return self._writes.get(raw)
         if raw not in self._reads:
-            found = await self._client.get(raw, timeout=self._timeout())
+            found = await self._client.get(raw, timeout=self._left())
             self._reads.setdefault(raw, found)  # another task may have read it meanwhile, and counts on that
         return self._reads[raw]
 
@@ -88,7 +88,7 @@ class Transaction:
         """The keys of [start, end) or with a prefix, in order, as the transaction sees them. Others may then neither
         change nor delete one of them, nor create another, until the commit."""
         first, last = key_range(start, end, prefix)
-        scan = self._client.range(first, None if last == END_OF_KEYS else last, timeout=self._timeout())
+        scan = self._client.range(first, None if last == END_OF_KEYS else last, timeout=self._left())
         found = {kv.key: kv async for kv in scan}
         assert scan.position is not None, "it was read"
         parts = scan.position.wire.parts
@@ -143,6 +143,10 @@ class Transaction:
     async def _was_overtaken(self) -> bool:
         """Whether others have changed what it had read, and it has surely done nothing."""
         return not await self.holds() if self._outcome is None else self._outcome is False
+
+    def _left(self) -> float | None:
+        """The timeout of a read. After the commit that is the client's: nothing can be aborted any more."""
+        return self._timeout() if self._outcome is None else None
 
     def _check_open(self) -> None:
         if self._outcome is not None:

@@ -277,6 +277,19 @@ async def test_a_function_that_fails_after_its_own_commit_is_not_run_again(clock
 
 
 @virtual_time
+async def test_what_has_committed_is_not_called_aborted_for_a_late_read(clock):
+    async with over_shards(clock) as client:
+
+        async def read_late(tx):
+            tx.put("a", "")
+            await tx.commit()
+            await clock.sleep(1.0)
+            return await tx.get("z"), await tx.range(prefix="z")
+
+        assert await client.transact(read_late, timeout=0.5) == (None, [])
+
+
+@virtual_time
 async def test_nothing_is_committed_once_the_time_is_over(clock):
     async with over_shards(clock) as client:
 

@@ -131,11 +131,14 @@ async def test_a_range_waits_for_a_shard_that_is_not_here_yet_and_no_longer_than
     assert node.gateway.in_flight == 0
 
 
-@pytest.mark.parametrize("starts", [(b"", b"z", b"m"), (b"", b"m", b"m"), [b"%03d" % n for n in range(300)]], ids=len)
-def test_a_position_that_no_answer_can_have_told_is_refused(starts: Sequence[bytes]) -> None:
+@pytest.mark.parametrize(
+    ("starts", "revision"),
+    [((b"", b"z", b"m"), 1), ((b"", b"m", b"m"), 1), ([b"%03d" % n for n in range(300)], 1), ((b"", b"m"), 0)],
+)
+def test_a_position_that_no_answer_can_have_told_is_refused(starts: Sequence[bytes], revision: int) -> None:
     @virtual_time
     async def check(clock: VirtualClock) -> None:
-        position = Position(parts=[Position.Part(start=start, revision=1) for start in starts])
+        position = Position(parts=[Position.Part(start=start, revision=revision) for start in starts])
         node = two_shards(clock)
         replies = node.ask(Command(range=RangeRequest(key=b"a", range_end=b"\0", position=position)))
         await turns()

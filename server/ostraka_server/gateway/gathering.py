@@ -19,9 +19,9 @@ from typing import Any, Final, cast
 
 from ostraka.background import Background
 from ostraka.clock import Clock
-from ostraka.v1.common_pb2 import OVERLOADED, SERIALIZABLE, KeyValue, Position
+from ostraka.v1.common_pb2 import OVERLOADED, SERIALIZABLE, Position
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka.v1.kv_pb2 import BY_KEY, BY_VALUE, BY_VERSION, DESCENDING, RangeRequest, RangeResponse
+from ostraka.v1.kv_pb2 import BY_KEY, DESCENDING, RangeRequest, RangeResponse
 from ostraka.v1.lease_pb2 import LeaseInfo
 from ostraka_server.calls import refusals
 from ostraka_server.calls.call import Call
@@ -29,20 +29,13 @@ from ostraka_server.calls.leasing_responses import KEYS_MAX, PAGE_MAX
 from ostraka_server.gateway.layout import Shard
 from ostraka_server.log import MAX_GROUPS
 from ostraka_server.machine.clipping import clipped
+from ostraka_server.machine.range_merge import compares_revisions, keep_values, merge_rows, tell_position
 from ostraka_server.machine.range_scan import MESSAGE_BYTES
 from ostraka_server.machine.rows import span
 
 PATIENCE_S: Final = 0.5
 """A part for which a node has no room is asked for again for so long: the others of the same call may take it. Not for
 longer, or calls that wait for one another's room would keep it."""
-
-_COMPARED: Final = ("min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision")
-"""Fields of a range that are compared with the revisions of keys."""
-
-_ORDERS: Final[Mapping[int, Callable[[KeyValue], Any]]] = {
-    BY_VERSION: lambda kv: (kv.version, kv.key),
-    BY_VALUE: lambda kv: (kv.value, kv.key),
-}
 
 
 class _Failed(Exception):
@@ -118,9 +111,11 @@ class Gathering:
         parts = [_part(request, shard) for shard in _as_told(request, shards)]
         reply = Reply()
         if request.sort_target != BY_KEY and not request.count_only:
-            for part in parts if request.sort_target == BY_VALUE else ():
-                part.keys_only = False  # the parts are merged by their values
-            self._merge(request, parts, await self._ask_all(call, parts), reply.range)
+            for part in parts:
+                keep_values(part)
+            found = await self._ask_all(call, parts)
+            tell_position(request, parts, found, reply.range)
+            merge_rows(request, found, reply.range, self._bytes_max)
             return reply
         if not (request.HasField("position") and request.without_count):
             await self._look(call, parts, reply.range)
@@ -135,11 +130,10 @@ class Gathering:
             look.CopyFrom(part)
             look.count_only = True
         found = await self._ask_all(call, looks)
-        _tell_position(call.request, parts, found, response)
+        tell_position(call.request, parts, found, response)
         for part, each in zip(parts, found, strict=True):
             part.revision, part.strength = each.read_revision, SERIALIZABLE
             part.at_unix_ms = part.max_staleness_ms = part.min_revision = 0
-            response.count += each.count
 
     async def _read(self, call: Call, parts: Sequence[RangeRequest], response: RangeResponse) -> None:
         """One part after the other, in the order of keys, as far as there is room. `read_revision` is that of the last
@@ -162,33 +156,6 @@ class Gathering:
             response.more, response.read_revision = found.more, found.read_revision
             if found.more:
                 return
-
-    def _merge(
-        self,
-        request: RangeRequest,
-        parts: Sequence[RangeRequest],
-        found: Sequence[RangeResponse],
-        response: RangeResponse,
-    ) -> None:
-        """In another order than that of keys. Behind the last row of a part that was cut nothing is known."""
-        _tell_position(request, parts, found, response)
-        order, descending = _ORDERS[request.sort_target], request.sort_order == DESCENDING
-        cuts = [order(each.kvs[-1]) for each in found if each.more]
-        cut = (max if descending else min)(cuts) if cuts else None
-        size = 0
-        for kv in merge(*(each.kvs for each in found), key=order, reverse=descending):
-            size += MESSAGE_BYTES + len(kv.key) + len(kv.value)
-            full = request.limit and len(response.kvs) == request.limit
-            if full or (response.kvs and size > self._bytes_max):
-                response.more = True
-                break
-            response.kvs.append(kv)
-            if request.keys_only:
-                response.kvs[-1].value = b""
-            if cut is not None and order(kv) == cut:
-                response.more = True
-                break
-        response.count = sum(each.count for each in found)
 
     # -- locks and leases
 
@@ -277,9 +244,7 @@ def _problem_of(request: RangeRequest, shards: Sequence[Shard]) -> str:
                 f"a revision is one shard's, and only those up to {common} are the past of them all: name a position, "
                 "as an earlier answer tells it, or ask each by itself"
             )
-    if any(getattr(request, name) for name in _COMPARED) or (
-        request.sort_target not in (BY_KEY, *_ORDERS) and not request.count_only
-    ):
+    if compares_revisions(request):
         return "their revisions cannot be compared: neither filter nor sort by them, or ask each by itself"
     return ""
 
@@ -309,19 +274,6 @@ def _part(request: RangeRequest, shard: Shard) -> RangeRequest:
 def _revision_at(position: Position, key: bytes) -> int:
     parts = position.parts
     return parts[bisect_right(parts, key, key=lambda part: part.start) - 1].revision
-
-
-def _tell_position(
-    request: RangeRequest, parts: Sequence[RangeRequest], found: Sequence[RangeResponse], response: RangeResponse
-) -> None:
-    """Of what was read, and how old it may be."""
-    response.header.CopyFrom(found[0].header)
-    response.staleness_ms = max(each.staleness_ms for each in found)
-    response.read_revision = found[0].read_revision
-    end = span(request.key, request.range_end)[1]
-    response.position.end = b"" if end is None else end
-    for part, each in zip(parts, found, strict=True):
-        response.position.parts.add(start=part.key, revision=each.read_revision)
 
 
 def _parts(request: Any, shards: Sequence[Shard]) -> Iterable[Any]:

@@ -134,9 +134,8 @@ class Replicas:
     async def run(self) -> None:
         """Turn the groups until cancelled. Any exception means that the node must not go on; UnknownLevel comes by
         itself, others in groups."""
-        beside, is_ending = Background(), asyncio.Event()
+        beside = Background()
         beside.start(self.reserve.run())
-        beside.start(self._end_calls(is_ending))
         try:
             async with asyncio.TaskGroup() as tasks:
                 self._tasks = tasks
@@ -151,9 +150,9 @@ class Replicas:
                     if hosted.group.applier.stands:
                         self.has_split(hosted)
                 try:
-                    await is_ending.wait()  # until it is cancelled, as it is by the first task that fails
+                    await asyncio.Future()  # until it is cancelled, as it is by the first task that fails
                 finally:
-                    is_ending.set()
+                    beside.start(self._end_calls())
         except BaseExceptionGroup as failures:
             unknown: BaseException | None = failures.subgroup(UnknownLevel)
             while isinstance(unknown, BaseExceptionGroup):
@@ -163,9 +162,8 @@ class Replicas:
             await beside.cancel()
             self.reserve.close()
 
-    async def _end_calls(self, is_ending: asyncio.Event) -> None:
+    async def _end_calls(self) -> None:
         """A node that ends waits for its disk, which may take long: it takes no call then, and keeps its deadlines."""
-        await is_ending.wait()
         self._gateway.refusal = refusals.shutting_down(self._members.identity.node)
         while True:
             await self._clock.sleep(EXPIRY_STEP_S)

@@ -6,37 +6,18 @@ Each shard does its part of the lists that follow from the guesses, and tells ho
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from heapq import merge
-from itertools import chain, islice
-from typing import Any, Final, NamedTuple
+from itertools import chain
+from typing import Any, NamedTuple
 
-from ostraka.v1.kv_pb2 import (
-    BY_KEY,
-    BY_VALUE,
-    BY_VERSION,
-    DESCENDING,
-    Compare,
-    Operation,
-    OperationResponse,
-    RangeRequest,
-    RangeResponse,
-    TxnRequest,
-    TxnResponse,
-)
+from ostraka.v1.kv_pb2 import Compare, Operation, OperationResponse, RangeRequest, TxnRequest, TxnResponse
 from ostraka.v1.transaction_pb2 import Part
 from ostraka_server.machine.clipping import clipped, clipped_operation
-from ostraka_server.machine.rows import span
+from ostraka_server.machine.range_merge import compares_revisions, keep_values, merge_rows, tell_position
 from ostraka_server.machine.txn_validation import pieces
 
 _ANY, _ALL_HOLD, _SOME_FAIL = Part.Check.ANY, Part.Check.ALL_HOLD, Part.Check.SOME_FAIL
-
-_ORDERS: Final[dict[int, Callable[[Any], Any]]] = {
-    BY_KEY: lambda kv: kv.key,
-    BY_VERSION: lambda kv: (kv.version, kv.key),
-    BY_VALUE: lambda kv: (kv.value, kv.key),
-}
 
 
 class Keys(NamedTuple):
@@ -154,8 +135,8 @@ class Plan:
         places = []
         for number, keys in enumerate(self.shards):
             part = clipped_operation(operation, keys.start, keys.end)
-            if part is not None and part.range.sort_target == BY_VALUE and part is not operation:
-                part.range.keys_only = False  # the parts are merged by their values
+            if part is not None and part is not operation:
+                keep_values(part.range)
             if part is not None:
                 places.append(Place(number, len(self.parts[number].operations)))
                 self.parts[number].operations.append(part)
@@ -183,24 +164,8 @@ class Plan:
     def _merged(self, responses: dict[int, Sequence[OperationResponse]]) -> Iterator[OperationResponse]:
         for operation, places in zip(self._operations, self._places, strict=True):
             found = [responses[place.shard][place.number] for place in places]
-            whole = found[0] if len(found) == 1 else _together(operation, found)
-            if whole.HasField("range") and len(found) > 1:
-                self._tell_position(operation.range, places, found, whole.range)
-            yield whole
-
-    def _tell_position(
-        self,
-        request: RangeRequest,
-        places: Sequence[Place],
-        found: Sequence[OperationResponse],
-        response: RangeResponse,
-    ) -> None:
-        """Where each shard was when all of them were read: at one moment."""
-        end = span(request.key, request.range_end)[1]
-        response.position.end = end or b""
-        for place, each in zip(places, found, strict=True):
-            start = self.parts[place.shard].operations[place.number].range.key
-            response.position.parts.add(start=start, revision=each.range.read_revision)
+            parts = [self.parts[place.shard].operations[place.number] for place in places]
+            yield found[0] if len(found) == 1 else _together(operation, parts, found)
 
 
 def problem_of(request: TxnRequest, shards: Sequence[Keys]) -> str:
@@ -219,12 +184,9 @@ def problem_of(request: TxnRequest, shards: Sequence[Keys]) -> str:
         elif type(piece) is RangeRequest:
             if piece.revision:
                 return "a range of several shards is read as of a revision, which is one shard's"
-            if piece.sort_target not in _ORDERS or any(getattr(piece, each) for each in _COMPARED):
+            if compares_revisions(piece):
                 return "a range of several shards is sorted or filtered by revisions, which cannot be compared"
     return ""
-
-
-_COMPARED: Final = ("min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision")
 
 
 def _is_spread(piece: Any, shards: Sequence[Keys]) -> bool:
@@ -269,7 +231,9 @@ def _clear_staged_revision(responses: Sequence[OperationResponse]) -> None:
                     kv.create_revision = 0
 
 
-def _together(operation: Operation, found: Sequence[OperationResponse]) -> OperationResponse:
+def _together(
+    operation: Operation, parts: Sequence[Operation], found: Sequence[OperationResponse]
+) -> OperationResponse:
     """One response of those of several shards."""
     whole = OperationResponse()
     if operation.HasField("delete"):
@@ -277,20 +241,10 @@ def _together(operation: Operation, found: Sequence[OperationResponse]) -> Opera
         whole.delete.deleted = sum(each.delete.deleted for each in found)
         whole.delete.prev_kvs.extend(chain.from_iterable(each.delete.prev_kvs for each in found))
     else:
-        _join(operation.range, [each.range for each in found], whole.range)
+        ranges = [each.range for each in found]
+        tell_position(operation.range, [part.range for part in parts], ranges, whole.range)
+        merge_rows(operation.range, ranges, whole.range)
     return whole
-
-
-def _join(request: RangeRequest, found: Sequence[RangeResponse], whole: RangeResponse) -> None:
-    whole.header.CopyFrom(found[0].header)
-    whole.read_revision = found[0].read_revision
-    whole.count = sum(each.count for each in found)
-    key, descending = _ORDERS[request.sort_target], request.sort_order == DESCENDING
-    rows = merge(*(each.kvs for each in found), key=key, reverse=descending)
-    whole.kvs.extend(islice(rows, request.limit or None))
-    for kv in whole.kvs if request.keys_only else ():
-        kv.value = b""
-    whole.more = any(each.more for each in found) or sum(len(each.kvs) for each in found) > len(whole.kvs)
 
 
 def _fill(

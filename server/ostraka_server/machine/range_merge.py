@@ -1,0 +1,67 @@
+"""One answer to a range, made of what several shards have answered to their parts of it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from heapq import merge
+from math import inf
+from typing import Any, Final
+
+from ostraka.v1.common_pb2 import KeyValue
+from ostraka.v1.kv_pb2 import BY_KEY, BY_VALUE, BY_VERSION, DESCENDING, RangeRequest, RangeResponse
+from ostraka_server.machine.range_scan import MESSAGE_BYTES
+from ostraka_server.machine.rows import span
+
+_FILTERS: Final = ("min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision")
+_ORDERS: Final[Mapping[int, Callable[[KeyValue], Any]]] = {
+    BY_KEY: lambda kv: kv.key,
+    BY_VERSION: lambda kv: (kv.version, kv.key),
+    BY_VALUE: lambda kv: (kv.value, kv.key),
+}
+
+
+def compares_revisions(request: RangeRequest) -> bool:
+    """Whether it filters or sorts by them, which cannot be done with those of different shards."""
+    filters = any(getattr(request, name) for name in _FILTERS)
+    return filters or not (request.sort_target in _ORDERS or request.count_only)
+
+
+def keep_values(part: RangeRequest) -> None:
+    """Have a part ask for values where the answers are merged by them."""
+    if part.sort_target == BY_VALUE:
+        part.keys_only = False
+
+
+def tell_position(
+    request: RangeRequest, parts: Sequence[RangeRequest], found: Sequence[RangeResponse], whole: RangeResponse
+) -> None:
+    """At which revision each part was read, how old that may be, and how many keys they have."""
+    whole.header.CopyFrom(found[0].header)
+    whole.staleness_ms = max(each.staleness_ms for each in found)
+    whole.read_revision = found[0].read_revision
+    whole.count = sum(each.count for each in found)
+    whole.position.end = span(request.key, request.range_end)[1] or b""
+    for part, each in zip(parts, found, strict=True):
+        whole.position.parts.add(start=part.key, revision=each.read_revision)
+
+
+def merge_rows(
+    request: RangeRequest, found: Sequence[RangeResponse], whole: RangeResponse, bytes_max: float = inf
+) -> None:
+    """In the order that is asked for, as far as there is room. Behind the last row of a part that was cut nothing is
+    known."""
+    if request.count_only:
+        return
+    cuts = {each.kvs[-1].key for each in found if each.more}
+    order, size = _ORDERS[request.sort_target], 0
+    for kv in merge(*(each.kvs for each in found), key=order, reverse=request.sort_order == DESCENDING):
+        size += MESSAGE_BYTES + len(kv.key) + len(kv.value)
+        if whole.kvs and (len(whole.kvs) == request.limit or size > bytes_max):
+            whole.more = True
+            return
+        whole.kvs.append(kv)
+        if request.keys_only:
+            whole.kvs[-1].value = b""
+        if kv.key in cuts:
+            whole.more = True
+            return
