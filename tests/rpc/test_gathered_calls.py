@@ -6,11 +6,14 @@ import asyncio
 
 import pytest
 
+from ostraka.errors import Status
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.kv_pb2 import GetRequest, PutRequest
+from ostraka_server.machine.claims import of_key
 from ostraka_server.rpc.gathered_calls import HELD_S, HELD_SHARE, LOOK_S, MANY
 from ostraka_server.rpc.kv_service import KvService
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
+from tests.gateway.lone_node import LoneNode
 from tests.gateway.test_gateway import Entrance
 from tests.rpc.test_kv_service import Aborted, Context, leading
 
@@ -143,3 +146,73 @@ async def test_once_the_crowd_has_gone_one_call_waits_for_one_look_and_the_next_
         await clock.sleep(waits_s)
         await carry_out(entrance)
         assert put.done()
+
+
+@virtual_time
+async def test_a_put_whose_caller_has_gone_before_it_left_is_left_out(clock):
+    entrance, kv = leading(clock)
+    puts = putting(kv, b"a")
+    await turns()
+    puts += putting(kv, b"gone", b"b")
+    await turns()
+    puts[1].cancel()
+    await carry_out(entrance)
+    await carry_out(entrance)
+    assert puts[2].done() and entrance.data.group.machine.get(b"gone") is None
+
+
+@virtual_time
+async def test_without_a_leader_each_call_ends_by_itself(clock):
+    gateway = Entrance(clock).gateway
+    kv = KvService(gateway, clock)
+    patient, cancelled = putting(kv, b"a", b"b", remaining_s=30.0)
+    (hasty,), (by_default,) = putting(kv, b"c", remaining_s=0.5), putting(kv, b"d")
+    await turns()
+    cancelled.cancel()
+    await clock.sleep(0.6)
+    assert gateway.in_flight == 2 and isinstance(hasty.exception(), Aborted)
+    await clock.sleep(gateway.default_timeout_ms / 1000)
+    assert gateway.in_flight == 1 and isinstance(by_default.exception(), Aborted)
+    patient.cancel()
+    await turns()
+
+
+@virtual_time
+async def test_no_put_outlives_its_deadline_or_gets_anothers(clock):
+    entrance, kv = leading(clock)
+    (patient,), (hasty,) = putting(kv, b"a", remaining_s=30.0), putting(kv, b"b", remaining_s=0.1)
+    await clock.sleep(0.2)
+    entrance.data.group.expire(clock.now())
+    await carry_out(entrance)
+    assert patient.result().header.revision == 2 and isinstance(hasty.exception(), Aborted)
+
+
+@virtual_time
+async def test_each_call_is_counted_once(clock):
+    node = LoneNode(clock)
+    kv = KvService(node.gateway, clock)
+    for keys in ((b"a", b"a", b"b"), (b"a", b"", b"b")):
+        await asyncio.gather(*(kv.Get(GetRequest(key=key), Context()) for key in keys), return_exceptions=True)
+    await node.gateway.close()
+    await asyncio.gather(*putting(kv, b"a", b"b"), return_exceptions=True)
+    counted = {("get", 0): 5, ("get", Status.INVALID_ARGUMENT): 1, ("unread", Status.UNAVAILABLE): 2}
+    assert +node.gateway.tally.operations == counted
+
+
+@pytest.mark.parametrize(("method", "kind"), [("Get", GetRequest), ("Put", PutRequest)])
+def test_nobody_waits_for_a_claim_on_anothers_key(method, kind):
+    @virtual_time
+    async def check(clock):
+        node = LoneNode(clock)
+        node.groups[1].machine.staging.claims.add(b"somebody", [of_key(b"claimed", writes=True)])
+        ask = getattr(KvService(node.gateway, clock), method)
+        claimed, free = (asyncio.create_task(ask(kind(key=key), Context())) for key in (b"claimed", b"free"))
+        await clock.sleep(LOOK_S)
+        assert free.done() and not free.exception() and not claimed.done()
+        for _ in range(10):
+            await ask(kind(key=b"free"), Context())
+        assert clock.now() < 2 * HELD_S, "nor do later calls"
+        claimed.cancel()
+        await turns()
+
+    check()

@@ -57,6 +57,7 @@ class Call:
         "is_any_replicas",
         "is_local_read",
         "is_read",
+        "is_shared",
         "is_spread",
         "kind",
         "parsed",
@@ -97,6 +98,8 @@ class Call:
         self.taken_at = taken_at
         self.deadline = self.waits_until = deadline
         self.forwarded = forwarded
+        self.is_shared = forwarded and kind == "puts" and not parsed.client
+        """Whether a node has made it of the calls of several callers: it is refused rather than kept waiting."""
         self.is_spread = False
         """Whether what it names is in several shards, as far as is known here."""
         self.is_answered = False

@@ -8,6 +8,7 @@ from itertools import repeat
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls.call import MANY, Call
+from ostraka_server.calls.refusals import divides
 from ostraka_server.metrics.histogram import seconds
 
 OPERATIONS = tuple(
@@ -31,9 +32,13 @@ class Tally:
 
     def end(self, call: Call, reply: Reply, seconds: float | None = None) -> None:
         """A call is answered with it; where it was taken, after so long."""
+        if call.is_shared and divides(reply):  # each is counted when it comes again
+            return
         replies = reply.batch.replies or repeat(reply)  # the commands of a batch are answered each by itself
         for (kind, _), each in zip(call.parts, replies, strict=False):
             operation, calls = MANY.get(kind or "", kind or "none"), call.size if kind in MANY else 1
+            if kind == "gets":
+                calls = reply.range.count or calls  # those for which it had no room come again
             self.count(operation, each, calls)
             if seconds is not None:
                 self.seconds[operation].observe(seconds, calls)

@@ -153,9 +153,11 @@ class Gateway:
         *,
         forwarded: bool = False,
         elsewhere: bool = False,
+        shared: bool = False,
     ) -> Call | None:
         """Take a serialised Command; `answer` gets its reply, now or later, exactly once. None where it was refused.
-        `elsewhere`: a read's caller would rather ask another node than wait long for the leader here."""
+        `elsewhere`: a read's caller would rather ask another node than wait long for the leader here. `shared`: see
+        `Call.is_shared`."""
         refusal = self.refuse(1, len(command))
         if refusal is not None:
             answer(refusal)
@@ -171,6 +173,7 @@ class Gateway:
         now = self._clock.now()
         deadline = now + timeout_ms / 1000
         call = Call(command, parsed, deadline, answer, taken_at=now, forwarded=forwarded, ended=self._ended)
+        call.is_shared |= shared
         if call.is_local_read or (elsewhere and call.is_any_replicas):
             call.waits_until = min(call.deadline, now + self._limits.read_point_wait_ms / 1000)
         problem = validate(call.request, self._limits)
@@ -320,6 +323,8 @@ class Gateway:
             self._park(group.id, call)
 
     def _park(self, group: int, call: Call) -> None:
+        if call.is_shared:
+            return call.answer(refusals.must_wait())
         self._parked[group].append(call)
         self._arm_retry()
 

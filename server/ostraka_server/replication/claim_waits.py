@@ -106,6 +106,8 @@ class ClaimWaits:
         return True
 
     def _keep(self, call: Call, wanted: Sequence[Span]) -> None:
+        if call.is_shared:
+            return call.answer(refusals.must_wait())
         self._number += 1
         number = self._number.to_bytes(8)
         self._waiting[number] = _Waiting(call, wanted)

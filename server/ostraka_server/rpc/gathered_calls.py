@@ -3,31 +3,32 @@
 A command costs about the same whatever is in it. So callers without the SDK, each with a gRPC call of its own, share it
 as the SDK's do.
 
-1. A call waits for the end of its turn of the loop, and for a command that is under way. Where `MANY` come together it
+1. A call waits for the end of its turn of the loop, and for the command that left last. Where `MANY` come together it
    also waits while more keep coming: grpcio hands over one call at a time, however many wait inside it. That spares the
    processor at the cost of time, so only a `BUSY` node does it, for `GATHERED_FOR` times as long as a command takes. A
    single caller never waits, and nobody for longer than `HELD_S` or `HELD_SHARE` of its time.
-2. The calls of a command share what becomes of it: an error is true of each of them.
-3. A refusal may be meant for one of them only: then each is carried out by itself.
-4. A command has the time of the caller who gives it most. gRPC ends each call at its own deadline; a put may then still
-   take effect, as one whose answer is lost.
+2. Only calls whose deadlines differ by `HELD_SHARE` of their time at most share a command, which has the earliest. So
+   no put is begun after its own.
+3. A shared command waits neither for a leader nor for a claim. Then, and where it is refused, which may be meant for
+   one call only, each is carried out by itself (`refusals.divides`). Any other error is true of each of them.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Generic, TypeVar
 
 import grpc
 
 from ostraka.clock import Clock, Timer
-from ostraka.v1.common_pb2 import INVALID, TOO_LARGE, WRONG_SHARD, KeyValue
+from ostraka.v1.common_pb2 import KeyValue
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import GetRequest, GetResponse, PutRequest, PutResponse
 from ostraka_server.calls.call import Call
+from ostraka_server.calls.refusals import divides
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.rpc.errors import refuse
 
@@ -44,16 +45,30 @@ LOOK_S = 0.004
 CALL_BYTES_MAX = 4096
 """A larger request costs by its bytes, and gets a command of its own."""
 
-_MEANT_FOR_ONE = frozenset((INVALID, TOO_LARGE, WRONG_SHARD))
-
 Request = TypeVar("Request", bound=PutRequest | GetRequest)
 Response = TypeVar("Response")
 
 
-class _Batch(Generic[Request]):
-    """Requests about one shard, and who waits for them."""
+@dataclass(slots=True)
+class _Caller(Generic[Request]):
+    """One gRPC call."""
 
-    def __init__(self, began: float = 0.0) -> None:
+    request: Request
+    deadline: float
+    answer: asyncio.Future[Any]
+    withdraw: Callable[[], None] | None = None
+    """Once it is in a command."""
+
+    def resolve(self, response: object) -> None:
+        """Answer it, unless the caller has gone."""
+        if not self.answer.done():
+            self.answer.set_result(response)
+
+
+class _Batch(Generic[Request]):
+    """Calls about one shard that have not left yet."""
+
+    def __init__(self, began: float) -> None:
         self.began = began
         self.held_s = HELD_S
         """At most."""
@@ -61,15 +76,7 @@ class _Batch(Generic[Request]):
         """While it waits for the command under way, or for more calls."""
         self.seen = 0
         """How many calls it had when it was looked at last."""
-        self.requests: list[Request] = []
-        self.answers: list[asyncio.Future[Any]] = []
-        self.timeout_ms = 0
-        self.call: Call | None = None
-
-    @property
-    def is_wanted(self) -> bool:
-        """Whether anybody still waits."""
-        return any(not answer.done() for answer in self.answers)
+        self.callers: list[_Caller[Request]] = []
 
 
 class GatheredCalls(Generic[Request, Response]):
@@ -92,7 +99,8 @@ class GatheredCalls(Generic[Request, Response]):
         self._responses = responses
         self._growing: dict[int, _Batch[Request]] = {}
         """By shard, what takes further calls."""
-        self._under_way: Counter[int] = Counter()
+        self._latest: dict[int, Call] = {}
+        """By shard, the command that left last, while it is under way."""
         self._shared_by = 0
         """Calls in the latest command."""
         self._takes_s = 0.0
@@ -103,23 +111,23 @@ class GatheredCalls(Generic[Request, Response]):
         loop = asyncio.get_running_loop()
         shard = self._gateway.shard_of(request.key)
         batch = self._growing.get(shard)
-        if batch is None or len(batch.requests) == CALLS_MAX:
+        if batch is None or len(batch.callers) == CALLS_MAX:
             if batch is not None:
                 self._release(shard, batch)
             batch = self._growing[shard] = _Batch(self._clock.now())
             loop.call_soon(self._flush, shard, batch)
-        answer: asyncio.Future[Response | Reply] = loop.create_future()
-        batch.requests.append(request)
-        batch.answers.append(answer)
-        timeout_ms = timeout_ms or self._gateway.default_timeout_ms
-        batch.timeout_ms = max(batch.timeout_ms, timeout_ms)
-        batch.held_s = min(batch.held_s, HELD_SHARE * timeout_ms / 1000)
+        seconds = (timeout_ms or self._gateway.default_timeout_ms) / 1000
+        caller = _Caller(request, self._clock.now() + seconds, loop.create_future())
+        batch.callers.append(caller)
+        batch.held_s = min(batch.held_s, HELD_SHARE * seconds)
         try:
-            response = await answer
+            response: Response | Reply = await caller.answer
         except asyncio.CancelledError:
-            if batch.call is not None and not batch.is_wanted:
-                self._gateway.withdraw(batch.call)
+            if caller.withdraw is not None:
+                caller.withdraw()
             raise
+        finally:
+            caller.withdraw = None  # or it and its command would keep each other
         if isinstance(response, Reply):
             await refuse(context, response.error)
         return response
@@ -134,62 +142,69 @@ class GatheredCalls(Generic[Request, Response]):
             return self._release(shard, batch)
         if batch.held is not None:
             batch.held.cancel()
-        batch.seen = len(batch.requests)
+        batch.seen = len(batch.callers)
         batch.held = self._clock.call_at(min(until, now + LOOK_S), partial(self._flush, shard, batch))
 
     def _worth_waiting_s(self, shard: int, batch: _Batch[Request]) -> float:
-        if self._under_way[shard]:
+        if shard in self._latest:
             return HELD_S
-        calls = len(batch.requests)
+        calls = len(batch.callers)
         keep_coming = calls > batch.seen and max(calls, self._shared_by) >= MANY
         return GATHERED_FOR * self._takes_s if keep_coming and self._cpu() >= BUSY else 0.0
 
     def _release(self, shard: int, batch: _Batch[Request]) -> None:
         """No more calls for this one."""
         del self._growing[shard]
-        self._shared_by = len(batch.requests)
+        self._shared_by = len(batch.callers)
         if batch.held is not None:
             batch.held.cancel()
-        if batch.is_wanted:
-            self._send(shard, batch)
+        left, now = batch.callers, self._clock.now()
+        while left:  # rule 2
+            earliest = min(each.deadline for each in left)
+            until = earliest + HELD_SHARE * max(0.0, earliest - now)
+            self._send(shard, [each for each in left if each.deadline <= until])
+            left = [each for each in left if each.deadline > until]
 
-    def _send(self, shard: int, batch: _Batch[Request]) -> None:
-        self._under_way[shard] += 1
-        command = self._together(batch.requests).SerializeToString()
-        answer = partial(self._answer, shard, batch, self._clock.now())
-        batch.call = self._gateway.submit(command, batch.timeout_ms, answer)
+    def _send(self, shard: int, callers: Sequence[_Caller[Request]]) -> None:
+        """One command, for those of them who still wait."""
+        callers, now = [each for each in callers if not each.answer.done()], self._clock.now()
+        if not callers:
+            return
+        command = self._together([each.request for each in callers]).SerializeToString()
+        if (refusal := self._gateway.refuse(len(callers), len(command))) is not None:
+            for each in callers:
+                each.resolve(refusal)
+            return
+        timeout_ms = max(1, round((min(each.deadline for each in callers) - now) * 1000))
+        answer = partial(self._answer, shard, callers, now)
+        call = self._gateway.submit(command, timeout_ms, answer, shared=len(callers) > 1)
+        if call is not None and not call.is_answered:
+            self._latest[shard], withdraw = call, partial(self._withdraw, call, callers)
+            for each in callers:
+                each.withdraw = withdraw
 
-    def _answer(self, shard: int, batch: _Batch[Request], sent_at: float, reply: Reply) -> None:
+    def _withdraw(self, call: Call, callers: Sequence[_Caller[Request]]) -> None:
+        if all(each.answer.done() for each in callers):
+            self._gateway.withdraw(call)
+
+    def _answer(self, shard: int, callers: Sequence[_Caller[Request]], sent_at: float, reply: Reply) -> None:
         self._takes_s += (min(HELD_S, self._clock.now() - sent_at) - self._takes_s) / 4
-        self._under_way[shard] -= 1
-        following, count = self._growing.get(shard), len(batch.requests)
-        if following is not None and following.held is not None:
+        if shard in self._latest and self._latest[shard].is_answered:
+            del self._latest[shard]
+        if (following := self._growing.get(shard)) is not None and following.held is not None:
             following.seen = 0
             self._flush(shard, following)
         if not reply.HasField("error"):
-            responses = self._responses(batch.requests, reply)
-            for answer, response in zip(batch.answers, responses, strict=False):
-                _resolve(answer, response)
-            if len(responses) < count:
-                self._send(shard, _part(batch, len(responses), count))
-        elif count > 1 and reply.error.detail.reason in _MEANT_FOR_ONE:
-            for place in range(count):
-                self._send(shard, _part(batch, place, place + 1))
+            responses = self._responses([each.request for each in callers], reply)
+            for each, response in zip(callers, responses, strict=False):
+                each.resolve(response)
+            self._send(shard, callers[len(responses) :])
+        elif len(callers) > 1 and divides(reply):
+            for each in callers:
+                self._send(shard, [each])
         else:
-            for answer in batch.answers:
-                _resolve(answer, reply)
-
-
-def _part(batch: _Batch[Request], first: int, end: int) -> _Batch[Request]:
-    part = _Batch[Request]()
-    part.requests, part.answers = batch.requests[first:end], batch.answers[first:end]
-    part.timeout_ms = batch.timeout_ms
-    return part
-
-
-def _resolve(answer: asyncio.Future[Any], response: object) -> None:
-    if not answer.done():  # else the caller has gone
-        answer.set_result(response)
+            for each in callers:
+                each.resolve(reply)
 
 
 def puts(gateway: Gateway, clock: Clock, cpu: Callable[[], float]) -> GatheredCalls[PutRequest, PutResponse]:
@@ -226,21 +241,17 @@ def gets(gateway: Gateway, clock: Clock, cpu: Callable[[], float]) -> GatheredCa
         if len(requests) == 1:
             command.get.CopyFrom(requests[0])
         else:
-            command.gets.keys.extend(dict.fromkeys(each.key for each in requests))
+            command.gets.keys.extend([each.key for each in requests])
         return command
 
     def responses(requests: Sequence[GetRequest], reply: Reply) -> Sequence[GetResponse]:
         if len(requests) == 1:
             return [reply.get]
         page = reply.range
-        different = list(dict.fromkeys(each.key for each in requests))
-        looked_at = frozenset(different[: page.count])
         found: dict[bytes, KeyValue] = {kv.key: kv for kv in page.kvs}
-        made = []
-        for request in requests:
-            if request.key not in looked_at:
-                break
-            made.append(GetResponse(header=page.header, read_revision=page.read_revision, kv=found.get(request.key)))
-        return made
+        return [
+            GetResponse(header=page.header, read_revision=page.read_revision, kv=found.get(request.key))
+            for request in requests[: page.count]
+        ]
 
     return GatheredCalls(gateway, clock, cpu, together, responses)
