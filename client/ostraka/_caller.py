@@ -168,12 +168,13 @@ class Caller:
         """As `Router.parts`."""
         return self._router.parts(start, end)
 
-    async def refresh(self, until: float) -> None:
-        """Learn the layout anew, by then at the latest."""
-        self._router.stale = True
+    async def refresh(self, until: float, *, if_stale: bool = False) -> bool:
+        """Learn the layout anew; whether that was done by then. `if_stale`: only where an answer has not fitted it."""
+        self._router.stale |= not if_stale
         while self._router.stale and self._clock.now() < until and not self._closed:
             self._discovery.go_on()
             await self.pause(min(until, self._clock.now() + REFRESH_POLL_S))
+        return not self._router.stale
 
     async def pause(self, until: float, task: asyncio.Task[Any] | None = None) -> None:
         """Wait between two tries, or for another's task; no longer once the client is closed."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from heapq import heapify, heappop, heappush
 from math import inf
 from typing import Final
@@ -86,11 +86,13 @@ class Held:
 
     def is_believed(self, now: float) -> bool:
         """Whether it lives, as far as this side can tell."""
+        if self.parts and min(part.believed_until for part in self.parts) <= now:
+            return False
         return not self.is_lost and self.believed_until > now
 
     def renewed(self, sent_at: float, left: float) -> None:
         """The servers said, to what was sent then, that so many seconds were left."""
-        self.renewed_at = sent_at
+        self.is_sure, self.renewed_at = True, sent_at
         self.believed_until = sent_at + left * (1 - DRIFT)
 
 
@@ -119,26 +121,30 @@ class LeaseKeeper:
 
     def keep(self, held: Held) -> None:
         """Renew a lease from now on."""
-        self._held[held.name] = held
-        self._queue(held)
-        if held.due_at < self._wakes_at:
-            self._news.set()
+        for each in (held, *held.parts):
+            self._held[each.name] = each
+            self._queue(each)
+            if each.due_at < self._wakes_at:
+                self._news.set()
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._run())
 
     def renewed(self, held: Held) -> None:
         """Somebody else has renewed it: if it is kept, it is due at another time."""
-        if held.name in self._held:
+        if self._held.get(held.name) is held:
             self.keep(held)
 
     def drop(self, held: Held) -> None:
         """It is given back, or is not to be renewed any more."""
         for each in (held, *held.parts):
-            self._held.pop(each.name, None)
+            if self._held.get(each.name) is each:
+                del self._held[each.name]
 
-    def reaches(self, held: Held, key: bytes) -> bool:
-        """Whether the shard of this key is known to have something of the lease."""
-        return self._caller.shard_of(key) in self._shards_of(held)
+    def forget(self, part: Held) -> None:
+        """Its shard was only thought to have something of the lease."""
+        if part.whole is not None and part in part.whole.parts:
+            part.whole.parts.remove(part)
+            self.drop(part)
 
     def _shards_of(self, held: Held) -> frozenset[int]:
         return frozenset([self._caller.shard_of(each.key) for each in (held, *held.parts)])
@@ -148,21 +154,22 @@ class LeaseKeeper:
         named = (answer.header.shard, *answer.shards) if answer.shards else ()
         return all(self._caller.key_in(shard) is not None for shard in named)
 
-    def extend(self, held: Held, key: bytes) -> None:
-        """The shard of this key has something of the lease, too, as far as is known."""
+    def extend(self, held: Held, keys: Iterable[bytes]) -> None:
+        """The shards of these keys, one of each, may have something of the lease: for as long as `held` is believed."""
         whole = held.whole or held
-        if not self.reaches(whole, key):
-            part = Held(whole.id, key, whole.ttl, whole.on_lost, whole)
-            part.believed_until, part.renewed_at = whole.believed_until, self._clock.now() - whole.ttl * RENEWED_AT
-            whole.parts.append(part)
-            if whole.name in self._held:
-                self.keep(part)
+        known = self._shards_of(whole)
+        for key in keys:
+            if self._caller.shard_of(key) not in known:
+                part = Held(whole.id, key, whole.ttl, whole.on_lost, whole)
+                part.believed_until, part.renewed_at = held.believed_until, self._clock.now() - whole.ttl * RENEWED_AT
+                whole.parts.append(part)
+                if self._held.get(whole.name) is whole:
+                    self.keep(part)
 
-    def name_shards(self, held: Held, shards: Iterable[int]) -> None:
-        """These shards may have something of the lease, too."""
-        for shard in shards:
-            if (key := self._caller.key_in(shard)) is not None:
-                self.extend(held, key or SMALLEST_KEY)
+    def name_shards(self, held: Held, shards: Sequence[int]) -> None:
+        """The same of shards that the layout has, by their numbers."""
+        if shards:
+            self.extend(held, [self._caller.key_in(shard) or SMALLEST_KEY for shard in shards])
 
     async def close(self) -> None:
         """Renew nothing more."""
@@ -189,7 +196,7 @@ class LeaseKeeper:
             await self._caller.pause(now + AGAIN_S)
         now = self._clock.now()
         for held in due:
-            if held.name not in self._held:
+            if self._held.get(held.name) is not held:
                 continue
             if held.is_believed(now):
                 self._queue(held)
@@ -233,6 +240,8 @@ class LeaseKeeper:
             if now < held.due_at - held.ttl * RENEWED_AT * early:
                 break
             heappop(self._order)
+            if due and held is due[-1]:  # it was put in order twice
+                continue
             if not held.is_believed(now):
                 self._lose(held)
             elif held.in_use():
@@ -267,7 +276,6 @@ class LeaseKeeper:
         for held, left_ms in zip(due, reply.renew.remaining_ms, strict=False):
             if left_ms and self._caller.shard_of(held.key) == shard:
                 self.name_shards(held, others)
-                held.is_sure = True
                 held.renewed(now, left_ms / 1000)
             elif held.key == key and self._held.get(held.name) is held:  # else it was given back meanwhile
                 self._end(held)
@@ -275,11 +283,10 @@ class LeaseKeeper:
 
     def _end(self, held: Held) -> None:
         """A shard does not know it. Where it was only thought to, nothing is lost."""
-        if held.whole is not None and not held.is_sure:
-            held.whole.parts.remove(held)
-            self.drop(held)
-        else:
+        if held.is_sure:
             self._lose(held)
+        else:
+            self.forget(held)
 
     def _lose(self, held: Held) -> None:
         whole = held.whole or held

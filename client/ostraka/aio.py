@@ -241,7 +241,7 @@ class Client(Administration, Named):
         alone = prev or self._caller.shard_of(anchor) != self._caller.shard_of(raw_key)
         write = self._writer.write if alone else self._batcher.write
         leased = [] if lease is None else [(raw_key, lease)]
-        return put_result((await self._leasing.put(leased, lambda: write(command, anchor, seconds))).put)
+        return put_result((await self._leasing.put(leased, partial(write, command, anchor), seconds)).put)
 
     async def delete(
         self,
@@ -353,8 +353,8 @@ class Client(Administration, Named):
         key, seconds = routing_key(command.txn) or SMALLEST_KEY, self._seconds(timeout)
         if transaction.writes or fence is not None:
             write = fenced(fence, txn=command.txn)
-            send = partial(self._writer.write, write, lowest(key, write), seconds)
-            reply = await self._leasing.put([*transaction.leased()], send)
+            send = partial(self._writer.write, write, lowest(key, write))
+            reply = await self._leasing.put(transaction.leased(), send, seconds)
         else:
             reply = await self._caller.call(command.SerializeToString(), key, write=False, timeout=seconds)
         return transaction.read(reply.txn)

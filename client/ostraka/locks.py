@@ -299,12 +299,8 @@ class Lock:
         return (await self._leasing.write(command, self._name, timeout)).release.released
 
     async def _prolong(self, ttl_ms: int, *, add: bool) -> bool:
-        held = self._hold().held
-        if not await self._leasing.renew(held, ttl_ms, add=add):
+        if not await self._leasing.call().renew(self._hold().held, ttl_ms, add=add):
             raise LockNotOwnedError(f"lock {self.name!r} was lost: it cannot be extended")
-        if not add:
-            held.ttl = ttl_ms / 1000  # by which it is renewed from now on
-            self._leasing.keeper.renewed(held)
         return True
 
 

@@ -9,7 +9,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 from ostraka.aio import Client
-from ostraka.errors import OstrakaError
+from ostraka.clock import next_turn
+from ostraka.errors import NoSuchLease, OstrakaError
 from tests.client.fake_cluster import client_of
 from tests.client.lone_cluster import LoneCluster
 from tests.client.virtual_time import VirtualClock, virtual_time
@@ -135,3 +136,101 @@ async def test_a_key_with_a_time_of_its_own_goes_after_it_in_any_shard(clock: Vi
         assert await here.keys() == [b"a", b"z"]
         await here.pass_time(TTL_S)
         assert await here.keys() == []
+
+
+async def after_turns(turns, function, *arguments, **options):
+    for _ in range(turns):
+        await next_turn()
+    return await function(*arguments, **options)
+
+
+@virtual_time
+async def test_once_it_is_revoked_no_put_takes_effect_however_they_overlap(clock):
+    async with holding(clock) as here:
+        await here.client.put("z", "for good")
+        async with here.client.lease(ttl=TTL_S) as lease:
+            pass
+        await here.pass_time(1.0)
+        puts = [after_turns(turns, here.client.put, "z", "", lease=lease) for turns in range(100)]
+        assert {type(each) for each in await asyncio.gather(*puts, return_exceptions=True)} == {NoSuchLease}
+        assert await here.keys() == [b"z"]
+
+
+@virtual_time
+async def test_keys_go_together_though_one_came_late(clock):
+    async with holding(clock) as here:
+        lease = here.client.lease(ttl=TTL_S)
+        await lease.grant(renew=False)
+        await here.client.put("a", "", lease=lease)
+        await here.pass_time(TTL_S * 2 / 3)
+        await here.client.put("z", "", lease=lease.id)
+        while await here.keys() == [b"a", b"z"] and clock.now() < 3 * TTL_S:
+            await here.pass_time(0.1)
+        await here.pass_time(0.1)
+        assert await here.keys() == []
+
+
+@virtual_time
+async def test_it_can_be_entered_again_and_is_not_lost_in_between(clock):
+    async with holding(clock) as here:
+        lease = here.client.lease(ttl=TTL_S)
+        for _ in range(2):
+            async with lease:
+                await here.client.put("z", "", lease=lease)
+                await here.pass_time(2 * TTL_S)
+                assert await here.keys() == [b"z"]
+            await here.pass_time(2 * TTL_S)
+            assert not lease.lost
+
+
+@pytest.mark.parametrize("keys", [[b"z"], [b"a", b"z"]])
+def test_another_client_takes_it_over_by_its_id(keys):
+    @virtual_time
+    async def check(clock):
+        async with holding(clock) as here, client_of(here.cluster, clock, seed=2) as other:
+            lease = here.client.lease(ttl=TTL_S, near="z")
+            await lease.grant(renew=False)
+            for key in keys:
+                await here.client.put(key, "", lease=lease)
+            await here.pass_time(TTL_S * 0.8)
+            async with other.lease(4 * TTL_S, id=lease.id) as taken:
+                await here.pass_time(5 * TTL_S)
+                assert await here.keys() == keys and not taken.lost
+            assert await here.keys() == []
+
+    check()
+
+
+@pytest.mark.parametrize("turns", range(5, 120, 8))
+def test_wherever_a_put_is_given_up_later_keys_of_that_shard_are_kept_alive(turns):
+    @virtual_time
+    async def check(clock):
+        async with holding(clock) as here, here.client.lease(ttl=TTL_S) as lease:
+            await here.pass_time(0.5)
+            putting = asyncio.create_task(here.client.put("z", "", lease=lease))
+            await after_turns(turns, next_turn)
+            putting.cancel()
+            await here.pass_time(0.1)
+            assert await lease.renew()
+            await here.client.put("z", "", lease=lease.id)
+            await here.pass_time(2 * TTL_S)
+            assert await here.keys() == [b"z"] and not lease.lost
+
+    check()
+
+
+@pytest.mark.parametrize("shard", [1, 2])
+def test_a_first_put_into_a_shard_keeps_its_timeout_and_loses_no_lease(shard):
+    @virtual_time
+    async def check(clock):
+        async with holding(clock) as here, here.client.lease(ttl=TTL_S) as lease:
+            await here.pass_time(0.5)
+            away, began = here.cluster.node.groups.pop(shard), clock.now()
+            with pytest.raises(OstrakaError):
+                await here.client.put("z", "", lease=lease, timeout=0.3)
+            assert clock.now() - began < 0.4
+            await here.pass_time(2 * TTL_S * (shard == 2))
+            here.cluster.node.groups[shard] = away
+            assert not lease.lost
+
+    check()

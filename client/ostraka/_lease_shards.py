@@ -1,0 +1,166 @@
+"""A lease in several shards. Each has a copy that runs out by itself, and names other shards that may have one.
+
+Rule 1. Whoever renews or revokes a lease goes on in the shards that the answers name.
+Rule 2. A shard is named by a living copy before it is given its own. So wherever that is interrupted, there is no copy
+that the holder does not find, and none of a lease that had ended before.
+Rule 3. A new copy has the whole time to live, so the others are renewed with it: keys go together.
+Rule 4. A lease is brought only to a shard that has just refused a write for the lack of it. One that is out of reach is
+not named, or the lease would be lost with it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from math import floor
+
+from ostraka._batcher import Batcher
+from ostraka._caller import Caller
+from ostraka._codec import SMALLEST_KEY, ms_of
+from ostraka._lease_keeper import Held, LeaseKeeper
+from ostraka.clock import Clock
+from ostraka.errors import DeadlineExceeded, NoSuchLease, OutcomeUnknown
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.lease_pb2 import GrantRequest, LeasesRequest, RenewRequest, RenewResponse, RevokeRequest, RevokeResponse
+
+
+class LeaseCall:
+    """One call of a client about leases, in as many steps as their shards take, all within its timeout."""
+
+    def __init__(self, caller: Caller, batcher: Batcher, keeper: LeaseKeeper, clock: Clock, timeout: float) -> None:
+        self._caller = caller
+        self._batcher = batcher
+        self._keeper = keeper
+        self._clock = clock
+        self._timeout = timeout
+        self._deadline = clock.now() + timeout
+        self._has_begun = False
+
+    async def grant(self, held: Held) -> None:
+        """Begin a lease."""
+        sent_at = self._clock.now()
+        await self._grant(held, held.key)
+        held.renewed(sent_at, held.ttl)
+
+    async def renew(self, held: Held, ttl_ms: int = 0, *, add: bool = False) -> float:
+        """As RenewRequest says; the seconds left, 0 where it has ended."""
+        lefts, asked = list[float](), set[bytes]()
+        while each := next((each for each in (held, *held.parts) if each.key not in asked), None):
+            asked.add(each.key)
+            request, sent_at = RenewRequest(key=each.key, leases=[each.id], ttl_ms=ttl_ms, add=add), self._clock.now()
+            answer = (await self._write(Command(renew=request), each.key)).renew
+            await self._learn_shards(each, answer)
+            if (left := answer.remaining_ms[0] / 1000) or each.is_sure:
+                lefts.append(left)
+                each.ttl = each.ttl if add else ttl_ms / 1000 or each.ttl  # by which it is renewed from now on
+                each.renewed(sent_at, left)
+                self._keeper.renewed(each)
+            else:
+                self._keeper.forget(each)
+        return min(lefts)
+
+    async def revoke(self, held: Held) -> bool:
+        """End a lease; whether there was one."""
+        ended, failed, asked = list[bool](), list[BaseException](), set[bytes]()
+        while left := [each for each in (held, *held.parts) if each.key not in asked]:
+            asked.update(each.key for each in left)
+            for each in await asyncio.gather(*map(self._revoke, left), return_exceptions=True):
+                failed.append(each) if isinstance(each, BaseException) else ended.append(each)
+        if failed and ended:
+            why = f"lease {held.id} has ended in some shards, and in another: {failed[0]}"
+            raise OutcomeUnknown(why) from failed[0]
+        if failed:
+            raise failed[0]
+        return any(ended)
+
+    async def find(self, lease: int, on_lost: Callable[[], object] = lambda: None) -> Held | None:
+        """A lease that was granted elsewhere, with the shards that have it; None where none has."""
+        starts: Sequence[bytes] = ()
+        while starts != self._starts():
+            starts = self._starts()
+            ttls = await asyncio.gather(*(self._ttl_in(lease, key) for key in starts))
+            await self._caller.refresh(self._deadline, if_stale=any(ttls))
+        keys = [key for key, ttl in zip(starts, ttls, strict=True) if ttl]
+        if not keys:
+            return None
+        held = Held(lease, keys[0], max(ttls), on_lost)
+        self._keeper.extend(held, keys[1:])
+        return held
+
+    async def put(
+        self, leased: Sequence[tuple[bytes, Held | int]], write: Callable[[float], Awaitable[Reply]]
+    ) -> Reply:
+        """Do a write that puts these keys with these leases, of which those that were granted elsewhere are ids."""
+        starts: Sequence[bytes] = [SMALLEST_KEY]  # of the shards by which they were brought to their keys
+        while True:
+            try:
+                return await write(self._left())
+            except NoSuchLease:
+                if starts == self._starts():
+                    await self._caller.refresh(self._deadline)
+                if starts == self._starts():
+                    raise
+            starts = self._starts()
+            for key, lease in self._one_a_shard(leased):
+                if held := lease if isinstance(lease, Held) else await self.find(lease):
+                    await self._bring(held, key)
+
+    def _one_a_shard(self, leased: Iterable[tuple[bytes, Held | int]]) -> Iterable[tuple[bytes, Held | int]]:
+        return {(self._caller.shard_of(key), lease): (key, lease) for key, lease in leased}.values()
+
+    async def _bring(self, held: Held, key: bytes) -> None:
+        """Have the shard of this key know a lease, unless that has ended."""
+        shard = self._caller.shard_of(key)
+        if shard == self._caller.shard_of(held.key):
+            return
+        first = await self._name_shard(held, held.key, shard)
+        if not first.remaining_ms[0]:
+            return
+        if (granted_in := await self._grant(held, key)) != shard:  # it was split
+            await self._name_shard(held, held.key, granted_in)
+        await self._name_shard(held, key, first.header.shard)
+        if not await self.renew(held):
+            await self.revoke(Held(held.id, key, held.ttl, held.on_lost))
+
+    async def _grant(self, held: Held, key: bytes) -> int:
+        """In the shard of this key; the number of that shard."""
+        request = GrantRequest(key=key, lease=held.id, ttl_ms=ms_of(held.ttl))
+        return (await self._write(Command(grant=request), key)).grant.header.shard
+
+    async def _name_shard(self, held: Held, key: bytes, shard: int) -> RenewResponse:
+        """Tell the shard of this key that another has a copy: by a renewal that adds no time."""
+        request = RenewRequest(key=key, leases=[held.id], add=True, shards=[shard])
+        return (await self._write(Command(renew=request), key)).renew
+
+    async def _revoke(self, held: Held) -> bool:
+        answer = (await self._write(Command(revoke=RevokeRequest(key=held.key, lease=held.id)), held.key)).revoke
+        await self._learn_shards(held, answer)
+        return answer.revoked
+
+    async def _ttl_in(self, lease: int, key: bytes) -> float:
+        """Of the copy in the shard of this key; 0 where there is none."""
+        command = Command(leases=LeasesRequest(key=key, lease=lease))
+        reply = await self._caller.call(command.SerializeToString(), key, write=False, timeout=self._left())
+        return reply.leases.leases[0].ttl_ms / 1000 if reply.leases.leases else 0.0
+
+    async def _learn_shards(self, held: Held, answer: RenewResponse | RevokeResponse) -> None:
+        while not self._keeper.knows_shards(answer):  # the node that tells the layout may be behind
+            if not await self._caller.refresh(self._deadline):
+                raise OutcomeUnknown(f"lease {held.id} is in a new shard, too, which no node has told of in time")
+        self._keeper.name_shards(held, answer.shards)
+
+    async def _write(self, command: Command, key: bytes) -> Reply:
+        return await self._batcher.write(command, key, self._left())
+
+    def _starts(self) -> Sequence[bytes]:
+        return [start for start, _ in self._caller.parts(SMALLEST_KEY, None)]
+
+    def _left(self) -> float:
+        """The timeout of the next step, in whole tenths of a second: calls with the same one share a batch."""
+        if not self._has_begun:
+            self._has_begun = True
+            return self._timeout
+        left = self._deadline - self._clock.now()
+        if left <= 0:
+            raise DeadlineExceeded(f"the shards of a lease have not all answered in {self._timeout:g} s")
+        return floor(left * 10) / 10 or left
