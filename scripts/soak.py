@@ -151,8 +151,13 @@ PARTS = (
     ),
     Part(
         "simulation-locks",
-        "1,000 clusters whose clients lock, lease and elect: no invariant breaks, 2 % repeated alike",
+        "1,000 clusters whose clients lock, and write under their locks: no invariant breaks, 2 % repeated alike",
         (sys.executable, "-m", "tests.simulation", "--tier=locks", "--seeds=1000", "--publish", "--json"),
+    ),
+    Part(
+        "simulation-leases",
+        "200 clusters whose shards are split under locks and leases: no invariant breaks, 2 % repeated alike",
+        (sys.executable, "-m", "tests.simulation", "--tier=leases", "--seeds=200", "--publish", "--json"),
     ),
     Part(
         "simulation-spread",

@@ -26,7 +26,8 @@ class LockLoad:
     def __init__(self, plan, cluster):
         self._plan, self._cluster = plan, cluster
         self._stopped = False
-        self._names = [f"lock {number}" for number in range(1 + plan.keys // 20)]
+        self._guarded = {f"lock {number}": f"under lock {number}" for number in range(1 + plan.keys // 20)}
+        """The locks, and the key that is written under each."""
         self._true_clocks = not BENT & {injection.fault for injection in plan.injections}
         self._believed = defaultdict(list)
         """Of each lock, the objects of those who had it last."""
@@ -61,7 +62,7 @@ class LockLoad:
         return await self._use(client, random, writes=0)
 
     async def _use(self, client, random, writes):
-        name, ttl, patience = random.choice(self._names), random.choice(TTLS_S), random.choice(TIMEOUTS_S)
+        name, ttl, patience = random.choice(list(self._guarded)), random.choice(TTLS_S), random.choice(TIMEOUTS_S)
         renew = random.random() < 0.6  # else its later writes come when another one may have the lock
         lock = client.lock(name, ttl, blocking_timeout=patience, renew=renew, raise_on_release_error=False)
         try:
@@ -91,7 +92,7 @@ class LockLoad:
 
     async def _write(self, client, name, lock, random):
         before, token = self._written[name], lock.token
-        await client.put(f"under {name}", str(token), fence=(name, token), timeout=random.choice(TIMEOUTS_S))
+        await client.put(self._guarded[name], str(token), fence=(name, token), timeout=random.choice(TIMEOUTS_S))
         if token < before:
             self._violated("L3", f"{name}: a write with token {token} took effect after one with {before}")
         self._written[name] = max(token, self._written[name])

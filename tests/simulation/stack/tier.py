@@ -9,6 +9,7 @@ from tests.simulation.faults import Fault
 from tests.simulation.plan import draw_injections
 from tests.simulation.recorder import Recorder
 from tests.simulation.stack import plan as stack_plan
+from tests.simulation.stack.lease_load import LeaseLoad
 from tests.simulation.stack.live import Run
 from tests.simulation.stack.load import Load
 from tests.simulation.stack.lock_load import BENT, LockLoad
@@ -67,3 +68,18 @@ class LocksTier(StackTier):
         if seed % 4 == 0:
             return plan
         return replace(plan, injections=tuple(each for each in plan.injections if each.fault not in BENT))
+
+
+class LeasesTier(ShardsTier, LocksTier):
+    """Both: shards are split under clients that hold locks and leases."""
+
+    name = "leases"
+    load = LeaseLoad
+
+    def draw(self, seed: int, always: frozenset[Fault] = frozenset()) -> StackPlan:
+        """One of eight plans has nothing but splits: only then no lease may be lost."""
+        plan = super().draw(seed, always)
+        if seed % 8 != 1 or always:
+            return plan
+        splits = tuple(each for each in plan.injections if each.fault is Fault.SPLIT)
+        return replace(plan, lasting=frozenset(), injections=splits)
