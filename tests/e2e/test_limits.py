@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import subprocess
+from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import grpc
@@ -12,6 +14,7 @@ import pytest
 
 from ostraka.aio import Client
 from ostraka.errors import Overloaded
+from ostraka.v1.exchange_pb2 import ExchangeRequest
 from ostraka_server.config import Limits
 from tests.e2e.harness import SHARD, Cluster, configured, tool
 from tests.e2e.undisturbed import undisturbed
@@ -77,17 +80,24 @@ def test_a_disk_that_gets_full_refuses_writes_until_there_is_space(small_disk: P
         asyncio.run(fill(cluster))
 
 
+async def status_of_a_get(stream):
+    """OK where it is answered, and the stream stays open."""
+    frame = ExchangeRequest(calls=[{"id": 1, "command": {"get": {"key": b"any"}}}])
+    with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
+        await stream.write(frame.SerializeToString())
+        if await stream.read() is not grpc.aio.EOF:
+            return grpc.StatusCode.OK
+    return await stream.code()
+
+
 def test_streams_beyond_the_limit_are_refused_and_disturb_nobody(cluster: Cluster, tmp_path: Path) -> None:
     async def flood() -> None:
         async with undisturbed(cluster, tmp_path), grpc.aio.insecure_channel(cluster.endpoints[0]) as channel:
-            method: grpc.aio.StreamStreamMultiCallable[bytes, bytes] = channel.stream_stream(EXCHANGE)
-            streams = [method() for _ in range(1000)]
-            refused = [asyncio.create_task(stream.code()) for stream in streams]
-            done, open_streams = await asyncio.wait(refused, timeout=2.0)
-            assert {task.result() for task in done} == {grpc.StatusCode.RESOURCE_EXHAUSTED}
-            assert 0 < len(open_streams) <= Limits().streams_max
+            streams = [channel.stream_stream(EXCHANGE)() for _ in range(1000)]
+            statuses = Counter(await asyncio.gather(*map(status_of_a_get, streams)))
+            assert statuses.keys() == {grpc.StatusCode.OK, grpc.StatusCode.RESOURCE_EXHAUSTED}
+            assert statuses[grpc.StatusCode.OK] <= Limits().streams_max
             for stream in streams:
                 stream.cancel()
-            await asyncio.gather(*open_streams, return_exceptions=True)
 
     asyncio.run(flood())

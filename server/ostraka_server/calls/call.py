@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, cast
 
+from ostraka.errors import Status
 from ostraka.v1.common_pb2 import LINEARIZABLE
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls import refusals
@@ -99,7 +100,7 @@ class Call:
         self.deadline = self.waits_until = deadline
         self.forwarded = forwarded
         self.is_shared = forwarded and kind == "puts" and not parsed.client
-        """Whether a node has made it of the calls of several callers: it is refused rather than kept waiting."""
+        """Whether it stands for several callers, who can each ask again: it is refused rather than kept waiting."""
         self.is_spread = False
         """Whether what it names is in several shards, as far as is known here."""
         self.is_answered = False
@@ -172,6 +173,11 @@ class Call:
         if self._ended is not None:
             self._ended(self, reply)
         self._answer(reply)
+
+
+def divides(reply: Reply) -> bool:
+    """Whether the callers of a shared command try again after this reply, each by itself."""
+    return reply.error.detail.surely_not_done and reply.error.code != Status.RESOURCE_EXHAUSTED
 
 
 def _part(command: Command) -> Part:

@@ -213,11 +213,6 @@ def must_wait() -> Reply:
     return _failure(Status.UNAVAILABLE, "it would have to wait for a leader or a claim: send each by itself", detail)
 
 
-def divides(reply: Reply) -> bool:
-    """Whether the callers of a shared command try again after this reply, each by itself."""
-    return reply.error.detail.surely_not_done and reply.error.code != Status.RESOURCE_EXHAUSTED
-
-
 def deposed(message: str) -> Reply:
     """Whoever coordinates a transaction over several shards has to try again."""
     return _failure(Status.ABORTED, message, ErrorDetail(reason=Reason.NOT_LEADER, surely_not_done=True))

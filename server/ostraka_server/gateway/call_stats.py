@@ -7,8 +7,7 @@ from itertools import repeat
 
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka_server.calls.call import MANY, Call
-from ostraka_server.calls.refusals import divides
+from ostraka_server.calls.call import MANY, Call, divides
 from ostraka_server.metrics.histogram import seconds
 
 OPERATIONS = tuple(

@@ -10,7 +10,7 @@ as the SDK's do.
 2. Only calls whose deadlines differ by `HELD_SHARE` of their time at most share a command, which has the earliest. So
    no put is begun after its own.
 3. A shared command waits neither for a leader nor for a claim. Then, and where it is refused, which may be meant for
-   one call only, each is carried out by itself (`refusals.divides`). Any other error is true of each of them.
+   one call only, each is carried out by itself (`divides`). Any other error is true of each of them.
 """
 
 from __future__ import annotations
@@ -27,8 +27,7 @@ from ostraka.clock import Clock, Timer
 from ostraka.v1.common_pb2 import KeyValue
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import GetRequest, GetResponse, PutRequest, PutResponse
-from ostraka_server.calls.call import Call
-from ostraka_server.calls.refusals import divides
+from ostraka_server.calls.call import Call, divides
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.rpc.errors import refuse
 
