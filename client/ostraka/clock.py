@@ -69,7 +69,10 @@ class BootClock:
 
 
 class _Alarm:
-    """Rings when the time has come. The loop's own timers may fire before: uvloop's by up to a millisecond."""
+    """Rings when the time has come. The loop's own timers may fire before: uvloop's by up to a millisecond.
+
+    It lets go of its callback once that is called or cancelled. Whoever keeps the alarm would else be in a cycle with
+    it, and stay in memory with all that it holds until the collector runs."""
 
     __slots__ = ("_callback", "_clock", "_loop", "_timer", "_when")
 
@@ -82,13 +85,19 @@ class _Alarm:
 
     def cancel(self) -> None:
         self._timer.cancel()
+        self._callback = _nothing
 
     def _fire(self) -> None:
         left = self._when - self._clock.now()
         if left > 0:
             self._timer = self._loop.call_later(left, self._fire)
         else:
-            self._callback()
+            callback, self._callback = self._callback, _nothing
+            callback()
+
+
+def _nothing() -> None:
+    pass
 
 
 def cpu_seconds() -> float:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import weakref
 from functools import partial
 
 import pytest
@@ -47,3 +48,19 @@ def test_a_cancelled_call_does_not_come_after_it_was_put_off():
 
     with asyncio.Runner(loop_factory=HastyLoop) as runner:
         runner.run(main())
+
+
+@pytest.mark.parametrize("is_cancelled", [True, False])
+def test_an_alarm_that_is_over_does_not_keep_its_callback(is_cancelled):
+    async def main():
+        clock, rang = BootClock(), asyncio.Event()
+        callback = partial(rang.set)
+        alarm, kept = clock.call_at(clock.now(), callback), weakref.ref(callback)
+        del callback
+        if is_cancelled:
+            alarm.cancel()
+        else:
+            await rang.wait()
+        assert kept() is None
+
+    asyncio.run(main())
