@@ -80,7 +80,7 @@ def _unary_requests() -> list[type[Message]]:
 
 
 def _unary(kind: type[Message]) -> Decoder:
-    """A request of its own, as the interceptor reads it; what is in it is a command's affair."""
+    """A request of its own, as `RpcCounter` reads it; what is in it is a command's affair."""
     parse = lenient(kind.FromString)
 
     def decode(data: bytes) -> None:

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
 import grpc
 
+from ostraka_server.rpc.handlers import add_wrapped
+
 
 @asynccontextmanager
-async def serving(
-    add: Callable[[grpc.aio.Server], object], interceptors: Sequence[grpc.aio.ServerInterceptor] = ()
-) -> AsyncIterator[str]:
+async def serving(add: Callable[[grpc.aio.Server], object], *wrappers) -> AsyncIterator[str]:
     """Its address. `add` adds the services."""
-    server = grpc.aio.server(interceptors=interceptors)
-    add(server)
+    server = grpc.aio.server()
+    add_wrapped(server, add, wrappers)
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     try:

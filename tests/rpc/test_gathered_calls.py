@@ -112,11 +112,11 @@ async def test_an_error_is_every_callers(clock: VirtualClock) -> None:
     assert all(context.detail.reason == Reason.DEADLINE for context in contexts)
 
 
-async def crowded(clock: VirtualClock, cpu: float) -> tuple[Entrance, KvService]:
+async def crowded(clock: VirtualClock, cpu: float, callers=MANY) -> tuple[Entrance, KvService]:
     """A node whose latest command was shared by many, and took a while."""
     entrance, _ = leading(clock)
     kv = KvService(entrance.gateway, clock, lambda: cpu)
-    puts = putting(kv, *[b"a"] * MANY)
+    puts = putting(kv, *[b"a"] * callers)
     await clock.sleep(HELD_S / 2)
     await carry_out(entrance)
     assert all(put.done() for put in puts)
@@ -126,7 +126,7 @@ async def crowded(clock: VirtualClock, cpu: float) -> tuple[Entrance, KvService]
 @virtual_time
 async def test_calls_that_keep_coming_gather_on_a_busy_node_for_a_bounded_time(clock):
     for cpu, remaining_s, held_s in ((1.0, None, HELD_S), (1.0, 0.2, HELD_SHARE * 0.2), (0.3, None, 0.0)):
-        entrance, kv = await crowded(clock, cpu)
+        entrance, kv = await crowded(clock, cpu, callers=100)
         began, puts = clock.now(), []
         while not entrance.gateway.in_flight:
             puts += putting(kv, b"b", remaining_s=remaining_s)
@@ -135,6 +135,18 @@ async def test_calls_that_keep_coming_gather_on_a_busy_node_for_a_bounded_time(c
         for put in puts:
             put.cancel()
         await turns()
+
+
+@virtual_time
+async def test_calls_leave_as_soon_as_all_who_were_answered_are_back(clock):
+    entrance, kv = await crowded(clock, 1.0)
+    puts = []
+    for _ in range(MANY):
+        assert entrance.gateway.in_flight == 0
+        puts += putting(kv, b"b")
+        await turns()
+    await carry_out(entrance)
+    assert all(put.done() for put in puts)
 
 
 @virtual_time

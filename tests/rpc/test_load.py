@@ -6,14 +6,15 @@ import asyncio
 import json
 from collections.abc import Callable
 from contextlib import AsyncExitStack
+from types import SimpleNamespace
 
 import grpc
 import pytest
 
 from ostraka.clock import BootClock
 from ostraka.v1.load_pb2 import LoadReport, LoadReportRequest
-from ostraka_server.rpc.interceptor import CountingInterceptor
-from ostraka_server.rpc.load import SERVICE, LoadService
+from ostraka_server.rpc.counting import RpcCounter
+from ostraka_server.rpc.load import SERVICE, TRAILER, TRAILERS_MAX, LoadService, Trailers
 from tests.rpc.cluster import ManualClock
 from tests.rpc.loads import SteadyLoad
 from tests.rpc.serving import serving
@@ -39,11 +40,11 @@ def adding(load: SteadyLoad) -> Callable[[grpc.aio.Server], None]:
 
 async def shares(config: dict[str, object], calls: int = 600) -> list[float]:
     """Of three nodes, as busy as `UTILIZATIONS` say, when a channel picks by its own policy."""
-    counting = [CountingInterceptor(ManualClock(), SteadyLoad(each)) for each in UTILIZATIONS]
+    counting = [RpcCounter(ManualClock(), SteadyLoad(each)) for each in UTILIZATIONS]
     async with AsyncExitStack() as stack:
         addresses = [
-            await stack.enter_async_context(serving(adding(SteadyLoad(utilization)), [interceptor]))
-            for utilization, interceptor in zip(UTILIZATIONS, counting, strict=True)
+            await stack.enter_async_context(serving(adding(SteadyLoad(utilization)), counter.wrap))
+            for utilization, counter in zip(UTILIZATIONS, counting, strict=True)
         ]
         options = [("grpc.service_config", json.dumps({"loadBalancingConfig": [{"weighted_round_robin": config}]}))]
         channel = await stack.enter_async_context(
@@ -94,3 +95,13 @@ def test_reports_are_streamed_as_often_as_is_wanted() -> None:
             stream.cancel()
 
     asyncio.run(scenario())
+
+
+def test_each_report_is_in_the_trailers_of_a_bounded_number_of_calls():
+    load = SteadyLoad()
+    trailers = Trailers(load)
+    for load.number, load.utilization in ((1, 0.25), (2, 0.5)):
+        told = []
+        for _ in range(2 * TRAILERS_MAX):
+            trailers.add_to(SimpleNamespace(set_trailing_metadata=told.extend))
+        assert told == [(TRAILER, load.report())] * TRAILERS_MAX

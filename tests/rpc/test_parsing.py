@@ -15,8 +15,8 @@ from ostraka.v1.kv_pb2_grpc import add_KVServicer_to_server
 from ostraka_server.config import Limits
 from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.rpc.counting import RpcCounter
 from ostraka_server.rpc.exchange_service import ExchangeService
-from ostraka_server.rpc.interceptor import CountingInterceptor
 from ostraka_server.rpc.kv_service import KvService
 from tests.rpc.cluster import ManualClock
 from tests.rpc.loads import SteadyLoad
@@ -38,7 +38,7 @@ def test_malformed_requests_are_refused_by_name(caplog: pytest.LogCaptureFixture
             )
 
         async with (
-            serving(add, [CountingInterceptor(ManualClock(), SteadyLoad())]) as address,
+            serving(add, RpcCounter(ManualClock(), SteadyLoad()).wrap) as address,
             grpc.aio.insecure_channel(address) as channel,
         ):
             for method, expected in (

@@ -40,16 +40,16 @@ class Echo:
             await self.free.wait()
         return request
 
-    def handler(self) -> grpc.GenericRpcHandler:
-        method: grpc.RpcMethodHandler[bytes, bytes] = grpc.unary_unary_rpc_method_handler(self.echo)
-        return grpc.method_handlers_generic_handler("test.Echo", {"Echo": method})
+    def add_to(self, server):
+        methods = {"Echo": grpc.unary_unary_rpc_method_handler(self.echo)}
+        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("test.Echo", methods),))
 
 
 @asynccontextmanager
 async def serving(limits: Limits) -> AsyncIterator[tuple[Address, Echo]]:
     """A server with these limits."""
-    server, echo = new_server(limits, ()), Echo()
-    server.add_generic_rpc_handlers((echo.handler(),))
+    echo = Echo()
+    server = new_server(limits, echo.add_to)
     address = listen(server, Address("127.0.0.1", 0))
     await server.start()
     try:
@@ -184,7 +184,7 @@ async def test_a_client_that_keeps_pinging_is_cut_off() -> None:
 @run
 async def test_a_port_in_use_is_named_with_the_remedy() -> None:
     async with serving(Limits()) as (address, _):
-        server = new_server(Limits(), ())
+        server = new_server(Limits(), Echo().add_to)
         with pytest.raises(PortTaken, match=rf"{address}.*set listen_client"):
             listen(server, address)
         await server.stop(None)
@@ -204,7 +204,7 @@ def two_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_a_server_listens_on_all_that_a_name_stands_for(two_addresses: None) -> None:
     async def test() -> None:
-        server = new_server(Limits(), ())
+        server = new_server(Limits(), Echo().add_to)
         address = listen(server, Address("both", 0))
         await server.start()
         for host in ("127.0.0.1", "127.0.0.2"):
@@ -218,7 +218,7 @@ def test_a_server_listens_on_all_that_a_name_stands_for(two_addresses: None) -> 
 def test_a_name_is_refused_where_one_of_its_addresses_is_taken(two_addresses: None) -> None:
     async def test() -> None:
         with socket.create_server(("127.0.0.2", 0)) as other:
-            server = new_server(Limits(), ())
+            server = new_server(Limits(), Echo().add_to)
             address = Address("both", other.getsockname()[1])
             with pytest.raises(PortTaken, match=f"cannot listen on {address}"):
                 listen(server, address)
@@ -229,7 +229,7 @@ def test_a_name_is_refused_where_one_of_its_addresses_is_taken(two_addresses: No
 
 def test_an_address_that_is_not_this_machines_is_named() -> None:
     async def test() -> None:
-        server = new_server(Limits(), ())
+        server = new_server(Limits(), Echo().add_to)
         with pytest.raises(PortTaken, match=r"cannot listen on 192\.0\.2\.1"):
             listen(server, Address("192.0.2.1", 0))
         await server.stop(None)

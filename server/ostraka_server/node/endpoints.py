@@ -19,8 +19,8 @@ from ostraka_server.node.overview import Overview
 from ostraka_server.node.replicas import Replicas
 from ostraka_server.rpc import server as rpc_server
 from ostraka_server.rpc.channelz import channelz_server
+from ostraka_server.rpc.counting import RpcCounter
 from ostraka_server.rpc.health import Health
-from ostraka_server.rpc.interceptor import CountingInterceptor
 from ostraka_server.rpc.load import LoadService
 from ostraka_server.rpc.services import SERVICES, add_services
 from ostraka_server.tls.certificates import Certificates
@@ -36,8 +36,21 @@ class MachinePorts:
         clock = BootClock()
         self._node = node
         self._health = Health(SERVICES)
-        self._rpcs = CountingInterceptor(clock, node.load)
-        self._servers = [rpc_server.new_server(node.config.limits, (self._rpcs,))]
+        self._rpcs = RpcCounter(clock, node.load)
+        services = node.services
+        add = partial(
+            add_services,
+            kv=services.kv,
+            lease=services.lease,
+            lock=services.lock,
+            session=services.session,
+            exchange=services.exchange,
+            cluster=services.cluster,
+            health=self._health,
+            load=LoadService(node.load, clock),
+            reflection=node.config.reflection,
+        )
+        self._servers = [rpc_server.new_server(node.config.limits, add, self._rpcs.wrap)]
         """For clients, and beside it, where it is asked for, channelz."""
         self._metrics = Metrics()
         metric_definitions.show_edges(
@@ -67,19 +80,7 @@ class MachinePorts:
         self._http = HttpServer(shown, clock, certificates.http if certificates else None)
 
     async def open(self) -> None:
-        config, services, (main,) = self._node.config, self._node.services, self._servers
-        add_services(
-            main,
-            kv=services.kv,
-            lease=services.lease,
-            lock=services.lock,
-            session=services.session,
-            exchange=services.exchange,
-            cluster=services.cluster,
-            health=self._health,
-            load=LoadService(self._node.load, BootClock()),
-            reflection=config.reflection,
-        )
+        config, (main,) = self._node.config, self._servers
         client = rpc_server.listen(main, config.listen_client, certificates=self._certificates)
         try:
             replica = await self._node.peers.listen(config.listen_replica)

@@ -30,9 +30,9 @@ from ostraka_server.replication.hosted_group import HostedGroup
 from ostraka_server.replication.reclaimer import Reclaimer
 from ostraka_server.replication.snapshots.sink import SnapshotSink
 from ostraka_server.replication.snapshots.source import SnapshotSource
+from ostraka_server.rpc.counting import Rpcs
 from ostraka_server.rpc.errors import code_name
 from ostraka_server.rpc.exchange_service import ExchangeService
-from ostraka_server.rpc.interceptor import Rpcs
 from ostraka_server.storage.disk_reserve import DiskReserve
 from ostraka_server.tls.certificates import Certificates
 from ostraka_server.transactions.coordinator import Coordinator

@@ -7,8 +7,9 @@ their address, it would be open to everyone as soon as a proxy on this machine c
 from __future__ import annotations
 
 import grpc
-from grpc_channelz.v1.channelz import add_channelz_servicer
+from grpc_channelz.v1.channelz import aio
 from grpc_channelz.v1.channelz_pb2 import DESCRIPTOR
+from grpc_channelz.v1.channelz_pb2_grpc import add_ChannelzServicer_to_server
 
 from ostraka_server.config import Address, Limits
 from ostraka_server.rpc.reflection import add_reflection
@@ -20,8 +21,11 @@ def channelz_server(limits: Limits, address: Address, *, reflection: bool) -> tu
 
     Raises PortTaken. `address` is of the loopback network: `Config` takes no other.
     """
-    server = new_server(limits, ())
-    add_channelz_servicer(server)
-    if reflection:
-        add_reflection(server, (DESCRIPTOR,))
+
+    def add(server: grpc.aio.Server) -> None:
+        add_ChannelzServicer_to_server(aio.ChannelzServicer(), server)
+        if reflection:
+            add_reflection(server, (DESCRIPTOR,))
+
+    server = new_server(limits, add)
     return server, listen(server, address, "listen_channelz")

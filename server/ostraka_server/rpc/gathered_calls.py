@@ -4,9 +4,10 @@ A command costs about the same whatever is in it. So callers without the SDK, ea
 as the SDK's do.
 
 1. A call waits for the end of its turn of the loop, and for the command that left last. Where `MANY` come together it
-   also waits while more keep coming: grpcio hands over one call at a time, however many wait inside it. That spares the
-   processor at the cost of time, so only a `BUSY` node does it, for `GATHERED_FOR` times as long as a command takes. A
-   single caller never waits, and nobody for longer than `HELD_S` or `HELD_SHARE` of its time.
+   also waits while more keep coming, until as many have come as were answered before: grpcio hands over one call at a
+   time, however many wait inside it. That spares the processor at the cost of time, so only a `BUSY` node does it, for
+   `GATHERED_FOR` times as long as a command takes. A single caller never waits, and nobody for longer than `HELD_S` or
+   `HELD_SHARE` of its time.
 2. Only calls whose deadlines differ by `HELD_SHARE` of their time at most share a command, which has the earliest. So
    no put is begun after its own.
 3. A shared command waits neither for a leader nor for a claim. Then, and where it is refused, which may be meant for
@@ -102,6 +103,8 @@ class GatheredCalls(Generic[Request, Response]):
         """By shard, the command that left last, while it is under way."""
         self._shared_by = 0
         """Calls in the latest command."""
+        self._expected = 0
+        """Callers who were answered, and are likely to ask again."""
         self._takes_s = 0.0
         """A command, on average lately."""
 
@@ -119,6 +122,7 @@ class GatheredCalls(Generic[Request, Response]):
         caller = _Caller(request, self._clock.now() + seconds, loop.create_future())
         batch.callers.append(caller)
         batch.held_s = min(batch.held_s, HELD_SHARE * seconds)
+        self._count_arrival()
         try:
             response: Response | Reply = await caller.answer
         except asyncio.CancelledError:
@@ -130,6 +134,14 @@ class GatheredCalls(Generic[Request, Response]):
         if isinstance(response, Reply):
             await refuse(context, response.error)
         return response
+
+    def _count_arrival(self) -> None:
+        if self._expected:
+            self._expected -= 1
+            if not self._expected:
+                for shard, batch in self._growing.items():
+                    if batch.held is not None:
+                        asyncio.get_running_loop().call_soon(self._flush, shard, batch)
 
     def _flush(self, shard: int, batch: _Batch[Request]) -> None:
         """Send it, or look again later (rule 1)."""
@@ -148,13 +160,13 @@ class GatheredCalls(Generic[Request, Response]):
         if shard in self._latest:
             return HELD_S
         calls = len(batch.callers)
-        keep_coming = calls > batch.seen and max(calls, self._shared_by) >= MANY
+        keep_coming = self._expected and calls > batch.seen and max(calls, self._shared_by) >= MANY
         return GATHERED_FOR * self._takes_s if keep_coming and self._cpu() >= BUSY else 0.0
 
     def _release(self, shard: int, batch: _Batch[Request]) -> None:
         """No more calls for this one."""
         del self._growing[shard]
-        self._shared_by = len(batch.callers)
+        self._shared_by, self._expected = len(batch.callers), 0
         if batch.held is not None:
             batch.held.cancel()
         left, now = batch.callers, self._clock.now()
@@ -190,6 +202,7 @@ class GatheredCalls(Generic[Request, Response]):
         self._takes_s += (min(HELD_S, self._clock.now() - sent_at) - self._takes_s) / 4
         if shard in self._latest and self._latest[shard].is_answered:
             del self._latest[shard]
+        self._expected += len(callers)
         if (following := self._growing.get(shard)) is not None and following.held is not None:
             following.seen = 0
             self._flush(shard, following)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from operator import attrgetter
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, cast
 
 import grpc
 
@@ -18,6 +18,44 @@ _SHAPES: Mapping[tuple[bool, bool], tuple[str, Callable[[Handler], Any], Callabl
     (True, True): ("bidi_stream", attrgetter("stream_stream"), grpc.stream_stream_rpc_method_handler),
 }
 """By whether requests and whether responses are streams: its name, the behavior in a handler, how to make one."""
+
+
+Wrapper: TypeAlias = Callable[[str, Handler], Handler]
+"""Gives the handler that serves a method, `/package.Service/Method`, in place of its own."""
+
+
+def add_wrapped(server: grpc.aio.Server, add: Callable[[grpc.aio.Server], object], wrappers: Sequence[Wrapper]) -> None:
+    """Serve what `add` adds to a server, within these wrappers, the innermost first. Each method is wrapped once, when
+    it is first called: interceptors would cost every call."""
+    methods = _Methods(wrappers)
+    add(cast(grpc.aio.Server, methods))
+    server.add_generic_rpc_handlers((methods,))
+
+
+class _Methods(grpc.GenericRpcHandler):
+    """Takes services as a server does."""
+
+    def __init__(self, wrappers: Sequence[Wrapper]) -> None:
+        self._wrappers = wrappers
+        self._services: list[grpc.GenericRpcHandler] = []
+        self._wrapped: dict[str, Handler] = {}
+
+    def add_generic_rpc_handlers(self, services: Iterable[grpc.GenericRpcHandler]) -> None:
+        self._services.extend(services)
+
+    def add_registered_method_handlers(self, service: str, handlers: Mapping[str, Handler]) -> None:
+        """Generated code adds each service in both ways."""
+
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> Handler | None:
+        return self._wrapped.get(handler_call_details.method) or self._wrap(handler_call_details)
+
+    def _wrap(self, details: grpc.HandlerCallDetails) -> Handler | None:
+        handler = next(filter(None, (each.service(details) for each in self._services)), None)
+        if handler is not None:
+            for wrap in self._wrappers:
+                handler = wrap(details.method, handler)
+            self._wrapped[details.method] = handler
+        return handler
 
 
 def kind_of(handler: Handler) -> str:

@@ -13,6 +13,8 @@ from ostraka.clock import Clock
 from ostraka.v1.load_pb2 import LoadReportRequest
 
 TRAILER = "endpoint-load-metrics-bin"
+TRAILERS_MAX = 50
+"""Calls that carry the same report. To send it with every call would cost a busy node a tenth of its rate."""
 SERVICE = "xds.service.orca.v3.OpenRcaService"
 INTERVAL_MIN_S, INTERVAL_S, INTERVAL_MAX_S = 0.1, 1.0, 60.0
 """Between two reports of a stream: at least, where the client does not say, and at most."""
@@ -27,6 +29,23 @@ class Load(Protocol):
 
     def report(self) -> bytes:
         """A serialised `LoadReport`."""
+
+
+class Trailers:
+    """Each report goes into the trailers of the calls that end first after it was made."""
+
+    def __init__(self, load: Load) -> None:
+        self._load = load
+        self._number = self._told = 0
+
+    def add_to(self, context: grpc.aio.ServicerContext[Any, Any]) -> None:
+        """Of a unary call that is about to be answered."""
+        report = self._load.report()
+        if self._load.number != self._number:
+            self._number, self._told = self._load.number, 0
+        if self._told < TRAILERS_MAX:
+            self._told += 1
+            context.set_trailing_metadata(((TRAILER, report),))
 
 
 class LoadService:

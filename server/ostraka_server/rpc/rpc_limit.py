@@ -3,33 +3,24 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from typing import Any
-
-import grpc
 
 from ostraka_server.calls import refusals
 from ostraka_server.rpc.errors import refuse
 from ostraka_server.rpc.handlers import Context, Handler, replaced
 
 
-class RpcLimit(grpc.aio.ServerInterceptor):
+class RpcLimit:
     """Refuses what goes beyond `rpcs_max`."""
 
     def __init__(self, rpcs_max: int) -> None:
         self._rpcs_max = rpcs_max
         self._running = 0
-        self._handlers: dict[str, Handler] = {}
 
-    async def intercept_service(
-        self,
-        continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Handler | None]],
-        handler_call_details: grpc.HandlerCallDetails,
-    ) -> Handler | None:
-        limited = self._handlers.get(handler_call_details.method)
-        if limited is None and (handler := await continuation(handler_call_details)) is not None:
-            limited = self._handlers[handler_call_details.method] = replaced(handler, self._limited)
-        return limited
+    def wrap(self, method: str, handler: Handler) -> Handler:
+        """A `Wrapper`."""
+        return replaced(handler, self._limited)
 
     def _limited(self, inner: Callable[..., Any]) -> Callable[..., Any]:
         async def answer(request: Any, context: Context) -> Any:

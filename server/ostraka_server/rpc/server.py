@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import errno
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable
 
 import grpc
 
 from ostraka.tls import MadeOfFiles, Tls
 from ostraka_server.config import Address, Limits
+from ostraka_server.rpc.handlers import Wrapper, add_wrapped
 from ostraka_server.rpc.rpc_limit import RpcLimit
 from ostraka_server.tls.certificates import Certificates
 
@@ -34,10 +35,9 @@ class PortTaken(Exception):
     """The address cannot be listened on: the message names it, the reason and the remedy."""
 
 
-def new_server(limits: Limits, interceptors: Sequence[grpc.aio.ServerInterceptor]) -> grpc.aio.Server:
-    """A server without services or ports."""
-    return grpc.aio.server(
-        interceptors=(*interceptors, RpcLimit(limits.rpcs_max)),
+def new_server(limits: Limits, add: Callable[[grpc.aio.Server], object], *wrappers: Wrapper) -> grpc.aio.Server:
+    """A server without ports. `add` adds its services; `wrappers` also see the calls that `rpcs_max` refuses."""
+    server = grpc.aio.server(
         options=[
             ("grpc.so_reuseport", 0),  # else a second node on the same port would silently take half of the calls
             ("grpc.max_receive_message_length", limits.request_bytes_max),
@@ -62,6 +62,8 @@ def new_server(limits: Limits, interceptors: Sequence[grpc.aio.ServerInterceptor
             ("grpc.http2.max_ping_strikes", PING_STRIKES_MAX),
         ],
     )
+    add_wrapped(server, add, (RpcLimit(limits.rpcs_max).wrap, *wrappers))
+    return server
 
 
 def _credentials(certificates: Certificates) -> grpc.ServerCredentials:

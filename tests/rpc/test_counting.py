@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
-from ostraka_server.rpc.interceptor import CountingInterceptor, Rpcs
+from ostraka_server.rpc.counting import RpcCounter, Rpcs
 from tests.rpc.cluster import ManualClock
 from tests.rpc.loads import SteadyLoad
 from tests.rpc.serving import serving
@@ -24,7 +24,7 @@ class Service:
 
     def __init__(self) -> None:
         self._clock = ManualClock()
-        self.interceptor = CountingInterceptor(self._clock, SteadyLoad())
+        self.counter = RpcCounter(self._clock, SteadyLoad())
         self.entered = asyncio.Event()
         self.ended = asyncio.Event()
 
@@ -109,11 +109,11 @@ def counted(test: Callable[[grpc.aio.Channel, Service], Awaitable[None]]) -> dic
         server.add_generic_rpc_handlers((service.handler(),))
 
     async def main() -> None:
-        async with serving(add, [service.interceptor]) as address, grpc.aio.insecure_channel(address) as channel:
+        async with serving(add, service.counter.wrap) as address, grpc.aio.insecure_channel(address) as channel:
             await test(channel, service)
 
     asyncio.run(main())
-    return {name.removeprefix("/test.Service/"): rpcs for name, rpcs in service.interceptor.methods.items()}
+    return {name.removeprefix("/test.Service/"): rpcs for name, rpcs in service.counter.methods.items()}
 
 
 @pytest.mark.parametrize("method", KINDS)
@@ -163,7 +163,7 @@ def test_an_rpc_under_way_is_started_and_not_handled() -> None:
     async def test(channel: grpc.aio.Channel, service: Service) -> None:
         call = begin(channel, "Unary", b"wait")
         await service.entered.wait()
-        (rpcs,) = service.interceptor.methods.values()
+        (rpcs,) = service.counter.methods.values()
         assert (rpcs.started, rpcs.handled) == (1, {})
         call.cancel()
 

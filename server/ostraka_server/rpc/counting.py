@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any
 
 import grpc
@@ -17,7 +17,7 @@ from ostraka.clock import Clock, next_turn
 from ostraka_server.metrics.histogram import seconds
 from ostraka_server.rpc.errors import refuse
 from ostraka_server.rpc.handlers import Context, Handler, kind_of, replaced, seconds_left
-from ostraka_server.rpc.load import TRAILER, Load
+from ostraka_server.rpc.load import Load, Trailers
 from ostraka_server.rpc.parsing import Malformed, lenient
 
 
@@ -34,37 +34,22 @@ class Rpcs:
         """From the handler's start to its end."""
 
 
-class CountingInterceptor(grpc.aio.ServerInterceptor):
+class RpcCounter:
     """Counts the RPCs of methods that exist: what a client asks for beside them leaves no trace."""
 
     def __init__(self, clock: Clock, load: Load) -> None:
         """`load` goes into the trailers of unary calls."""
         self._clock = clock
-        self._load = load
+        self._trailers = Trailers(load)
         self._methods: dict[str, Rpcs] = {}
-        self._handlers: dict[str, Handler] = {}
 
     @property
     def methods(self) -> Mapping[str, Rpcs]:
         """By `/package.Service/Method`, as soon as one was called."""
         return self._methods
 
-    async def intercept_service(
-        self,
-        continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Handler | None]],
-        handler_call_details: grpc.HandlerCallDetails,
-    ) -> Handler | None:
-        method = handler_call_details.method
-        counting = self._handlers.get(method)
-        if counting is not None:
-            return counting
-        handler = await continuation(handler_call_details)
-        if handler is None:  # there is no such method
-            return None
-        counting = self._handlers[method] = self._counting(method, handler)
-        return counting
-
-    def _counting(self, method: str, handler: Handler) -> Handler:
+    def wrap(self, method: str, handler: Handler) -> Handler:
+        """A `Wrapper`."""
         rpcs = self._methods[method] = Rpcs(kind_of(handler))
 
         def around(inner: Callable[..., Any]) -> Callable[..., Any]:
@@ -76,7 +61,7 @@ class CountingInterceptor(grpc.aio.ServerInterceptor):
                     if handler.request_streaming:
                         await next_turn()  # where the client gave up, the handler read its end, and hears only now why
                     elif not handler.response_streaming:
-                        context.set_trailing_metadata(((TRAILER, self._load.report()),))
+                        self._trailers.add_to(context)
                     return response
 
             async def stream(request: Any, context: Context) -> AsyncIterator[Any]:
