@@ -6,9 +6,10 @@ an answer. So calls that are made at the same time share that cost.
 Rules:
 1. A call waits for the end of its turn of the loop. Where there are several shards it also waits while other batches
    are under way, unless its own is full or far larger: callers who are answered by many shards would else ask at ever
-   more moments, until each is in a batch of its own. It waits for a fraction of its time at most (`HELD_S`,
-   `HELD_SHARE`), and for no batch that has been under way for longer.
+   more moments, until each is in a batch of its own. It waits for `HELD_SHARE` of its time at most, and for no
+   batch that seems to hang: that takes over `HELD_S`, and `HELD_TIMES` as long as quick ones have lately.
    Batches that leave together also share messages, turns and syncs of the nodes.
+   A call that stays alone is sent by its caller's own task.
 2. The calls of a batch share what becomes of its command: an error is true of each of them.
 3. A refusal may be meant for one of them only, or for batches: then each call is sent by itself.
 4. A call that is cancelled cannot be taken out of a batch that was sent, since a write in doubt is repeated in the
@@ -16,12 +17,15 @@ Rules:
    its calls are cancelled, so is the batch.
 5. A batch of writes goes by its lowest key, as it does on the nodes: its shard may have been split, and the session has
    to be one of the part that answers.
+6. Gets of all shards share a batch, since any node can answer it, and wait for no others. Where it is refused, as it is
+   when a shard would keep the others waiting, they go by shards for `APART_S`.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from itertools import takewhile
 from typing import Any, Final, Generic, TypeVar
@@ -29,7 +33,7 @@ from typing import Any, Final, Generic, TypeVar
 from ostraka._caller import Caller
 from ostraka._codec import get_result, key_values, put_result
 from ostraka._writer import Writer
-from ostraka.clock import Clock, Timer
+from ostraka.clock import Clock, Timer, next_turn
 from ostraka.errors import (
     ConnectionLost,
     InvalidRequest,
@@ -49,10 +53,15 @@ CALL_BYTES_MAX: Final = 4096
 """A larger put costs by its bytes, and gets a command of its own. So a command has a MiB at most."""
 
 HELD_S: Final = 0.05
+HELD_TIMES: Final = 8
+"""Where all is slow, a fixed time would break batches up, and make it slower still."""
+TIMES_KEPT: Final = 16
 HELD_SHARE: Final = 0.05
 """Of a call's timeout."""
 FAR_LARGER: Final = 4
 """A batch with over so many times the calls that are under way would hardly grow by waiting for their callers."""
+APART_S: Final = 5.0
+ANY_SHARD: Final = -1
 
 Row = tuple[bytes, bytes]
 """Key and value."""
@@ -68,7 +77,7 @@ class Batcher:
         self._caller = caller
         self._writer = writer
         self._puts = _Queue(self._send_puts, caller, clock, interrupted=OutcomeUnknown, abandon=writer.abandon)
-        self._gets = _Queue(self._send_gets, caller, clock, interrupted=ConnectionLost)
+        self._gets = _Queue(self._send_gets, caller, clock, interrupted=ConnectionLost, shard_of=caller.shard_of)
         self._writes = _Queue(self._send_writes, caller, clock, interrupted=OutcomeUnknown, abandon=writer.abandon)
 
     def put(self, key: bytes, value: bytes, timeout: float) -> Coroutine[Any, Any, PutResult]:
@@ -130,6 +139,7 @@ class Batcher:
             return [get_result((await self._read(command, keys[0], timeout)).get)]
         different = list(dict.fromkeys(keys))
         command.gets.keys.extend(different)
+        command.gets.any_shards = self._caller.is_divided
         page = (await self._read(command, keys[0], timeout)).range
         if page.count < len(different):  # the answer was full: the rest is asked for again
             looked_at = frozenset(different[: page.count])
@@ -192,11 +202,15 @@ class _Queue(Generic[Asked, Answer]):
         *,
         interrupted: type[OstrakaError],
         abandon: Callable[[Task], None] = lambda _: None,
+        shard_of: Callable[[Asked], int] | None = None,
     ) -> None:
         """`send` asks for a whole batch, within so many seconds, and gives the answers in the same order: at least that
         of the first call; the others are sent again. `interrupted` is raised where somebody cancels a batch's task.
-        `abandon` is told of the task of a batch that goes on with a call whose caller was cancelled."""
+        `abandon` is told of the task of a batch that goes on with a call whose caller was cancelled.
+        `shard_of` is given where calls of several shards may share a batch (rule 6)."""
         self._send = send
+        self._shard_of = shard_of
+        self._mixes = shard_of is not None
         self._caller = caller
         self._clock = clock
         self._interrupted = interrupted
@@ -206,25 +220,29 @@ class _Queue(Generic[Asked, Answer]):
         """Those that began in this turn."""
         self._under_way: dict[_Batch[Asked, Answer], float] = {}
         """When each was sent."""
+        self._took = deque([0.0], maxlen=TIMES_KEPT)
+        """Seconds, of the latest batches."""
         self._unanswered = 0
         self._tasks: set[Task] = set()
 
     async def call(self, asked: Asked, key: bytes, timeout: float) -> Answer:
         """Its answer. Raises OstrakaError, within `timeout` seconds. Calls share a batch that are about the same shard
         and have the same timeout."""
-        loop, name = self._caller.check_loop(), (self._caller.shard_of(key), timeout)
-        batch = self._growing.get(name)
+        loop, name = self._caller.check_loop(), (ANY_SHARD if self._mixes else self._caller.shard_of(key), timeout)
+        batch, is_first = self._growing.get(name), not (self._unanswered or self._growing)
         if batch is None or len(batch.calls) == CALLS_MAX:
             if batch is not None and batch.held is not None:
                 self._release(name, batch)
             batch = self._growing[name] = _Batch(self._clock.now() + timeout)
-            if not self._new:
+            if not (self._new or is_first):
                 loop.call_soon(self._flush)
             self._new.append((name, batch))
         call: _Call[Asked, Answer] = _Call(asked, loop.create_future(), batch)
         batch.calls.append(call)
         self._unanswered += 1
         try:
+            if is_first and await self._stays_alone(call):
+                return await self._send_alone(batch)
             return await call.answer
         except asyncio.CancelledError:
             self._leave(call.batch)
@@ -232,6 +250,30 @@ class _Queue(Generic[Asked, Answer]):
         finally:
             self._unanswered -= 1
             del call, batch  # or an exception and this frame, which its traceback holds, would keep each other
+
+    async def _stays_alone(self, call: _Call[Asked, Answer]) -> bool:
+        """Wait for the end of the turn. Where other calls came meanwhile, all are sent as batches."""
+        try:
+            await next_turn()
+        except asyncio.CancelledError:
+            call.answer.cancel()
+            self._flush()
+            raise
+        if self._unanswered > 1:
+            self._flush()
+            return False
+        self._new.clear()
+        self._growing.clear()
+        return True
+
+    async def _send_alone(self, batch: _Batch[Asked, Answer]) -> Answer:
+        """In the caller's own task: another one would cost two turns of the loop."""
+        self._under_way[batch] = now = self._clock.now()
+        try:
+            return (await self._send([batch.calls[0].asked], batch.deadline - now))[0]
+        finally:
+            self._has_landed(batch)
+            batch.calls = []  # or the call and its batch would keep each other
 
     async def close(self) -> None:
         """Return once every batch has ended."""
@@ -252,18 +294,22 @@ class _Queue(Generic[Asked, Answer]):
         held_up_to = self._held_up_to()
         for name, batch in new:
             if len(batch.calls) <= held_up_to:
-                until = self._clock.now() + min(HELD_S, HELD_SHARE * name[1])
+                until = self._clock.now() + min(self._hangs_after(), HELD_SHARE * name[1])
                 batch.held = self._clock.call_at(until, partial(self._release, name, batch))
             else:
                 self._release(name, batch)
 
     def _held_up_to(self) -> int:
         """Batches of so many calls at most are better sent once others have landed."""
-        if not (self._under_way and self._caller.is_divided):
+        if self._mixes or not (self._under_way and self._caller.is_divided):
             return 0
-        since = self._clock.now() - HELD_S  # what takes longer may hang
+        since = self._clock.now() - self._hangs_after()
         awaited = sum(len(batch.calls) for batch, sent_at in self._under_way.items() if sent_at > since)
         return min(CALLS_MAX - 1, FAR_LARGER * awaited)
+
+    def _hangs_after(self) -> float:
+        """By the lower quartile: a slow shard is not to set the pace."""
+        return max(HELD_S, HELD_TIMES * sorted(self._took)[len(self._took) // 4])
 
     def _release(self, name: tuple[int, float], batch: _Batch[Asked, Answer]) -> None:
         """No more calls for this batch."""
@@ -276,8 +322,9 @@ class _Queue(Generic[Asked, Answer]):
         self._start(batch).add_done_callback(lambda _: self._has_landed(batch))
 
     def _has_landed(self, batch: _Batch[Asked, Answer]) -> None:
-        del self._under_way[batch]
-        self._release_held(above=self._held_up_to())
+        self._took.append(self._clock.now() - self._under_way.pop(batch))
+        if self._growing:
+            self._release_held(above=self._held_up_to())
 
     def _release_held(self, above: int = 0) -> None:
         for name, batch in list(self._growing.items()):
@@ -294,6 +341,22 @@ class _Queue(Generic[Asked, Answer]):
         self._tasks.discard(task)
         batch.calls = []  # or they and their batch would keep each other
 
+    def _divided(self, calls: Sequence[_Call[Asked, Answer]]) -> Iterable[Sequence[_Call[Asked, Answer]]]:
+        """How the calls of a batch that was refused are sent again (rules 3 and 6)."""
+        by_shard: dict[int, list[_Call[Asked, Answer]]] = {}
+        if self._shard_of is not None:
+            for call in calls:
+                by_shard.setdefault(self._shard_of(call.asked), []).append(call)
+        if len(by_shard) < 2:
+            return [[call] for call in calls]
+        if self._mixes:
+            self._mixes = False
+            self._clock.call_at(self._clock.now() + APART_S, self._mix_again)
+        return by_shard.values()
+
+    def _mix_again(self) -> None:
+        self._mixes = True
+
     async def _run(self, batch: _Batch[Asked, Answer]) -> None:
         """Send the batch and complete its calls."""
         calls, deadline = batch.waiting, batch.deadline
@@ -305,8 +368,8 @@ class _Queue(Generic[Asked, Answer]):
         except (InvalidRequest, TooLarge, NotUpgraded) as refusal:
             if len(calls) == 1:
                 return batch.fail(refusal)
-            for call in calls:
-                self._start(_Batch(deadline, [call]))
+            for part in self._divided(calls):
+                self._start(_Batch(deadline, part))
         except asyncio.CancelledError:
             batch.fail(self._interrupted("the task that carried this call was cancelled"))
             raise

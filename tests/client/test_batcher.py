@@ -317,12 +317,40 @@ async def test_who_cancels_the_tasks_inside_is_told(clock: VirtualClock) -> None
     async with client_of(cluster, clock) as client:
         await client.put("k", "v")
         cluster.nodes[0].behaviour = silent
-        calls = [asyncio.create_task(client.put("k", "w")), asyncio.create_task(client.get("k"))]
+        calls = [asyncio.create_task(each) for key in "kl" for each in (client.put(key, "w"), client.get(key))]
         await turns()
         for task in asyncio.all_tasks() - {asyncio.current_task(), *calls}:
             task.cancel()
-        put, get = await asyncio.gather(*calls, return_exceptions=True)
-        assert (type(put), type(get)) == (errors.OutcomeUnknown, errors.ConnectionLost)
+        ended = await asyncio.gather(*calls, return_exceptions=True)
+        assert list(map(type, ended)) == [errors.OutcomeUnknown, errors.ConnectionLost] * 2
+
+
+@virtual_time
+async def test_a_call_that_is_alone_needs_no_task_and_outlives_those_of_its_connection(clock):
+    cluster = FakeCluster(1)
+    async with client_of(cluster, clock) as client:
+        await client.put("k", "v")
+        await turns()
+        inside, answering = asyncio.all_tasks() - {asyncio.current_task()}, cluster.nodes[0].behaviour
+        cluster.nodes[0].behaviour = silent
+        get = asyncio.create_task(client.get("k"))
+        await turns()
+        assert asyncio.all_tasks() - inside == {asyncio.current_task(), get}
+        cluster.nodes[0].behaviour = answering
+        for task in inside:
+            task.cancel()
+        assert (await get).value == b"v"
+
+
+@virtual_time
+async def test_the_first_call_of_a_turn_is_left_out_where_it_is_cancelled_in_that_turn(clock):
+    async with client_of(FakeCluster(1), clock) as client:
+        for others in ([], ["b"], ["c", "d"]):
+            first, *rest = [asyncio.create_task(client.put(key, "v")) for key in ("a", *others)]
+            await turns(1)
+            first.cancel()
+            await asyncio.gather(*rest)
+            assert [await client.get(key) is not None for key in ("a", *others)] == [False] + [True] * len(others)
 
 
 def test_another_event_loop_is_refused_though_a_call_waits_for_its_turn() -> None:
@@ -339,4 +367,5 @@ def test_another_event_loop_is_refused_though_a_call_waits_for_its_turn() -> Non
         asyncio.run(client.get("k"))
     left.cancel()
     loop.run_until_complete(asyncio.wait([left]))
+    loop.run_until_complete(client.close())
     loop.close()

@@ -141,3 +141,23 @@ async def test_a_call_with_little_time_is_held_for_a_share_of_it(clock: VirtualC
     batches.answer(b"a")
     batches.answer(b"b")
     await turns()
+
+
+@virtual_time
+async def test_where_all_batches_are_slow_they_wait_longer_but_not_where_half_are(clock):
+    for takes_s, sent in (((HELD_S, HELD_S), b"a"), ((0.0, HELD_S), b"b")):
+        batches = Batches(clock)
+        for seconds in takes_s * 8:
+            batches.ask(b"a")
+            await turns()
+            await clock.sleep(seconds)
+            batches.answer(b"a")
+            await turns()
+        batches.ask(b"a")
+        await turns()
+        batches.ask(b"b")
+        await clock.sleep(2 * HELD_S)
+        assert batches.sent[-1] == sent
+        for shard in (b"a", b"b"):
+            batches.answer(shard)
+            await turns()

@@ -22,7 +22,12 @@ READING = {
 
 LOADING = {"json.load", "json.loads", "tomllib.load", "tomllib.loads", "pickle.loads", "marshal.loads"}
 
-OWN_BYTES = {"store.blocks:Block.__init__", "calls.leasing_responses:_fill_owner", "node.overview:Overview._locks"}
+OWN_BYTES = {
+    "store.blocks:Block.__init__",
+    "calls.leasing_responses:_fill_owner",
+    "node.overview:Overview._locks",
+    "gateway.spread_gets:SpreadGets._take",
+}
 """Read bytes that the same process wrote, or whose CRC they have checked (tests/store/test_damage.py damages them)."""
 
 

@@ -216,6 +216,9 @@ class Connection:
                 stream.close()
         except TransportError as broken:
             self._end(broken.error)
+        except asyncio.CancelledError:
+            self._end(to_wire(Status.UNAVAILABLE, "the task that carried this connection was cancelled"))
+            raise
         finally:
             connecting.cancel()
             self._end(to_wire(Status.INTERNAL, "the connection ended unexpectedly"))
@@ -224,7 +227,7 @@ class Connection:
         while True:
             await self._wake.wait()
             self._wake.clear()
-            while frame := self._next_frame():
+            while (self._queue or self._withdrawn) and (frame := self._next_frame()):
                 try:
                     await stream.send(frame)
                 except TransportError as broken:

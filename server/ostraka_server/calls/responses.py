@@ -143,7 +143,7 @@ class Answers:
     def _gets(self, request: GetsRequest, response: RangeResponse, machine: Machine) -> None:
         """Rows until the answer is full: `count` says of how many keys."""
         response.read_revision, keys = machine.revision, request.keys
-        size, add, get = 0, response.kvs.add, machine.get
+        size, add, get = 0, response.kvs.add, machine.rows.get
         response.count = len(keys)
         for looked_at, key in enumerate(keys):
             row = get(key)

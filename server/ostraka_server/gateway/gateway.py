@@ -27,6 +27,7 @@ from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gathering import GATHERED, TO_EACH_SHARD, Gathering, names_position
 from ostraka_server.gateway.layout import SYSTEM_GROUP, Shard
 from ostraka_server.gateway.router import Router
+from ostraka_server.gateway.spread_gets import SpreadGets
 from ostraka_server.levels import Level
 from ostraka_server.machine import Limits, reach, validate
 from ostraka_server.replication.group import Group
@@ -258,10 +259,17 @@ class Gateway:
             call.answer(refusals.wrong_shard("what it names is in several shards by now"))
         elif call.kind in BETWEEN_NODES:
             call.answer(refusals.wrong_shard("a shard was split"))
+        elif call.kind == "gets" and call.request.any_shards:
+            led_first = sorted(shards, key=self._leads, reverse=True)  # their turn sends the others' questions along
+            SpreadGets(call, led_first, self._limits.range_response_bytes_max, self._clock).begin(self.begin)
         elif call.kind in GATHERED:
             self._gathering.begin(call, shards)
         else:
             call.answer(refusals.several_shards(call.kind or "", [shard.shard for shard in shards]))
+
+    def _leads(self, shard: Shard) -> bool:
+        assert self._router is not None
+        return shard.group in self._router.groups and self._router.groups[shard.group].leads
 
     def _ended(self, call: Call, reply: Reply) -> None:
         admission = self._admission

@@ -31,7 +31,7 @@ KEPT: Mapping[str, Set[str]] = {
     "sink.SnapshotSink": {"installed", "refused", "received_bytes", "_too_large", "_owner"},
     # in clients, and between nodes
     "_batcher.Batcher": set(),
-    "_batcher._Queue": set(),
+    "_batcher._Queue": {"_took", "_mixes"},
     "_writer.Sessions": {"_current", "_registrations"},
     "_writer.Writer": set(),
     "_writer.Session": {"client", "shard", "key", "_next", "_lowest"},

@@ -1,0 +1,80 @@
+"""Gets of keys in several shards, as one command: a client's batch stays whole, however many shards there are.
+
+Rule 1. Each shard's keys are read at a read point of their own, as if they had been asked for by themselves.
+Rule 2. No key waits long for another shard. Where a part fails, is late or finds no room in the answer, the whole is
+refused, and its caller asks each shard by itself.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final
+
+from ostraka.clock import Clock
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka_server.calls import refusals
+from ostraka_server.calls.call import Call
+from ostraka_server.gateway.layout import Shard
+
+PATIENCE_S: Final = 0.1
+PATIENCE_SHARE: Final = 0.25
+"""Of the call's time: the rest is for asking again."""
+
+
+class SpreadGets:
+    """One such call."""
+
+    def __init__(self, call: Call, shards: Sequence[Shard], bytes_max: int, clock: Clock) -> None:
+        """`bytes_max`: of the answer."""
+        self._call = call
+        self._room = bytes_max
+        self._whole = Reply()
+        self._parts: dict[int, Call] = {}
+        """By shard, those that are not answered yet."""
+        keys, now = sorted(call.request.keys), clock.now()
+        for shard in shards:
+            if own := keys[bisect_left(keys, shard.start) : bisect_left(keys, shard.end) if shard.end else None]:
+                self._add(shard.shard, own)
+        self._timer = clock.call_at(now + min(PATIENCE_S, PATIENCE_SHARE * (call.deadline - now)), self._give_up)
+
+    def begin(self, begin: Callable[[Call], None]) -> None:
+        """Have each part carried out by this."""
+        for part in list(self._parts.values()):
+            if not part.is_answered:
+                begin(part)
+
+    def _add(self, shard: int, keys: Sequence[bytes]) -> None:
+        command, call = Command(), self._call
+        command.gets.keys.extend(keys)
+        answer = partial(self._take, shard, keys[0] <= call.key <= keys[-1])
+        part = Call(command.SerializeToString(), command, call.deadline, answer, taken_at=call.taken_at)
+        part.is_shared = True
+        self._parts[shard] = part
+
+    def _take(self, shard: int, has_first_key: bool, reply: Reply) -> None:
+        if self._parts.pop(shard, None) is None:  # it was given up
+            return
+        if reply.HasField("error") or reply.range.more:
+            return self._give_up()
+        if not has_first_key:
+            reply.range.ClearField("header")
+            reply.range.read_revision = 0
+        data = reply.SerializeToString()
+        self._room -= len(data)
+        if self._room < 0:
+            return self._give_up()
+        self._whole.MergeFromString(data)
+        if not self._parts:
+            self._timer.cancel()
+            self._whole.range.count = self._call.size
+            self._call.answer(self._whole)
+
+    def _give_up(self) -> None:
+        self._timer.cancel()
+        parts, self._parts = self._parts, {}
+        for part in parts.values():
+            part.answer(refusals.withdrawn())
+        self._call.is_shared = True  # its keys are counted when they come again
+        self._call.answer(refusals.invalid("the shards of these keys cannot answer together now: ask each by itself"))
