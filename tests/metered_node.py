@@ -27,8 +27,8 @@ from ostraka_server.paxos.formation import Announcement, Identity, Stage
 from ostraka_server.peers.connections import Handler, Peers
 from ostraka_server.peers.handshake import Handshake
 from ostraka_server.peers.sockets import Sockets
+from ostraka_server.rpc.counting import Rpcs
 from ostraka_server.rpc.exchange_service import ExchangeService
-from ostraka_server.rpc.interceptor import Rpcs
 from ostraka_server.storage.data_directory import cluster_id
 from ostraka_server.storage.storage import open_log
 from ostraka_server.store import MemoryFactory

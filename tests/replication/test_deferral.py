@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import asynccontextmanager
 
+from ostraka_server.paxos.leadership import COMPETE_EVERY
 from ostraka_server.paxos.messages import Accept
 from ostraka_server.replication.deferral import DEFERRED_BYTES_MAX, DEFERRED_S
 from ostraka_server.replication.read_index import AskReadPoint, ReadPoint
@@ -45,8 +46,10 @@ async def test_the_spare_follower_gets_several_entries_in_one_message(clock):
             await turner.accepted(2, slot)
         assert (slots_sent(turner, "n2"), slots_sent(turner, "n3")) == ([[3], [4]], [])
         await clock.sleep(DEFERRED_S)
+        assert slots_sent(turner, "n3") == [], "what is decided waits for the heartbeat"
+        await clock.sleep(turner.group.replica.config.heartbeat_s)
         assert slots_sent(turner, "n3") == [[3, 4]]
-        assert turner.transport.sent[-1][1].decided_through == 3
+        assert next(each for to, each in turner.transport.sent if to == "n3").decided_through == 3
 
 
 @virtual_time
@@ -61,11 +64,26 @@ async def test_it_takes_the_place_of_a_follower_that_stalls(clock):
 
 
 @virtual_time
-async def test_after_a_heartbeat_all_get_the_next_entry_at_once(clock):
+async def test_a_later_write_that_stalls_waits_no_longer(clock):
     async with leading(clock) as turner:
-        await clock.sleep(1.1 * turner.group.replica.config.heartbeat_s)
         await write(turner)
-        assert slots_sent(turner, "n2") == slots_sent(turner, "n3") == [[3]]
+        await turner.accepted(2, 3)
+        await clock.sleep(DEFERRED_S / 4)
+        await write(turner)
+        await clock.sleep(1.01 * DEFERRED_S)
+        assert slots_sent(turner, "n3") == [[3, 4]]
+
+
+@virtual_time
+async def test_after_some_entries_and_a_heartbeat_all_get_the_next_one_at_once(clock):
+    async with leading(clock) as turner:
+        at_once = []
+        for slot in range(3, 3 + 2 * COMPETE_EVERY):
+            await clock.sleep(1.1 * turner.group.replica.config.heartbeat_s)
+            await write(turner)
+            at_once.append([slot] in slots_sent(turner, "n3"))
+            await turner.accepted(2, slot)
+        assert sum(at_once) == 2
 
 
 @virtual_time

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from contextlib import asynccontextmanager
+from functools import partial
 from unittest.mock import patch
 
 from ostraka_server.paxos import messages as m
 from ostraka_server.replication import applier
+from ostraka_server.replication.schedule import POSTPONED_S
 from ostraka_server.values import Entry
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.machine import commands
 from tests.machine.commands import entry
-from tests.replication.asking import Asked, put
+from tests.replication.asking import Asked, get, put
+from tests.replication.script import new_group
 from tests.replication.turner import LEADER, Turner
 
 
@@ -58,3 +62,51 @@ async def test_what_is_too_much_for_a_turn_is_applied_by_the_next_ones(clock: Vi
         await turner.hear(2, m.Heartbeat(LEADER, 1, 4))
     assert turner.group.machine.applied_slot == 4, "though nothing else happens"
     await turner.stop()
+
+
+@asynccontextmanager
+async def awaiting_votes(clock):
+    """A write waits in group 1, which is led here. Then slot 1 of group 2 is decided, which is not."""
+    turner = Turner(clock, new_group(now=clock.now), new_group(number=2, now=clock.now))
+    followed = turner.groups[1]
+    for group in turner.groups:
+        group._host.on_wake = partial(turner.driver.wake, group.id)
+    followed._host.mind = partial(turner.driver.mind, 2)
+    await turner.lead()
+    write = Asked(put(), deadline=1e9)
+    turner.group.submit(write)
+    await turner.hear(2, m.Accept(LEADER, (Entry(1, LEADER, b""),), 1), group=2)
+    assert (followed.replica.decided_through, followed.machine.applied_slot) == (1, 0)
+    yield turner, followed, write
+    await turner.stop()
+
+
+@virtual_time
+async def test_a_node_answers_before_it_applies_what_it_only_follows(clock):
+    async with awaiting_votes(clock) as (turner, followed, write):
+        applied = []
+        write._ended = lambda *_: applied.append(followed.machine.applied_slot)
+        await turner.accepted(2, 2)
+        assert (applied, followed.machine.applied_slot) == ([0], 1)
+
+
+@virtual_time
+async def test_what_is_postponed_waits_for_a_bounded_time(clock):
+    async with awaiting_votes(clock) as (_, followed, _):
+        await clock.sleep(1.1 * POSTPONED_S)
+        assert followed.machine.applied_slot == 1
+
+
+@virtual_time
+async def test_what_is_postponed_does_not_pile_up(clock):
+    async with awaiting_votes(clock) as (turner, followed, _):
+        await turner.hear(2, m.Accept(LEADER, (Entry(2, LEADER, b""),), 2), group=2)
+        assert followed.machine.applied_slot == 2
+
+
+@virtual_time
+async def test_no_read_waits_for_what_is_postponed(clock):
+    async with awaiting_votes(clock) as (_, followed, _):
+        followed.submit(Asked(get(), deadline=1e9))
+        await turns()
+        assert followed.machine.applied_slot == 1

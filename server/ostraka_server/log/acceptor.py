@@ -166,7 +166,7 @@ class AcceptorLog:
         self._check_alive()
         state = self._state(group)
         if through > state.decided_through:
-            self._set(group, state._replace(decided_through=through))
+            self._set(group, GroupState(state.promised, through, state.base))
             self._has_decided = True
 
     def flush(self) -> None:

@@ -23,6 +23,8 @@ from ostraka_server.paxos.reads import ReadRounds
 from ostraka_server.paxos.ready import Ready
 from ostraka_server.values import NO_OP, Ballot, Entry, ReplicaId
 
+COMPETE_EVERY = 10
+"""After so many entries, the next heartbeat lets all followers compete again for being the quickest."""
 BEATS_KEPT = 64
 """Of so many heartbeats a leader knows when they left."""
 
@@ -83,7 +85,7 @@ class Leadership:
         self.reads = ReadRounds(quorum - 1)
         self.transfer: LeadershipTransfer | None = None
         self.spare: Collection[ReplicaId] = ()
-        """Followers without whom the latest entry was chosen. Each heartbeat lets all compete again."""
+        """Followers without whom the latest entry was chosen."""
         self._compete_from = self.next_slot
         self._others = others
         self._quorum = quorum
@@ -103,6 +105,7 @@ class Leadership:
             proposed = self.propose(payload, now, ready)
             assert proposed == slot, "slots are handed out in order"
         self.barrier = self.propose(NO_OP, now, ready)
+        self._compete_from = self.next_slot
         self.beat(now, ready)
 
     @property
@@ -224,7 +227,8 @@ class Leadership:
 
     def _heartbeat(self, now: float, again_at: float) -> Heartbeat:
         self.heartbeat_at = again_at
-        self.spare, self._compete_from = (), self.next_slot
+        if self.next_slot >= self._compete_from + COMPETE_EVERY:
+            self.spare, self._compete_from = (), self.next_slot
         self._beats.append((self._next_nonce(), now))
         return Heartbeat(self.ballot, self.nonce, self.decided_through)
 

@@ -175,6 +175,10 @@ class Applier:
         self._backlog.extend(entries)
         self._apply_backlog()
 
+    def keep(self, entries: Iterable[Entry]) -> None:
+        """Take decided entries. They wait for `go_on`."""
+        self._backlog.extend(entries)
+
     def refill(self, entries: Iterable[Entry]) -> None:
         """Entries that follow on what was applied, read from the log."""
         self._backlog.extend(entries)

@@ -3,12 +3,16 @@
 Such a follower then takes one turn and one sync for many entries, and its leader one message and one vote.
 
 Rule 1: nothing is dropped or changed in meaning. To consensus this is a network that delays.
-Rule 2: an Accept waits for `DEFERRED_S` at most, and leaves before any other message of its group to that follower.
-Only errands overtake it: their receiver is about to propose, and would first have to wait for a sync.
+Rule 2: an Accept leaves before any other message of its group to that follower, so with the next heartbeat at the
+latest. Only errands overtake it: their receiver is about to propose, and would first have to wait for a sync.
 Rule 3: a follower that serves reads gets its entries at once: its readers wait for them.
+Rule 4: it also leaves once an entry has waited for its quorum for `DEFERRED_S`.
 """
 
 from __future__ import annotations
+
+from functools import partial
+from math import inf
 
 from ostraka.clock import Clock
 from ostraka_server.paxos.messages import Accept
@@ -18,9 +22,9 @@ from ostraka_server.replication.group import Group
 from ostraka_server.replication.outbox import Outbox
 from ostraka_server.values import ReplicaId
 
-DEFERRED_S = 0.02
+DEFERRED_S = 0.05
 """What a write loses, once, where the follower that was quickest stalls."""
-DEFERRED_BYTES_MAX = 64 << 10
+DEFERRED_BYTES_MAX = 256 << 10
 """Of payloads, for one follower of a group. More cost by their bytes, and gain nothing by waiting."""
 
 
@@ -57,18 +61,28 @@ class Deferral:
 
     def _defer(self, group: Group, to: ReplicaId, accept: Accept) -> None:
         self._deferred[group, to] = accept
-        if not self._is_armed:
-            self._is_armed = True
-            self._clock.call_at(self._clock.now() + DEFERRED_S, self._send_all)
+        self._look_at(self._clock.now() + DEFERRED_S)
 
-    def _send_all(self) -> None:
-        deferred, self._deferred, self._is_armed = self._deferred, {}, False
-        for (group, to), accept in deferred.items():
-            self._pass_on(group, to, accept)
+    def _look_at(self, when: float) -> None:
+        if not self._is_armed and when < inf:
+            self._is_armed = True
+            self._clock.call_at(when, partial(self._send_needed, when))
+
+    def _send_needed(self, by: float) -> None:
+        self._is_armed = False
+        for group, to in [each for each in self._deferred if _needed_at(each[0]) <= by]:
+            self._pass_on(group, to, self._deferred.pop((group, to)))
         self._outbox.send()
+        self._look_at(min((_needed_at(group) for group, _ in self._deferred), default=inf))
 
     def _pass_on(self, group: Group, to: ReplicaId, message: ReplicaMessage) -> None:
         self._outbox.put(group.members[to], group.id, group.replica.id, to, message)
+
+
+def _needed_at(group: Group) -> float:
+    """From when on the group counts on its spare followers (rule 4)."""
+    lead = group.replica.leadership
+    return -inf if lead is None else next((each.sent_at + DEFERRED_S for each in lead.pending.values()), inf)
 
 
 def _continues(earlier: Accept, later: Accept) -> bool:

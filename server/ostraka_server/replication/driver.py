@@ -24,6 +24,7 @@ from ostraka_server.replication.errands import ErrandMessage
 from ostraka_server.replication.group import Group
 from ostraka_server.replication.outbox import Outbox, Transport
 from ostraka_server.replication.read_index import ReadPointMessage
+from ostraka_server.replication.schedule import Schedule
 from ostraka_server.replication.snapshots.messages import SnapshotMessage
 from ostraka_server.runner import Runner
 from ostraka_server.values import Entry, ReplicaId
@@ -59,13 +60,7 @@ class Driver:
         self._truncated = asyncio.Event()
         """Once these are done."""
         self._followers: list[Callable[[Group], object]] = []
-        self._awake: dict[int, None] = {}
-        """Groups that have something for the next turn."""
-        self._waiting: dict[int, None] = {}
-        """Those with calls that wait, whose deadlines may pass."""
-        self._deadlines: dict[int, float] = {}
-        self._attend_deadlines: dict[int, float] = {}
-        """By when each has to be turned, or attended to while the log syncs."""
+        self._schedule = Schedule(self._groups)
         self._outbox = Outbox(transport)
         self._post_to = Deferral(self._outbox, clock).put
         self._has_work = False
@@ -91,7 +86,7 @@ class Driver:
         self._hosted[group.id] = hosted
         self._groups[group.id] = group
         self._outbox.gathers = len(self._groups) > BEATS_FROM
-        self._note(group)
+        self._schedule.note(group)
         self.wake(group.id)
         for tell in self._followers:
             tell(group)
@@ -116,23 +111,25 @@ class Driver:
         await self._truncated.wait()
 
     def tell(self, group: Group, to: ReplicaId, message: SnapshotMessage | ReadPointMessage | ErrandMessage) -> None:
-        """Send something that is not consensus', now. Errands come in numbers, and share frames."""
+        """Send something that is not consensus', now. What several groups say in numbers shares frames."""
         self._post_to(group, to, message)
-        if isinstance(message, ErrandMessage):
+        if isinstance(message, ErrandMessage) or (self._outbox.gathers and isinstance(message, ReadPointMessage)):
             return self._outbox.send_soon()
         self._outbox.send()
 
     def wake(self, group: int | None = None) -> None:
         """There is something for the next turn of a group, by default of any."""
-        self._awake.update(dict.fromkeys(self._groups if group is None else (group,)))
+        self._schedule.awake.update(dict.fromkeys(self._groups if group is None else (group,)))
         self._rouse()
 
     def mind(self, group: int) -> None:
         """Calls wait in a group, whose deadlines may pass before its next turn."""
-        if group not in self._waiting:
-            self._waiting[group] = None
+        if group in self._schedule.postponed:
+            self.wake(group)
+        if group not in self._schedule.waiting:
+            self._schedule.waiting[group] = None
             self._expire_at = max(self._expire_at, self._clock.now() + EXPIRY_STEP_S)  # none has just passed
-            self._note_deadlines(self._groups[group])
+            self._schedule.note_deadlines(self._groups[group])
             self._bell.ring()
 
     def _rouse(self) -> None:
@@ -149,7 +146,7 @@ class Driver:
             except codec.MalformedMessage:
                 self.refused_messages += 1
         self._outbox.send()
-        if self._awake:
+        if self._schedule.awake:
             self._rouse()
 
     def _take(
@@ -161,7 +158,7 @@ class Driver:
             return
         if isinstance(message, Accepted):
             return self._count(group, sender, message)
-        if number not in self._awake and self._is_pulse(group, sender, message):
+        if number not in self._schedule.awake and self._is_pulse(group, sender, message):
             return
         if isinstance(message, SnapshotMessage):
             self._hosted[number].take_snapshot_message(sender, message)
@@ -172,7 +169,7 @@ class Driver:
             return self.on_errand(group, sender, message)
         else:
             group.receive(sender, message, size)
-        self._awake[number] = None
+        self._schedule.awake[number] = None
 
     def _count(self, group: Group, sender: ReplicaId, vote: Accepted) -> None:
         """Of the votes for an entry only one decides it: the others take no turn."""
@@ -188,7 +185,7 @@ class Driver:
         now = self._clock.now()
         if isinstance(message, Heartbeat) and (answer := group.replica.hear_pulse(sender, message, now)) is not None:
             self._post_to(group, sender, answer)
-            self._note_deadlines(group)
+            self._schedule.note_deadlines(group)
             return True
         return isinstance(message, HeartbeatAck) and group.replica.hear_answer(sender, message, now)
 
@@ -196,10 +193,14 @@ class Driver:
         """Turn whenever there is something to do."""
         while True:
             while not self._has_work:
-                await self._stirred(min(self._deadlines.values()))
+                await self._stirred(min(self._schedule.deadlines.values()))
             self._has_work = False
             synced = await self.turn()
-            if self._has_work and not synced:
+            if self._schedule.postponed and not self._schedule.awaits_votes():
+                await next_turn()  # the answers leave first
+                for number in self._schedule.postponed:
+                    self.wake(number)
+            elif self._has_work and not synced:
                 await next_turn()  # or nothing else would run on the loop
 
     async def turn(self) -> bool:
@@ -207,68 +208,60 @@ class Driver:
         now = self._clock.now()
         self._expire(now)
         self._beat(now)
-        groups = self._due(self._deadlines, now)
-        self._awake.clear()
+        groups = self._schedule.due(self._schedule.deadlines, now)
+        self._schedule.awake.clear()
         turned = [(group, group.turn(now)) for group in groups]
-        for group in groups:
-            self._note_waiting(group)  # whose deadlines may pass while the log syncs
         turned = [(group, ready) for group, ready in turned if ready or group.changed]
         for group, ready in turned:
             self._post(group, ready.at_once)
         self._outbox.send()
         must_sync = self._append(turned)
         if must_sync:
-            await self._sync_beside(turned)
+            syncing = self._begin(self._sync)
+            for group in groups:
+                self._schedule.note_waiting(group)  # whose deadlines may pass meanwhile
+            await self._work_beside(syncing, turned)
         for group, ready in turned:
             self._post(group, ready.after_sync)
             self._serve(group, ready.serve)
         self._outbox.send()
-        for group, ready in turned:
-            group.finish(ready)
-        for group in groups:
-            self._refill(group)
-            self._hosted[group.id].notice_applied()
-            self._note(group)
+        self._finish(groups, turned)
         self._read_on()
         if self._truncations:
             await self._truncate()
         self.turn_seconds.observe(self._clock.now() - now)
         return must_sync
 
+    def _finish(self, groups: Sequence[Group], turned: Sequence[tuple[Group, Ready]]) -> None:
+        """Apply what is decided, or postpone that."""
+        postponed = [group.id for group, ready in turned if ready.decided and self._schedule.may_postpone(group)]
+        for group, ready in turned:
+            group.finish(ready, postpone=group.id in postponed)
+        for group in groups:
+            if group.id in postponed:
+                self._schedule.postpone(group, self._clock.now())
+            else:
+                self._schedule.postponed.pop(group.id, None)
+                self._refill(group)
+                self._hosted[group.id].notice_applied()
+            self._schedule.note(group)
+
     def _beat(self, now: float) -> None:
         """Heartbeats of the groups that have nothing else to do, all at the same moments: so one message has them
         all."""
         if not self._outbox.gathers:
             return
-        for number, at in self._deadlines.items():
-            if at <= now and number not in self._awake:
+        for number, at in self._schedule.deadlines.items():
+            if at <= now and number not in self._schedule.awake:
                 group = self._groups[number]
                 pulse_s = group.replica.config.pulse_s
                 self._post(group, group.pulse(now, ((now + pulse_s / 4) // pulse_s + 1) * pulse_s))
-                self._note_deadlines(group)
-
-    def _due(self, deadlines: Mapping[int, float], now: float) -> Sequence[Group]:
-        """The groups that are awake, or whose time has come."""
-        awake, groups = self._awake, self._groups
-        return [groups[number] for number, at in deadlines.items() if number in awake or at <= now]
-
-    def _note(self, group: Group) -> None:
-        """What a group has done, or taken in, may have changed when it has something to do again."""
-        self._note_deadlines(group)
-        self._note_waiting(group)
-
-    def _note_deadlines(self, group: Group) -> None:
-        self._deadlines[group.id], self._attend_deadlines[group.id] = group.deadline, group.attend_deadline
-
-    def _note_waiting(self, group: Group) -> None:
-        if group.waiting:
-            self._waiting[group.id] = None
-        else:
-            self._waiting.pop(group.id, None)
+                self._schedule.note_deadlines(group)
 
     def _read_on(self) -> bool:
         """One step of the reads that may need many; whether they need more, and another turn."""
-        unfinished = [number for number in {**self._waiting, **self._awake} if self._groups[number].read_on()]
+        busy = self._schedule.waiting | self._schedule.awake
+        unfinished = [number for number in busy if self._groups[number].read_on()]
         for number in unfinished:
             self.wake(number)
         return bool(unfinished)
@@ -292,11 +285,10 @@ class Driver:
             self.sync_bytes.observe(payload_bytes)
         return must_sync
 
-    async def _sync_beside(self, turned: Sequence[tuple[Group, Ready]]) -> None:
-        """Sync, and meanwhile apply and answer what earlier syncs made durable: disk and processor both work.
+    async def _work_beside(self, syncing: asyncio.Future[float], turned: Sequence[tuple[Group, Ready]]) -> None:
+        """Until the sync is done, apply and answer what earlier syncs made durable: disk and processor both work.
 
         A follower applies after its vote was sent (`finish`): for the vote a leader and its clients wait."""
-        syncing = self._begin(self._sync)
         try:
             if led := [(group, ready) for group, ready in turned if (ready.decided or ready.confirmed) and group.leads]:
                 await next_turn()  # only now has the disk the work
@@ -325,23 +317,23 @@ class Driver:
                 if self._read_on():
                     await next_turn()
             ticking = now < silent_from
-            await self._stirred(min(self._attend_deadlines.values()) if ticking else inf)
+            await self._stirred(min(self._schedule.attend_deadlines.values()) if ticking else inf)
         self._is_syncing = False
 
     def _attend(self, now: float) -> None:
-        for group in self._due(self._attend_deadlines, now):
+        for group in self._schedule.due(self._schedule.attend_deadlines, now):
             self._post(group, group.attend(now))
-            self._attend_deadlines[group.id] = group.attend_deadline
-            self._awake[group.id] = None  # what else has come of it is for the next turn
+            self._schedule.attend_deadlines[group.id] = group.attend_deadline
+            self._schedule.awake[group.id] = None  # what else has come of it is for the next turn
         self._outbox.send()
 
     def _expire(self, now: float) -> None:
         if now >= self._expire_at:
             self._expire_at = now + EXPIRY_STEP_S
-            for number in {**self._waiting, **self._awake}:
+            for number in self._schedule.waiting | self._schedule.awake:
                 group = self._groups[number]
                 group.expire(now)
-                self._note_waiting(group)
+                self._schedule.note_waiting(group)
 
     async def _truncate(self) -> None:
         truncations, self._truncations = self._truncations, {}
@@ -395,4 +387,4 @@ class Driver:
 
     async def _stirred(self, deadline: float) -> None:
         """Return once something happened, or the deadline has come, or it is time for a call to expire."""
-        await self._bell.wait(min(deadline, self._expire_at) if self._waiting else deadline)
+        await self._bell.wait(min(deadline, self._expire_at) if self._schedule.waiting else deadline)

@@ -179,8 +179,7 @@ class Group:
             except DamagedStore as damage:
                 self.applier.damaged(damage)
         if self.lost:
-            for call in self._local.give_up():
-                self._host.reroute(call)
+            self._reroute(self._local.give_up())
         return bool(self._local)
 
     @property
@@ -224,7 +223,8 @@ class Group:
         """When a turn has something to do."""
         if self._claimed:
             self._proposals.hurry()
-        due = self._proposals.due if self.replica.has_room and not self.applier.lags else inf
+        due = self._proposals.due
+        due = due if due < inf and self.replica.has_room and not self.applier.lags else inf
         return min(self.attend_deadline, self._reads.deadline, self._leasing.deadline, due)
 
     @property
@@ -249,25 +249,22 @@ class Group:
 
     def turn(self, now: float) -> Ready:
         """Take in what has arrived, propose what is queued, and say what is to be done."""
-        replica = self.replica
         if self.lost:
-            replica.resign(now)
-        lags = self.applier.lags  # before this turn: what it decides is applied while its proposals are synced
+            self.replica.resign(now)
         self._take_in(now)
-        if replica.leads:
-            if not lags:
+        if self.replica.leads:
+            if not self.applier.lags:  # as of before this turn: what it decides is applied while proposals are synced
                 self._go_on_behind_claims()
                 self._leasing.lead(now)
                 self._propose(now)
         else:
-            for call in self._leasing.stop() if self._leasing.are_on else ():
-                self._host.reroute(call)
-            for call in (*self._proposals.take_queued(), *self._claimed.give_up(of_leaders=True)):
-                self._host.reroute(call)
-        for call in self._reads.ask_for_read_point(now, lost=self.lost):
-            self._host.reroute(call)
-        ready = replica.ready()
-        self.applier.decided_through = replica.decided_through
+            if self._leasing.are_on:
+                self._reroute(self._leasing.stop())
+            if self._proposals or self._claimed:
+                self._reroute((*self._proposals.take_queued(), *self._claimed.give_up(of_leaders=True)))
+        self._reroute(self._reads.ask_for_read_point(now, lost=self.lost))
+        ready = self.replica.ready()
+        self.applier.decided_through = self.replica.decided_through
         return ready
 
     def attend(self, now: float) -> Sequence[Send]:
@@ -284,15 +281,17 @@ class Group:
         """What the Ready asked for is being synced: apply, and answer, what does not wait for that."""
         self._advance(ready, ready.take_durable())
 
-    def finish(self, ready: Ready) -> None:
-        """What the Ready asked for is durable: apply, and answer, the rest."""
+    def finish(self, ready: Ready, *, postpone: bool = False) -> None:
+        """What the Ready asked for is durable: apply, and answer, the rest. `postpone`: not before it is asked to."""
         if ready.promise is not None:
             self.replica.synced(ready.promise)
         decided, ready.decided = ready.decided, []
-        self._advance(ready, decided)
+        if postpone:
+            self.applier.keep(decided)
+        else:
+            self._advance(ready, decided)
         for number in ready.failed_reads:
-            for call in self._reads.pending.failed(number):
-                self._host.reroute(call)
+            self._reroute(self._reads.pending.failed(number))
         self._notice_change()
 
     # For the transfer of snapshots
@@ -314,6 +313,10 @@ class Group:
 
     # Inside
 
+    def _reroute(self, calls: Iterable[Call]) -> None:
+        for call in calls:
+            self._host.reroute(call)
+
     def _advance(self, ready: Ready, durable: Iterable[Entry]) -> None:
         self.applier.apply(durable)
         self._reads.take_confirmed(ready)
@@ -328,7 +331,7 @@ class Group:
     def _propose(self, now: float) -> None:
         if self._claimed:
             self._proposals.hurry()
-        while self.replica.has_room and self._proposals.wants(now):
+        while self._proposals.wants(now) and self.replica.has_room:
             time_ms = self._leasing.tell_time(now)
             batch = self._proposals.next_batch(self.replica.ballot, self._wall.unix_ms(), self.machine.level, time_ms)
             if batch is None:
@@ -342,8 +345,7 @@ class Group:
     def _settle(self, entry: Entry, results: Sequence[Result]) -> None:
         carried, lost = self._proposals.settle(entry)
         self.stats.proposal_failures += bool(lost)
-        for call in lost:
-            self._host.reroute(call)
+        self._reroute(lost)
         if carried:
             self._answer_writes(carried, results)
             if self.readers(now := self._now()) and any(call.kind == "resolve" for call in carried):
@@ -365,8 +367,7 @@ class Group:
 
     def _has_split(self) -> None:
         self._host.has_split()
-        for call in (*self._leasing.let_go(self.machine.domain), *self._local.give_up(), *self._claimed.give_up()):
-            self._host.reroute(call)
+        self._reroute((*self._leasing.let_go(self.machine.domain), *self._local.give_up(), *self._claimed.give_up()))
         self._tell_decided(self._now())  # so that the others have the new shard, too
 
     def _tell_decided(self, now: float) -> None:
@@ -374,7 +375,7 @@ class Group:
         self._host.wake()
 
     def _answer_reads(self) -> None:
-        if self.lost:
+        if self.lost or not (self._reads.pending or self._claimed):
             return
         self._go_on_behind_claims()
         for call in self._reads.pending.take_ready(self.machine.applied_slot):

@@ -54,14 +54,15 @@ class LeaseDuties:
     @property
     def deadline(self) -> float:
         """When `lead` can propose something that is due. What keeps it from that ends with a turn of its own."""
-        machine, replica = self._applier.machine, self._replica
-        if not self._time.runs or not replica.serving or not replica.has_room:
+        if not self._time.runs:
             return inf
-        if self._proposed > machine.applied_slot or self._applier.lags:
-            return inf
-        absent_at = self._waits.absent_at
+        machine, absent_at = self._applier.machine, self._waits.absent_at
         due_at = self._time.due_at(machine.leasing.leases.next_deadline_ms)
-        return due_at if absent_at is None else min(due_at, absent_at)
+        if absent_at is not None:
+            due_at = min(due_at, absent_at)
+        if due_at == inf or not self._replica.has_room or self._proposed > machine.applied_slot or self._applier.lags:
+            return inf
+        return due_at
 
     def tell_time(self, now: float) -> int:
         """The group's time, for an entry that is proposed now; 0 where it carries none."""
