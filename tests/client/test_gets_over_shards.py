@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import asynccontextmanager
+from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -91,3 +92,13 @@ async def test_what_is_wrong_with_one_key_is_told_of_that_one(clock):
     async with three_shards(clock) as (_, client):
         *found, wrong = await asyncio.gather(*map(client.get, ("a", "z", "")), return_exceptions=True)
         assert [kv.value for kv in found] == [b"a", b"z"] and isinstance(wrong, InvalidRequest)
+
+
+@virtual_time
+async def test_shards_that_are_all_as_slow_are_asked_once(clock):
+    async with three_shards(clock) as (cluster, client):
+        for group in cluster.node.groups.values():
+            group.submit = partial(
+                lambda submit, call: clock.call_at(clock.now() + 0.3, lambda: submit(call)), group.submit
+            )
+        assert await commands_of_gets(cluster, client) == 1

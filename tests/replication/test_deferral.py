@@ -96,6 +96,16 @@ async def test_a_follower_that_serves_reads_waits_for_nothing(clock):
 
 
 @virtual_time
+async def test_half_a_window_of_entries_does_not_wait(clock):
+    async with leading(clock) as turner:
+        half = turner.group.replica.config.window_entries // 2
+        for slot in range(3, 3 + 2 * half):
+            await write(turner)
+            await turner.accepted(2, slot)
+        assert list(map(len, slots_sent(turner, "n3"))) == [half, half]
+
+
+@virtual_time
 async def test_many_bytes_do_not_wait(clock):
     async with leading(clock) as turner:
         await write(turner)

@@ -110,3 +110,16 @@ async def test_no_read_waits_for_what_is_postponed(clock):
         followed.submit(Asked(get(), deadline=1e9))
         await turns()
         assert followed.machine.applied_slot == 1
+
+
+@virtual_time
+async def test_nor_while_the_log_syncs_for_another_group(clock):
+    async with awaiting_votes(clock) as (turner, followed, _):
+        turner.runner.gate.clear()
+        turner.group.submit(Asked(put(), deadline=1e9))
+        await turns()
+        followed.submit(Asked(get(), deadline=1e9))
+        await turns()
+        applied = followed.machine.applied_slot
+        turner.runner.gate.set()
+        assert applied == 1

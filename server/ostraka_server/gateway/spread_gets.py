@@ -1,8 +1,8 @@
 """Gets of keys in several shards, as one command: a client's batch stays whole, however many shards there are.
 
 Rule 1. Each shard's keys are read at a read point of their own, as if they had been asked for by themselves.
-Rule 2. No key waits long for another shard. Where a part fails, is late or finds no room in the answer, the whole is
-refused, and its caller asks each shard by itself.
+Rule 2. No key waits long for another shard. Where a part fails, finds no room in the answer or comes long after the
+first, the whole is refused, and its caller asks each shard by itself.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from ostraka.clock import Clock
+from ostraka.clock import Clock, Timer
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls import refusals
 from ostraka_server.calls.call import Call
@@ -20,7 +20,7 @@ from ostraka_server.gateway.layout import Shard
 
 PATIENCE_S: Final = 0.1
 PATIENCE_SHARE: Final = 0.25
-"""Of the call's time: the rest is for asking again."""
+"""Of the time that the call has left: the rest is for asking again."""
 
 
 class SpreadGets:
@@ -33,11 +33,12 @@ class SpreadGets:
         self._whole = Reply()
         self._parts: dict[int, Call] = {}
         """By shard, those that are not answered yet."""
-        keys, now = sorted(call.request.keys), clock.now()
+        self._clock = clock
+        self._timer: Timer | None = None
+        keys = sorted(call.request.keys)
         for shard in shards:
             if own := keys[bisect_left(keys, shard.start) : bisect_left(keys, shard.end) if shard.end else None]:
                 self._add(shard.shard, own)
-        self._timer = clock.call_at(now + min(PATIENCE_S, PATIENCE_SHARE * (call.deadline - now)), self._give_up)
 
     def begin(self, begin: Callable[[Call], None]) -> None:
         """Have each part carried out by this."""
@@ -50,7 +51,7 @@ class SpreadGets:
         command.gets.keys.extend(keys)
         answer = partial(self._take, shard, keys[0] <= call.key <= keys[-1])
         part = Call(command.SerializeToString(), command, call.deadline, answer, taken_at=call.taken_at)
-        part.is_shared = True
+        part.is_shared, part.waits_until = True, call.waits_until
         self._parts[shard] = part
 
     def _take(self, shard: int, has_first_key: bool, reply: Reply) -> None:
@@ -67,14 +68,21 @@ class SpreadGets:
             return self._give_up()
         self._whole.MergeFromString(data)
         if not self._parts:
-            self._timer.cancel()
             self._whole.range.count = self._call.size
-            self._call.answer(self._whole)
+            self._end(self._whole)
+        elif self._timer is None:
+            now = self._clock.now()
+            patience_s = min(PATIENCE_S, PATIENCE_SHARE * (self._call.deadline - now))
+            self._timer = self._clock.call_at(now + patience_s, self._give_up)
 
     def _give_up(self) -> None:
-        self._timer.cancel()
         parts, self._parts = self._parts, {}
         for part in parts.values():
             part.answer(refusals.withdrawn())
         self._call.is_shared = True  # its keys are counted when they come again
-        self._call.answer(refusals.invalid("the shards of these keys cannot answer together now: ask each by itself"))
+        self._end(refusals.invalid("the shards of these keys cannot answer together now: ask each by itself"))
+
+    def _end(self, reply: Reply) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._call.answer(reply)

@@ -55,6 +55,7 @@ class Deferral:
         return (
             lead is not None
             and to in lead.spare
+            and len(accept.entries) < group.replica.config.window_entries // 2  # else it would count as not ready
             and to not in group.readers(self._clock.now())
             and sum([len(entry.payload) for entry in accept.entries]) <= DEFERRED_BYTES_MAX
         )

@@ -323,6 +323,8 @@ class Driver:
     def _attend(self, now: float) -> None:
         for group in self._schedule.due(self._schedule.attend_deadlines, now):
             self._post(group, group.attend(now))
+            if group.id in self._schedule.postponed and group.waiting:
+                group.applier.go_on()
             self._schedule.attend_deadlines[group.id] = group.attend_deadline
             self._schedule.awake[group.id] = None  # what else has come of it is for the next turn
         self._outbox.send()

@@ -8,7 +8,7 @@ from math import inf
 from ostraka_server.replication.group import Group
 
 POSTPONED_S = 0.01
-"""So long at most a follower leaves decided entries unapplied, while its node waits for votes in another group."""
+"""A follower that has left decided entries unapplied is due so much later."""
 
 
 class Schedule:
