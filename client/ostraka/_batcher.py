@@ -31,7 +31,7 @@ from itertools import takewhile
 from typing import Any, Final, Generic, TypeVar
 
 from ostraka._caller import Caller
-from ostraka._codec import get_result, key_values, put_result
+from ostraka._codec import by_key, get_result, put_result
 from ostraka._writer import Writer
 from ostraka.clock import Clock, Timer, next_turn
 from ostraka.errors import (
@@ -139,13 +139,12 @@ class Batcher:
             return [get_result((await self._read(command, keys[0], timeout)).get)]
         different = list(dict.fromkeys(keys))
         command.gets.keys.extend(different)
-        command.gets.any_shards = self._caller.is_divided
+        command.gets.any_shards, command.gets.takes_columns = self._caller.is_divided, True
         page = (await self._read(command, keys[0], timeout)).range
         if page.count < len(different):  # the answer was full: the rest is asked for again
             looked_at = frozenset(different[: page.count])
             keys = list(takewhile(looked_at.__contains__, keys))
-        rows = {kv.key: kv for kv in key_values(page.kvs)}
-        return list(map(rows.get, keys))
+        return list(map(by_key(page).get, keys))
 
     async def _read(self, command: Command, key: bytes, timeout: float) -> Reply:
         return await self._caller.read(command.SerializeToString(), key, timeout=timeout)

@@ -15,6 +15,7 @@ from operator import attrgetter
 from typing import Any, Final, Literal, Protocol, cast
 
 from ostraka.clock import SystemWallClock
+from ostraka.errors import Status, from_wire, to_wire
 from ostraka.position import Position
 from ostraka.v1 import kv_pb2
 from ostraka.v1.common_pb2 import BOUNDED, SERIALIZABLE
@@ -283,6 +284,17 @@ def key_value(kv: WireKeyValue) -> KeyValue:
 def key_values(kvs: Iterable[WireKeyValue]) -> list[KeyValue]:
     """Many keys, without a step of Python for each: at half the cost."""
     return list(map(_of_fields, map(_fields, kvs)))
+
+
+def by_key(page: kv_pb2.RangeResponse) -> dict[bytes, KeyValue]:
+    """What many gets have found, in rows or in columns."""
+    found, told = {kv.key: kv for kv in key_values(page.kvs)}, page.columns
+    columns = told.keys[:], told.values[:], told.create_revisions[:], told.mod_revisions[:], told.versions[:]
+    if len(set(map(len, columns))) > 1:
+        error = to_wire(Status.INTERNAL, "the columns of the node's answer differ in length")
+        raise from_wire(error, write=False, origin=page.header.node)
+    found.update(zip(columns[0], map(_of_fields, zip(*columns, strict=True)), strict=True))
+    return found
 
 
 _fields: Final[Callable[[WireKeyValue], tuple[Any, ...]]] = attrgetter(*KeyValue._fields)

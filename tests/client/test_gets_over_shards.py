@@ -8,7 +8,9 @@ from unittest.mock import patch
 import pytest
 
 from ostraka._batcher import APART_S
-from ostraka.errors import InvalidRequest
+from ostraka._codec import by_key
+from ostraka.errors import InvalidRequest, ServerFault
+from ostraka.v1.kv_pb2 import RangeResponse
 from ostraka_server.gateway.spread_gets import PATIENCE_S
 from ostraka_server.machine.claims import of_key
 from tests.client.fake_cluster import client_of
@@ -102,3 +104,17 @@ async def test_shards_that_are_all_as_slow_are_asked_once(clock):
                 lambda submit, call: clock.call_at(clock.now() + 0.3, lambda: submit(call)), group.submit
             )
         assert await commands_of_gets(cluster, client) == 1
+
+
+@virtual_time
+async def test_each_get_of_a_batch_finds_what_it_finds_alone(clock):
+    async with three_shards(clock) as (_, client):
+        await client.put("m", "")
+        alone = [await client.get(key) for key in (*KEYS, "none")]
+        assert await asyncio.gather(*map(client.get, (*KEYS, "none"))) == alone
+        assert await asyncio.gather(client.get("no"), client.get("none")) == [None, None]
+
+
+def test_columns_that_differ_in_length_are_not_taken_for_absent_keys():
+    with pytest.raises(ServerFault, match="differ in length"):
+        by_key(RangeResponse(columns={"keys": [b"k"]}))

@@ -25,55 +25,57 @@ _sym_db = _symbol_database.Default()
 from ostraka.v1 import common_pb2 as ostraka_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x13ostraka/v1/kv.proto\x12\nostraka.v1\x1a\x17ostraka/v1/common.proto\"\x9d\x01\n\nGetRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12&\n\x08strength\x18\x02 \x01(\x0e\x32\x14.ostraka.v1.Strength\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12\x18\n\x10max_staleness_ms\x18\x04 \x01(\r\x12\x14\n\x0cmin_revision\x18\x05 \x01(\x04\x12\x12\n\nat_unix_ms\x18\x07 \x01(\x04J\x04\x08\x06\x10\x07\"\x88\x01\n\x0bGetResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12 \n\x02kv\x18\x02 \x01(\x0b\x32\x14.ostraka.v1.KeyValue\x12\x15\n\rread_revision\x18\x03 \x01(\x04\x12\x14\n\x0cstaleness_ms\x18\x04 \x01(\r\"/\n\x0bGetsRequest\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\x12\x12\n\nany_shards\x18\x02 \x01(\x08\"\xf3\x03\n\x0cRangeRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\x12&\n\x08strength\x18\x03 \x01(\x0e\x32\x14.ostraka.v1.Strength\x12\r\n\x05limit\x18\x04 \x01(\x04\x12\x11\n\tkeys_only\x18\x05 \x01(\x08\x12\x12\n\ncount_only\x18\x06 \x01(\x08\x12\x10\n\x08revision\x18\x07 \x01(\x04\x12)\n\nsort_order\x18\x08 \x01(\x0e\x32\x15.ostraka.v1.SortOrder\x12+\n\x0bsort_target\x18\t \x01(\x0e\x32\x16.ostraka.v1.SortTarget\x12\x18\n\x10min_mod_revision\x18\n \x01(\x04\x12\x18\n\x10max_mod_revision\x18\x0b \x01(\x04\x12\x1b\n\x13min_create_revision\x18\x0c \x01(\x04\x12\x1b\n\x13max_create_revision\x18\r \x01(\x04\x12\x18\n\x10max_staleness_ms\x18\x0e \x01(\r\x12\x14\n\x0cmin_revision\x18\x0f \x01(\x04\x12&\n\x08position\x18\x10 \x01(\x0b\x32\x14.ostraka.v1.Position\x12\x12\n\nat_unix_ms\x18\x11 \x01(\x04\x12\x15\n\rwithout_count\x18\x12 \x01(\x08J\x04\x08\x13\x10\x14J\x04\x08\x14\x10\x15\"\xd0\x01\n\rRangeResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12!\n\x03kvs\x18\x02 \x03(\x0b\x32\x14.ostraka.v1.KeyValue\x12\x0c\n\x04more\x18\x03 \x01(\x08\x12\r\n\x05\x63ount\x18\x04 \x01(\x04\x12\x15\n\rread_revision\x18\x05 \x01(\x04\x12\x14\n\x0cstaleness_ms\x18\x06 \x01(\r\x12&\n\x08position\x18\x07 \x01(\x0b\x32\x14.ostraka.v1.Position\"?\n\nPutRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\x0f\n\x07prev_kv\x18\x03 \x01(\x08J\x04\x08\x04\x10\x08\"`\n\x0bPutResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12%\n\x07prev_kv\x18\x02 \x01(\x0b\x32\x14.ostraka.v1.KeyValue\"+\n\x0bPutsRequest\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\x12\x0e\n\x06values\x18\x02 \x03(\x0c\"V\n\x10LeasedPutRequest\x12#\n\x03put\x18\x01 \x01(\x0b\x32\x16.ostraka.v1.PutRequest\x12\r\n\x05lease\x18\x02 \x01(\x06\x12\x0e\n\x06ttl_ms\x18\x03 \x01(\x04\"F\n\rDeleteRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\x12\x0f\n\x07prev_kv\x18\x03 \x01(\x08J\x04\x08\x04\x10\x05\"u\n\x0e\x44\x65leteResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x0f\n\x07\x64\x65leted\x18\x02 \x01(\x04\x12&\n\x08prev_kvs\x18\x03 \x03(\x0b\x32\x14.ostraka.v1.KeyValue\"\x88\x01\n\nTxnRequest\x12%\n\x08\x63ompares\x18\x01 \x03(\x0b\x32\x13.ostraka.v1.Compare\x12#\n\x04then\x18\x02 \x03(\x0b\x32\x15.ostraka.v1.Operation\x12(\n\totherwise\x18\x03 \x03(\x0b\x32\x15.ostraka.v1.OperationJ\x04\x08\x04\x10\x08\"\xb3\x02\n\x07\x43ompare\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\x12.\n\x08operator\x18\x03 \x01(\x0e\x32\x1c.ostraka.v1.Compare.Operator\x12\x0f\n\x05value\x18\x04 \x01(\x0cH\x00\x12\x11\n\x07version\x18\x05 \x01(\x04H\x00\x12\x19\n\x0f\x63reate_revision\x18\x06 \x01(\x04H\x00\x12\x16\n\x0cmod_revision\x18\x07 \x01(\x04H\x00\x12\x0f\n\x05lease\x18\x08 \x01(\x04H\x00\x12\x0e\n\x04held\x18\t \x01(\x04H\x00\x12\x19\n\x0funchanged_since\x18\n \x01(\x04H\x00\";\n\x08Operator\x12\t\n\x05\x45QUAL\x10\x00\x12\r\n\tNOT_EQUAL\x10\x01\x12\x0b\n\x07GREATER\x10\x02\x12\x08\n\x04LESS\x10\x03\x42\x08\n\x06target\"\x97\x02\n\tOperation\x12%\n\x03get\x18\n \x01(\x0b\x32\x16.ostraka.v1.GetRequestH\x00\x12)\n\x05range\x18\x0b \x01(\x0b\x32\x18.ostraka.v1.RangeRequestH\x00\x12%\n\x03put\x18\x0c \x01(\x0b\x32\x16.ostraka.v1.PutRequestH\x00\x12+\n\x06\x64\x65lete\x18\r \x01(\x0b\x32\x19.ostraka.v1.DeleteRequestH\x00\x12%\n\x03txn\x18\x0e \x01(\x0b\x32\x16.ostraka.v1.TxnRequestH\x00\x12\x32\n\nleased_put\x18\x0f \x01(\x0b\x32\x1c.ostraka.v1.LeasedPutRequestH\x00\x42\t\n\x07request\"~\n\x0bTxnResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x11\n\tsucceeded\x18\x02 \x01(\x08\x12\x30\n\tresponses\x18\x03 \x03(\x0b\x32\x1d.ostraka.v1.OperationResponse\"\xf1\x01\n\x11OperationResponse\x12&\n\x03get\x18\n \x01(\x0b\x32\x17.ostraka.v1.GetResponseH\x00\x12*\n\x05range\x18\x0b \x01(\x0b\x32\x19.ostraka.v1.RangeResponseH\x00\x12&\n\x03put\x18\x0c \x01(\x0b\x32\x17.ostraka.v1.PutResponseH\x00\x12,\n\x06\x64\x65lete\x18\r \x01(\x0b\x32\x1a.ostraka.v1.DeleteResponseH\x00\x12&\n\x03txn\x18\x0e \x01(\x0b\x32\x17.ostraka.v1.TxnResponseH\x00\x42\n\n\x08response\"1\n\x0e\x43ompactRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x10\n\x08revision\x18\x02 \x01(\x04\"=\n\x0f\x43ompactResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader*A\n\tSortOrder\x12\x15\n\x11ORDER_UNSPECIFIED\x10\x00\x12\r\n\tASCENDING\x10\x01\x12\x0e\n\nDESCENDING\x10\x02*c\n\nSortTarget\x12\n\n\x06\x42Y_KEY\x10\x00\x12\x0e\n\nBY_VERSION\x10\x01\x12\x16\n\x12\x42Y_CREATE_REVISION\x10\x02\x12\x13\n\x0f\x42Y_MOD_REVISION\x10\x03\x12\x0c\n\x08\x42Y_VALUE\x10\x04\x32\xef\x02\n\x02KV\x12\x36\n\x03Get\x12\x16.ostraka.v1.GetRequest\x1a\x17.ostraka.v1.GetResponse\x12<\n\x05Range\x12\x18.ostraka.v1.RangeRequest\x1a\x19.ostraka.v1.RangeResponse\x12\x36\n\x03Put\x12\x16.ostraka.v1.PutRequest\x1a\x17.ostraka.v1.PutResponse\x12?\n\x06\x44\x65lete\x12\x19.ostraka.v1.DeleteRequest\x1a\x1a.ostraka.v1.DeleteResponse\x12\x36\n\x03Txn\x12\x16.ostraka.v1.TxnRequest\x1a\x17.ostraka.v1.TxnResponse\x12\x42\n\x07\x43ompact\x12\x1a.ostraka.v1.CompactRequest\x1a\x1b.ostraka.v1.CompactResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x13ostraka/v1/kv.proto\x12\nostraka.v1\x1a\x17ostraka/v1/common.proto\"\x9d\x01\n\nGetRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12&\n\x08strength\x18\x02 \x01(\x0e\x32\x14.ostraka.v1.Strength\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12\x18\n\x10max_staleness_ms\x18\x04 \x01(\r\x12\x14\n\x0cmin_revision\x18\x05 \x01(\x04\x12\x12\n\nat_unix_ms\x18\x07 \x01(\x04J\x04\x08\x06\x10\x07\"\x88\x01\n\x0bGetResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12 \n\x02kv\x18\x02 \x01(\x0b\x32\x14.ostraka.v1.KeyValue\x12\x15\n\rread_revision\x18\x03 \x01(\x04\x12\x14\n\x0cstaleness_ms\x18\x04 \x01(\r\"F\n\x0bGetsRequest\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\x12\x12\n\nany_shards\x18\x02 \x01(\x08\x12\x15\n\rtakes_columns\x18\x03 \x01(\x08\"j\n\x07\x43olumns\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\x12\x0e\n\x06values\x18\x02 \x03(\x0c\x12\x18\n\x10\x63reate_revisions\x18\x03 \x03(\x04\x12\x15\n\rmod_revisions\x18\x04 \x03(\x04\x12\x10\n\x08versions\x18\x05 \x03(\x04\"\xf3\x03\n\x0cRangeRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\x12&\n\x08strength\x18\x03 \x01(\x0e\x32\x14.ostraka.v1.Strength\x12\r\n\x05limit\x18\x04 \x01(\x04\x12\x11\n\tkeys_only\x18\x05 \x01(\x08\x12\x12\n\ncount_only\x18\x06 \x01(\x08\x12\x10\n\x08revision\x18\x07 \x01(\x04\x12)\n\nsort_order\x18\x08 \x01(\x0e\x32\x15.ostraka.v1.SortOrder\x12+\n\x0bsort_target\x18\t \x01(\x0e\x32\x16.ostraka.v1.SortTarget\x12\x18\n\x10min_mod_revision\x18\n \x01(\x04\x12\x18\n\x10max_mod_revision\x18\x0b \x01(\x04\x12\x1b\n\x13min_create_revision\x18\x0c \x01(\x04\x12\x1b\n\x13max_create_revision\x18\r \x01(\x04\x12\x18\n\x10max_staleness_ms\x18\x0e \x01(\r\x12\x14\n\x0cmin_revision\x18\x0f \x01(\x04\x12&\n\x08position\x18\x10 \x01(\x0b\x32\x14.ostraka.v1.Position\x12\x12\n\nat_unix_ms\x18\x11 \x01(\x04\x12\x15\n\rwithout_count\x18\x12 \x01(\x08J\x04\x08\x13\x10\x14J\x04\x08\x14\x10\x15\"\xf6\x01\n\rRangeResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12!\n\x03kvs\x18\x02 \x03(\x0b\x32\x14.ostraka.v1.KeyValue\x12\x0c\n\x04more\x18\x03 \x01(\x08\x12\r\n\x05\x63ount\x18\x04 \x01(\x04\x12\x15\n\rread_revision\x18\x05 \x01(\x04\x12\x14\n\x0cstaleness_ms\x18\x06 \x01(\r\x12&\n\x08position\x18\x07 \x01(\x0b\x32\x14.ostraka.v1.Position\x12$\n\x07\x63olumns\x18\x08 \x01(\x0b\x32\x13.ostraka.v1.Columns\"?\n\nPutRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\x0f\n\x07prev_kv\x18\x03 \x01(\x08J\x04\x08\x04\x10\x08\"`\n\x0bPutResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12%\n\x07prev_kv\x18\x02 \x01(\x0b\x32\x14.ostraka.v1.KeyValue\"+\n\x0bPutsRequest\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\x12\x0e\n\x06values\x18\x02 \x03(\x0c\"V\n\x10LeasedPutRequest\x12#\n\x03put\x18\x01 \x01(\x0b\x32\x16.ostraka.v1.PutRequest\x12\r\n\x05lease\x18\x02 \x01(\x06\x12\x0e\n\x06ttl_ms\x18\x03 \x01(\x04\"F\n\rDeleteRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\x12\x0f\n\x07prev_kv\x18\x03 \x01(\x08J\x04\x08\x04\x10\x05\"u\n\x0e\x44\x65leteResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x0f\n\x07\x64\x65leted\x18\x02 \x01(\x04\x12&\n\x08prev_kvs\x18\x03 \x03(\x0b\x32\x14.ostraka.v1.KeyValue\"\x88\x01\n\nTxnRequest\x12%\n\x08\x63ompares\x18\x01 \x03(\x0b\x32\x13.ostraka.v1.Compare\x12#\n\x04then\x18\x02 \x03(\x0b\x32\x15.ostraka.v1.Operation\x12(\n\totherwise\x18\x03 \x03(\x0b\x32\x15.ostraka.v1.OperationJ\x04\x08\x04\x10\x08\"\xb3\x02\n\x07\x43ompare\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\x12.\n\x08operator\x18\x03 \x01(\x0e\x32\x1c.ostraka.v1.Compare.Operator\x12\x0f\n\x05value\x18\x04 \x01(\x0cH\x00\x12\x11\n\x07version\x18\x05 \x01(\x04H\x00\x12\x19\n\x0f\x63reate_revision\x18\x06 \x01(\x04H\x00\x12\x16\n\x0cmod_revision\x18\x07 \x01(\x04H\x00\x12\x0f\n\x05lease\x18\x08 \x01(\x04H\x00\x12\x0e\n\x04held\x18\t \x01(\x04H\x00\x12\x19\n\x0funchanged_since\x18\n \x01(\x04H\x00\";\n\x08Operator\x12\t\n\x05\x45QUAL\x10\x00\x12\r\n\tNOT_EQUAL\x10\x01\x12\x0b\n\x07GREATER\x10\x02\x12\x08\n\x04LESS\x10\x03\x42\x08\n\x06target\"\x97\x02\n\tOperation\x12%\n\x03get\x18\n \x01(\x0b\x32\x16.ostraka.v1.GetRequestH\x00\x12)\n\x05range\x18\x0b \x01(\x0b\x32\x18.ostraka.v1.RangeRequestH\x00\x12%\n\x03put\x18\x0c \x01(\x0b\x32\x16.ostraka.v1.PutRequestH\x00\x12+\n\x06\x64\x65lete\x18\r \x01(\x0b\x32\x19.ostraka.v1.DeleteRequestH\x00\x12%\n\x03txn\x18\x0e \x01(\x0b\x32\x16.ostraka.v1.TxnRequestH\x00\x12\x32\n\nleased_put\x18\x0f \x01(\x0b\x32\x1c.ostraka.v1.LeasedPutRequestH\x00\x42\t\n\x07request\"~\n\x0bTxnResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x11\n\tsucceeded\x18\x02 \x01(\x08\x12\x30\n\tresponses\x18\x03 \x03(\x0b\x32\x1d.ostraka.v1.OperationResponse\"\xf1\x01\n\x11OperationResponse\x12&\n\x03get\x18\n \x01(\x0b\x32\x17.ostraka.v1.GetResponseH\x00\x12*\n\x05range\x18\x0b \x01(\x0b\x32\x19.ostraka.v1.RangeResponseH\x00\x12&\n\x03put\x18\x0c \x01(\x0b\x32\x17.ostraka.v1.PutResponseH\x00\x12,\n\x06\x64\x65lete\x18\r \x01(\x0b\x32\x1a.ostraka.v1.DeleteResponseH\x00\x12&\n\x03txn\x18\x0e \x01(\x0b\x32\x17.ostraka.v1.TxnResponseH\x00\x42\n\n\x08response\"1\n\x0e\x43ompactRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x10\n\x08revision\x18\x02 \x01(\x04\"=\n\x0f\x43ompactResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader*A\n\tSortOrder\x12\x15\n\x11ORDER_UNSPECIFIED\x10\x00\x12\r\n\tASCENDING\x10\x01\x12\x0e\n\nDESCENDING\x10\x02*c\n\nSortTarget\x12\n\n\x06\x42Y_KEY\x10\x00\x12\x0e\n\nBY_VERSION\x10\x01\x12\x16\n\x12\x42Y_CREATE_REVISION\x10\x02\x12\x13\n\x0f\x42Y_MOD_REVISION\x10\x03\x12\x0c\n\x08\x42Y_VALUE\x10\x04\x32\xef\x02\n\x02KV\x12\x36\n\x03Get\x12\x16.ostraka.v1.GetRequest\x1a\x17.ostraka.v1.GetResponse\x12<\n\x05Range\x12\x18.ostraka.v1.RangeRequest\x1a\x19.ostraka.v1.RangeResponse\x12\x36\n\x03Put\x12\x16.ostraka.v1.PutRequest\x1a\x17.ostraka.v1.PutResponse\x12?\n\x06\x44\x65lete\x12\x19.ostraka.v1.DeleteRequest\x1a\x1a.ostraka.v1.DeleteResponse\x12\x36\n\x03Txn\x12\x16.ostraka.v1.TxnRequest\x1a\x17.ostraka.v1.TxnResponse\x12\x42\n\x07\x43ompact\x12\x1a.ostraka.v1.CompactRequest\x1a\x1b.ostraka.v1.CompactResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'ostraka.v1.kv_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_SORTORDER']._serialized_start=2825
-  _globals['_SORTORDER']._serialized_end=2890
-  _globals['_SORTTARGET']._serialized_start=2892
-  _globals['_SORTTARGET']._serialized_end=2991
+  _globals['_SORTORDER']._serialized_start=2994
+  _globals['_SORTORDER']._serialized_end=3059
+  _globals['_SORTTARGET']._serialized_start=3061
+  _globals['_SORTTARGET']._serialized_end=3160
   _globals['_GETREQUEST']._serialized_start=61
   _globals['_GETREQUEST']._serialized_end=218
   _globals['_GETRESPONSE']._serialized_start=221
   _globals['_GETRESPONSE']._serialized_end=357
   _globals['_GETSREQUEST']._serialized_start=359
-  _globals['_GETSREQUEST']._serialized_end=406
-  _globals['_RANGEREQUEST']._serialized_start=409
-  _globals['_RANGEREQUEST']._serialized_end=908
-  _globals['_RANGERESPONSE']._serialized_start=911
-  _globals['_RANGERESPONSE']._serialized_end=1119
-  _globals['_PUTREQUEST']._serialized_start=1121
-  _globals['_PUTREQUEST']._serialized_end=1184
-  _globals['_PUTRESPONSE']._serialized_start=1186
-  _globals['_PUTRESPONSE']._serialized_end=1282
-  _globals['_PUTSREQUEST']._serialized_start=1284
-  _globals['_PUTSREQUEST']._serialized_end=1327
-  _globals['_LEASEDPUTREQUEST']._serialized_start=1329
-  _globals['_LEASEDPUTREQUEST']._serialized_end=1415
-  _globals['_DELETEREQUEST']._serialized_start=1417
-  _globals['_DELETEREQUEST']._serialized_end=1487
-  _globals['_DELETERESPONSE']._serialized_start=1489
-  _globals['_DELETERESPONSE']._serialized_end=1606
-  _globals['_TXNREQUEST']._serialized_start=1609
-  _globals['_TXNREQUEST']._serialized_end=1745
-  _globals['_COMPARE']._serialized_start=1748
-  _globals['_COMPARE']._serialized_end=2055
-  _globals['_COMPARE_OPERATOR']._serialized_start=1986
-  _globals['_COMPARE_OPERATOR']._serialized_end=2045
-  _globals['_OPERATION']._serialized_start=2058
-  _globals['_OPERATION']._serialized_end=2337
-  _globals['_TXNRESPONSE']._serialized_start=2339
-  _globals['_TXNRESPONSE']._serialized_end=2465
-  _globals['_OPERATIONRESPONSE']._serialized_start=2468
-  _globals['_OPERATIONRESPONSE']._serialized_end=2709
-  _globals['_COMPACTREQUEST']._serialized_start=2711
-  _globals['_COMPACTREQUEST']._serialized_end=2760
-  _globals['_COMPACTRESPONSE']._serialized_start=2762
-  _globals['_COMPACTRESPONSE']._serialized_end=2823
-  _globals['_KV']._serialized_start=2994
-  _globals['_KV']._serialized_end=3361
+  _globals['_GETSREQUEST']._serialized_end=429
+  _globals['_COLUMNS']._serialized_start=431
+  _globals['_COLUMNS']._serialized_end=537
+  _globals['_RANGEREQUEST']._serialized_start=540
+  _globals['_RANGEREQUEST']._serialized_end=1039
+  _globals['_RANGERESPONSE']._serialized_start=1042
+  _globals['_RANGERESPONSE']._serialized_end=1288
+  _globals['_PUTREQUEST']._serialized_start=1290
+  _globals['_PUTREQUEST']._serialized_end=1353
+  _globals['_PUTRESPONSE']._serialized_start=1355
+  _globals['_PUTRESPONSE']._serialized_end=1451
+  _globals['_PUTSREQUEST']._serialized_start=1453
+  _globals['_PUTSREQUEST']._serialized_end=1496
+  _globals['_LEASEDPUTREQUEST']._serialized_start=1498
+  _globals['_LEASEDPUTREQUEST']._serialized_end=1584
+  _globals['_DELETEREQUEST']._serialized_start=1586
+  _globals['_DELETEREQUEST']._serialized_end=1656
+  _globals['_DELETERESPONSE']._serialized_start=1658
+  _globals['_DELETERESPONSE']._serialized_end=1775
+  _globals['_TXNREQUEST']._serialized_start=1778
+  _globals['_TXNREQUEST']._serialized_end=1914
+  _globals['_COMPARE']._serialized_start=1917
+  _globals['_COMPARE']._serialized_end=2224
+  _globals['_COMPARE_OPERATOR']._serialized_start=2155
+  _globals['_COMPARE_OPERATOR']._serialized_end=2214
+  _globals['_OPERATION']._serialized_start=2227
+  _globals['_OPERATION']._serialized_end=2506
+  _globals['_TXNRESPONSE']._serialized_start=2508
+  _globals['_TXNRESPONSE']._serialized_end=2634
+  _globals['_OPERATIONRESPONSE']._serialized_start=2637
+  _globals['_OPERATIONRESPONSE']._serialized_end=2878
+  _globals['_COMPACTREQUEST']._serialized_start=2880
+  _globals['_COMPACTREQUEST']._serialized_end=2929
+  _globals['_COMPACTRESPONSE']._serialized_start=2931
+  _globals['_COMPACTRESPONSE']._serialized_end=2992
+  _globals['_KV']._serialized_start=3163
+  _globals['_KV']._serialized_end=3530
 # @@protoc_insertion_point(module_scope)

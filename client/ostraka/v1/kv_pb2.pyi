@@ -146,10 +146,13 @@ class GetsRequest(_message.Message):
 
     KEYS_FIELD_NUMBER: _builtins.int
     ANY_SHARDS_FIELD_NUMBER: _builtins.int
+    TAKES_COLUMNS_FIELD_NUMBER: _builtins.int
     any_shards: _builtins.bool
     """Or of several. Their rows then come in any order, under the header of the first key's shard. Refused as INVALID
     where one of the shards cannot answer at once: ask each by itself then.
     """
+    takes_columns: _builtins.bool
+    """The node may answer with `columns` in place of `kvs`, which costs both sides half as much."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """of one shard"""
@@ -159,14 +162,53 @@ class GetsRequest(_message.Message):
         *,
         keys: _abc.Iterable[_builtins.bytes] | None = ...,
         any_shards: _builtins.bool = ...,
+        takes_columns: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["any_shards", b"any_shards", "keys", b"keys"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["any_shards", b"any_shards", "keys", b"keys", "takes_columns", b"takes_columns"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetsRequest: _TypeAlias = GetsRequest  # noqa: Y015
+
+@_typing.final
+class Columns(_message.Message):
+    """Keys that exist, field by field: all lists are as long, and in the same order. Leases are not told."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYS_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
+    CREATE_REVISIONS_FIELD_NUMBER: _builtins.int
+    MOD_REVISIONS_FIELD_NUMBER: _builtins.int
+    VERSIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def create_revisions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def mod_revisions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def versions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        values: _abc.Iterable[_builtins.bytes] | None = ...,
+        create_revisions: _abc.Iterable[_builtins.int] | None = ...,
+        mod_revisions: _abc.Iterable[_builtins.int] | None = ...,
+        versions: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_revisions", b"create_revisions", "keys", b"keys", "mod_revisions", b"mod_revisions", "values", b"values", "versions", b"versions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Columns: _TypeAlias = Columns  # noqa: Y015
 
 @_typing.final
 class RangeRequest(_message.Message):
@@ -260,6 +302,7 @@ class RangeResponse(_message.Message):
     READ_REVISION_FIELD_NUMBER: _builtins.int
     STALENESS_MS_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
+    COLUMNS_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
     """the limit or the response's size cut the result: go on after the last key"""
     count: _builtins.int
@@ -276,6 +319,10 @@ class RangeResponse(_message.Message):
     def position(self) -> _common_pb2.Position:
         """where keys of several shards were read: ask for it, and not for the revision, to go on"""
 
+    @_builtins.property
+    def columns(self) -> Global___Columns:
+        """further keys, for a GetsRequest that takes them so"""
+
     def __init__(
         self,
         *,
@@ -286,10 +333,11 @@ class RangeResponse(_message.Message):
         read_revision: _builtins.int = ...,
         staleness_ms: _builtins.int = ...,
         position: _common_pb2.Position | None = ...,
+        columns: Global___Columns | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "position", b"position"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "header", b"header", "position", b"position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "header", b"header", "kvs", b"kvs", "more", b"more", "position", b"position", "read_revision", b"read_revision", "staleness_ms", b"staleness_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "count", b"count", "header", b"header", "kvs", b"kvs", "more", b"more", "position", b"position", "read_revision", b"read_revision", "staleness_ms", b"staleness_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -10,7 +10,16 @@ from typing import Any
 
 from ostraka.v1.common_pb2 import Reason, ResponseHeader
 from ostraka.v1.exchange_pb2 import BatchResponse, Reply
-from ostraka.v1.kv_pb2 import GetRequest, GetResponse, GetsRequest, RangeRequest, RangeResponse, TxnRequest, TxnResponse
+from ostraka.v1.kv_pb2 import (
+    Columns,
+    GetRequest,
+    GetResponse,
+    GetsRequest,
+    RangeRequest,
+    RangeResponse,
+    TxnRequest,
+    TxnResponse,
+)
 from ostraka_server.calls import refusals
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.leasing_responses import fill_leasing, fill_numbers, tell_leases
@@ -38,6 +47,7 @@ from ostraka_server.machine.results import (
     StagedResult,
     TxnResult,
 )
+from ostraka_server.values import Row
 
 
 class Answers:
@@ -143,17 +153,20 @@ class Answers:
     def _gets(self, request: GetsRequest, response: RangeResponse, machine: Machine) -> None:
         """Rows until the answer is full: `count` says of how many keys."""
         response.read_revision, keys = machine.revision, request.keys
-        size, add, get = 0, response.kvs.add, machine.rows.get
+        size, rows = 0, list[Row]()
         response.count = len(keys)
-        for looked_at, key in enumerate(keys):
-            row = get(key)
+        for looked_at, row in enumerate(map(machine.rows.get, keys)):
             if row is not None:
-                size += len(key) + len(row[1]) + MESSAGE_BYTES
-                if size > self._range_bytes_max and len(response.kvs):
+                size += len(row[0]) + len(row[1]) + MESSAGE_BYTES
+                if size > self._range_bytes_max and rows:
                     response.count, response.more = looked_at, True
                     break
-                kv = add()
-                kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version = row
+                rows.append(row)
+        if request.takes_columns:
+            return _fill_columns(response.columns, rows)
+        for row in rows:
+            kv = response.kvs.add()
+            kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version = row
         if machine.leasing.leases.attached:
             tell_leases(response.kvs, machine.leasing)
 
@@ -164,6 +177,12 @@ class Answers:
         header.node = self._node
         header.ballot_round = ballot_round
         header.revision = revision
+
+
+def _fill_columns(to: Columns, rows: Sequence[Row]) -> None:
+    columns: Sequence[Any] = to.keys, to.values, to.create_revisions, to.mod_revisions, to.versions
+    for column, cells in zip(columns, zip(*rows, strict=True), strict=False):
+        column.extend(cells)
 
 
 def _get(request: GetRequest, response: GetResponse, machine: Machine) -> Refused | None:

@@ -49,6 +49,7 @@ class SpreadGets:
     def _add(self, shard: int, keys: Sequence[bytes]) -> None:
         command, call = Command(), self._call
         command.gets.keys.extend(keys)
+        command.gets.takes_columns = call.request.takes_columns
         answer = partial(self._take, shard, keys[0] <= call.key <= keys[-1])
         part = Call(command.SerializeToString(), command, call.deadline, answer, taken_at=call.taken_at)
         part.is_shared, part.waits_until = True, call.waits_until
