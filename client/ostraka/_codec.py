@@ -290,7 +290,7 @@ def by_key(page: kv_pb2.RangeResponse) -> dict[bytes, KeyValue]:
     """What many gets have found, in rows or in columns."""
     found, told = {kv.key: kv for kv in key_values(page.kvs)}, page.columns
     columns = told.keys[:], told.values[:], told.create_revisions[:], told.mod_revisions[:], told.versions[:]
-    if len(set(map(len, columns))) > 1:
+    if len({len(each) for each in columns}) > 1:
         error = to_wire(Status.INTERNAL, "the columns of the node's answer differ in length")
         raise from_wire(error, write=False, origin=page.header.node)
     found.update(zip(columns[0], map(_of_fields, zip(*columns, strict=True)), strict=True))
