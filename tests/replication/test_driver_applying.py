@@ -123,3 +123,18 @@ async def test_nor_while_the_log_syncs_for_another_group(clock):
         applied = followed.machine.applied_slot
         turner.runner.gate.set()
         assert applied == 1
+
+
+@virtual_time
+async def test_what_is_postponed_goes_on_once_while_its_own_group_syncs(clock):
+    """Again and again would keep the loop from hearing that the sync is done."""
+    async with awaiting_votes(clock) as (turner, followed, _):
+        turner.runner.gate.clear()
+        await turner.hear(2, m.Accept(LEADER, (Entry(2, LEADER, b""),), 2), group=2)
+        once = [followed.applier.go_on]
+        with patch.object(followed.applier, "go_on", side_effect=lambda: once.pop()()):
+            followed.submit(Asked(get(), deadline=1e9))
+            await turns()
+        turner.runner.gate.set()
+        await turns()
+        assert followed.machine.applied_slot == 2 and not turner.task.done()

@@ -324,6 +324,7 @@ class Driver:
         for group in self._schedule.due(self._schedule.attend_deadlines, now):
             self._post(group, group.attend(now))
             if group.id in self._schedule.postponed and group.waiting:
+                del self._schedule.postponed[group.id]  # going on may wake it again
                 group.applier.go_on()
             self._schedule.attend_deadlines[group.id] = group.attend_deadline
             self._schedule.awake[group.id] = None  # what else has come of it is for the next turn
