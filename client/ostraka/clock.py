@@ -11,7 +11,10 @@ import asyncio
 import time
 import types
 from collections.abc import Callable, Generator
-from typing import Protocol
+from typing import Final, Protocol
+
+TICK_S: Final = 0.001
+"""uvloop counts time in these. A timer of less than half of one fires at once: to wait with such would be to spin."""
 
 
 class Timer(Protocol):
@@ -90,7 +93,7 @@ class _Alarm:
     def _fire(self) -> None:
         left = self._when - self._clock.now()
         if left > 0:
-            self._timer = self._loop.call_later(left, self._fire)
+            self._timer = self._loop.call_later(max(left, TICK_S), self._fire)
         else:
             callback, self._callback = self._callback, _nothing
             callback()

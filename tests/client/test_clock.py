@@ -64,3 +64,22 @@ def test_an_alarm_that_is_over_does_not_keep_its_callback(is_cancelled):
         assert kept() is None
 
     asyncio.run(main())
+
+
+def test_a_timer_that_fires_early_is_not_waited_for_by_spinning():
+    """uvloop runs at once what is to be within half a millisecond."""
+    delays = []
+
+    class Watched(asyncio.SelectorEventLoop):
+        def call_later(self, delay, callback, *arguments, context=None):
+            delays.append(delay)
+            return self.call_soon(callback, *arguments, context=context)
+
+    async def main():
+        clock, moments = BootClock(), iter((0.0, 0.0, 0.0097, 0.0107))
+        clock.now = partial(next, moments)
+        await clock.sleep(0.01)
+
+    with asyncio.Runner(loop_factory=Watched) as runner:
+        runner.run(main())
+    assert delays == [0.01, 0.001]
