@@ -158,7 +158,7 @@ async def test_what_is_applied_during_a_write_is_in_the_next_one(clock: VirtualC
     await turns(20)
     behind.apply(3)
     behind.runner.gate.set()
-    await clock.sleep(INTERVAL_S)
+    await clock.sleep(1.1 * INTERVAL_S)
     assert behind.base.written == [URGENT, URGENT + 3]
     await behind.stop()
 
@@ -212,3 +212,33 @@ async def test_a_flush_that_a_cancelled_one_completed_leaves_nothing_behind(cloc
     await behind.flusher.flush()
     assert behind.group.machine.unflushed_entries == 0
     assert len(behind.base.rows) == URGENT
+
+
+@virtual_time
+async def test_what_is_being_written_is_no_reason_to_write_again(clock: VirtualClock) -> None:
+    behind = Behind(clock)
+    behind.runner.gate.clear()
+    behind.apply(URGENT)
+    await turns()
+    behind.apply(1)
+    behind.runner.gate.set()
+    await turns()
+    assert behind.base.written == [URGENT]
+    behind.runner.gate.clear()
+    behind.apply(URGENT)
+    await turns()
+    behind.apply(URGENT)
+    behind.runner.gate.set()
+    await turns()
+    assert behind.base.written == [URGENT, 2 * URGENT + 1, 3 * URGENT + 1], "but what has come meanwhile is"
+    await behind.stop()
+
+
+@pytest.mark.parametrize(
+    ("sizes", "urgent"),
+    [((10, 10, 11), []), ((10, 11, 12), [12]), ((2, 17, 18), [18]), ((2, 17, 30), [17, 30]), ((32,), [32])],
+)
+def test_of_groups_that_share_the_memory_the_largest_is_flushed_first(sizes, urgent) -> None:
+    part = unflushed.UNFLUSHED_BYTES_MAX // 64
+    shared = unflushed.Unflushed(lambda: len(sizes), lambda: [size * part for size in sizes])
+    assert [size for size in sizes if shared.is_urgent(size * part)] == urgent

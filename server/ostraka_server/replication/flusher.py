@@ -142,7 +142,8 @@ class Flusher:
         if machine.unflushed_entries:
             self._work.set()
         is_urgent = self._applier.unflushed.is_urgent(machine.unflushed_bytes)
-        if is_urgent or machine.unflushed_entries >= self._urgent_entries:
+        is_urgent = is_urgent or machine.unflushed_entries >= self._urgent_entries
+        if is_urgent and self._delta is None:  # else they count what is being written, and would ask for it again
             self._urgent.set()
         if machine.level != self.store.level:  # releases that do not know it must refuse the store from now on
             self._urgent.set()

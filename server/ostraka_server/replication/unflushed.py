@@ -22,8 +22,11 @@ class Unflushed:
         return self._exceeds(own, UNFLUSHED_BYTES_MAX)
 
     def is_urgent(self, own: int) -> bool:
-        """Whether its store had better catch up now."""
-        return self._exceeds(own, UNFLUSHED_BYTES_MAX // 2)
+        """Whether its store had better catch up now. From half of the memory on the largest group's does: one large
+        flush costs less than many small ones. That group may be at rest, so from three quarters on others do, too."""
+        if not self._exceeds(own, UNFLUSHED_BYTES_MAX // 2):
+            return False
+        return own >= max(self._sizes(), default=0) or self._exceeds(own, UNFLUSHED_BYTES_MAX * 3 // 4)
 
     def _exceeds(self, own: int, bytes_max: int) -> bool:
         if own >= bytes_max:
