@@ -77,7 +77,7 @@ class Batcher:
         self._caller = caller
         self._writer = writer
         self._puts = _Queue(self._send_puts, caller, clock, interrupted=OutcomeUnknown, abandon=writer.abandon)
-        self._gets = _Queue(self._send_gets, caller, clock, interrupted=ConnectionLost, shard_of=caller.shard_of)
+        self._gets = _GetQueue(self._send_gets, caller, clock, interrupted=ConnectionLost)
         self._writes = _Queue(self._send_writes, caller, clock, interrupted=OutcomeUnknown, abandon=writer.abandon)
 
     def put(self, key: bytes, value: bytes, timeout: float) -> Coroutine[Any, Any, PutResult]:
@@ -201,15 +201,11 @@ class _Queue(Generic[Asked, Answer]):
         *,
         interrupted: type[OstrakaError],
         abandon: Callable[[Task], None] = lambda _: None,
-        shard_of: Callable[[Asked], int] | None = None,
     ) -> None:
         """`send` asks for a whole batch, within so many seconds, and gives the answers in the same order: at least that
         of the first call; the others are sent again. `interrupted` is raised where somebody cancels a batch's task.
-        `abandon` is told of the task of a batch that goes on with a call whose caller was cancelled.
-        `shard_of` is given where calls of several shards may share a batch (rule 6)."""
+        `abandon` is told of the task of a batch that goes on with a call whose caller was cancelled."""
         self._send = send
-        self._shard_of = shard_of
-        self._mixes = shard_of is not None
         self._caller = caller
         self._clock = clock
         self._interrupted = interrupted
@@ -227,7 +223,7 @@ class _Queue(Generic[Asked, Answer]):
     async def call(self, asked: Asked, key: bytes, timeout: float) -> Answer:
         """Its answer. Raises OstrakaError, within `timeout` seconds. Calls share a batch that are about the same shard
         and have the same timeout."""
-        loop, name = self._caller.check_loop(), (ANY_SHARD if self._mixes else self._caller.shard_of(key), timeout)
+        loop, name = self._caller.check_loop(), (self._shard_of(key), timeout)
         batch, is_first = self._growing.get(name), not (self._unanswered or self._growing)
         if batch is None or len(batch.calls) == CALLS_MAX:
             if batch is not None and batch.held is not None:
@@ -249,6 +245,9 @@ class _Queue(Generic[Asked, Answer]):
         finally:
             self._unanswered -= 1
             del call, batch  # or an exception and this frame, which its traceback holds, would keep each other
+
+    def _shard_of(self, key: bytes) -> int:
+        return self._caller.shard_of(key)
 
     async def _stays_alone(self, call: _Call[Asked, Answer]) -> bool:
         """Wait for the end of the turn. Where other calls came meanwhile, all are sent as batches."""
@@ -300,7 +299,7 @@ class _Queue(Generic[Asked, Answer]):
 
     def _held_up_to(self) -> int:
         """Batches of so many calls at most are better sent once others have landed."""
-        if self._mixes or not (self._under_way and self._caller.is_divided):
+        if not (self._under_way and self._caller.is_divided):
             return 0
         since = self._clock.now() - self._hangs_after()
         awaited = sum(len(batch.calls) for batch, sent_at in self._under_way.items() if sent_at > since)
@@ -341,20 +340,8 @@ class _Queue(Generic[Asked, Answer]):
         batch.calls = []  # or they and their batch would keep each other
 
     def _divided(self, calls: Sequence[_Call[Asked, Answer]]) -> Iterable[Sequence[_Call[Asked, Answer]]]:
-        """How the calls of a batch that was refused are sent again (rules 3 and 6)."""
-        by_shard: dict[int, list[_Call[Asked, Answer]]] = {}
-        if self._shard_of is not None:
-            for call in calls:
-                by_shard.setdefault(self._shard_of(call.asked), []).append(call)
-        if len(by_shard) < 2:
-            return [[call] for call in calls]
-        if self._mixes:
-            self._mixes = False
-            self._clock.call_at(self._clock.now() + APART_S, self._mix_again)
-        return by_shard.values()
-
-    def _mix_again(self) -> None:
-        self._mixes = True
+        """How the calls of a batch that was refused are sent again (rule 3)."""
+        return [[call] for call in calls]
 
     async def _run(self, batch: _Batch[Asked, Answer]) -> None:
         """Send the batch and complete its calls."""
@@ -379,3 +366,29 @@ class _Queue(Generic[Asked, Answer]):
                 self._start(_Batch(deadline, calls[len(answers) :]))
             answered = list(zip(calls, answers, strict=False))
             await resolve_in_halves(answered, self._unanswered, lambda each: each[0].complete(each[1]))
+
+
+class _GetQueue(_Queue[bytes, Answer]):
+    """Gets, by their keys: those of all shards share a batch (rule 6)."""
+
+    _mixes = True
+
+    def _shard_of(self, key: bytes) -> int:
+        return ANY_SHARD if self._mixes else self._caller.shard_of(key)
+
+    def _held_up_to(self) -> int:
+        return 0 if self._mixes else super()._held_up_to()
+
+    def _divided(self, calls: Sequence[_Call[bytes, Answer]]) -> Iterable[Sequence[_Call[bytes, Answer]]]:
+        by_shard: dict[int, list[_Call[bytes, Answer]]] = {}
+        for call in calls:
+            by_shard.setdefault(self._caller.shard_of(call.asked), []).append(call)
+        if len(by_shard) < 2:
+            return super()._divided(calls)
+        if self._mixes:
+            self._mixes = False
+            self._clock.call_at(self._clock.now() + APART_S, self._mix_again)
+        return by_shard.values()
+
+    def _mix_again(self) -> None:
+        self._mixes = True

@@ -295,7 +295,7 @@ async def test_calls_leave_no_cycles_behind(clock: VirtualClock) -> None:
             kept = [each for each in gc.get_objects() if type(each).__module__ == "ostraka._batcher"]
         finally:
             gc.enable()
-        assert {type(each).__name__ for each in kept} == {"Batcher", "_Queue"}
+        assert {type(each).__name__ for each in kept} == {"Batcher", "_Queue", "_GetQueue"}
 
 
 @virtual_time

@@ -19,6 +19,7 @@ KEPT: Mapping[str, Set[str]] = {
     "exchange_service.ExchangeService": {"streams", "streams_cut", "replies_dropped"},
     "proposals.Proposals": {"_number", "_proposer", "_entry_bytes_max", "due"},
     "read_index.PendingReads": {"_next_number", "_fresh_at", "_fresh_slot"},
+    "quorum_reads.QuorumReads": {"_groups", "_shunned_until"},
     "local_reads.LocalReads": {"_step_rows"},
     "inbox.Inbox": set(),
     "lock_waits.LockWaits": set(),
@@ -31,7 +32,8 @@ KEPT: Mapping[str, Set[str]] = {
     "sink.SnapshotSink": {"installed", "refused", "received_bytes", "_too_large", "_owner"},
     # in clients, and between nodes
     "_batcher.Batcher": set(),
-    "_batcher._Queue": {"_took", "_mixes"},
+    "_batcher._Queue": {"_took"},
+    "_batcher._GetQueue": {"_took", "_mixes"},
     "_writer.Sessions": {"_current", "_registrations"},
     "_writer.Writer": set(),
     "_writer.Session": {"client", "shard", "key", "_next", "_lowest"},
