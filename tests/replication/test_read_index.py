@@ -66,6 +66,16 @@ def test_an_entry_whose_decision_only_the_read_point_tells_is_applied_for_it(dec
         assert call.reply.get.kv.value == b"new"
 
 
+def test_so_is_one_that_came_just_before_the_read_point() -> None:
+    """As it does to a spare follower, whose entries are sent when it asks."""
+    script, call = following(), Asked(get())
+    script.group.submit(call)
+    script.hear(2, Accept(script.ballot, (Entry(2, script.ballot, entry_of(put(b"k", b"new"))),), 1))
+    script.group.hear(2, ReadPoint(script.ballot, FIRST_NONCE, 2, decided=True))
+    script.turn()
+    assert call.reply.get.kv.value == b"new"
+
+
 def test_reads_that_arrive_while_a_request_is_under_way_wait_for_the_next() -> None:
     script = following()
     first = submitted(script, Asked(bounded_get(100)))

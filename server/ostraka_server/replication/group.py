@@ -145,8 +145,7 @@ class Group:
 
     def may_answer(self, call: Call) -> bool:
         """Whether a read that any replica may answer can be answered from this one's state as it is."""
-        machine = self.machine
-        return self._reads.may_answer(call, machine.revision, machine.applied_slot, self._now())
+        return self._reads.may_answer(call, self.machine.revision, self.machine.applied_slot, self._now())
 
     def read_locally(self, call: Call) -> None:
         """Answer a read from this replica's own state, however old. One that meets damage goes elsewhere."""
@@ -240,6 +239,7 @@ class Group:
 
     def hear(self, sender: ReplicaId, message: ReadPointMessage) -> bool:
         """Another replica asks for a read point, or answers; whether that is done with, without a turn."""
+        self._take_in(self._now(), ticks=False)  # the entries that an answer calls decided may have come just before it
         is_done = self._reads.hear(sender, message, self._now())
         self._answer_reads()
         if self._proposals.due < inf:  # the reader may meet the claims that these writes end
@@ -322,10 +322,10 @@ class Group:
         self._reads.take_confirmed(ready)
         self._answer_reads()
 
-    def _take_in(self, now: float) -> None:
+    def _take_in(self, now: float, *, ticks: bool = True) -> None:
         for sender, message in self._inbox.take_all():
             self.replica.step(sender, message, now)
-        if now >= self.replica.deadline:
+        if ticks and now >= self.replica.deadline:
             self.replica.tick(now)
 
     def _propose(self, now: float) -> None:
