@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -74,7 +75,7 @@ _OF_SNAPSHOTS = {"want_snapshot", "offer_snapshot", "request_chunk", "chunk"}
 """Too large to be samples."""
 
 
-_OF_SHARDS = {"beats", "errand", "errand_done"}
+_OF_SHARDS = {"beats", "errand", "errand_done", "ask_highest", "highest"}
 """Is said once there are several."""
 
 
@@ -100,6 +101,7 @@ def record() -> Traffic:
             for number in range(20):  # until the two shards have leaders on different nodes
                 await client.txn(then=[Put("a transaction", str(number)), Put("~", str(number))])
                 await cluster.sleep(SECONDS / 4)
+                await asyncio.gather(client.get("a transaction"), client.get("~"))
         await load.check()
 
     with patch.object(Line, "send", note):

@@ -12,9 +12,6 @@ from ostraka_server.paxos import Durable, PaxosConfig, Ready, Replica
 from ostraka_server.paxos.acceptor import AHEAD_ENTRIES_MAX
 from ostraka_server.paxos.messages import Accepted, Decided, HeartbeatAck, Message, Promise, Send
 from ostraka_server.replication import codec
-from ostraka_server.replication.errands import ErrandMessage
-from ostraka_server.replication.read_index import ReadPointMessage
-from ostraka_server.replication.snapshots.messages import SnapshotMessage
 from ostraka_server.values import NO_BALLOT, Entry
 
 GROUP = 1
@@ -167,7 +164,7 @@ class Trio:
     def deliver(self, receiver: int, data: bytes) -> None:
         """Bytes arrive at a node. As `Driver.receive`, which has seen to it that the sender is who it says."""
         group, sender, addressed, message = codec.decode(data)
-        is_other = isinstance(message, SnapshotMessage | ReadPointMessage | ErrandMessage)
+        is_other = isinstance(message, codec.BesideConsensus)
         if (group, addressed) == (GROUP, receiver) and not is_other:
             self.seats[receiver].step(sender, message, self.now)
             self.settle()

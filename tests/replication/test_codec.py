@@ -12,13 +12,11 @@ from hypothesis import strategies as st
 from ostraka_server.paxos import messages as m
 from ostraka_server.replication import codec
 from ostraka_server.replication.codec import ReplicaMessage
-from ostraka_server.replication.errands import ErrandMessage
-from ostraka_server.replication.read_index import ReadPointMessage
-from ostraka_server.replication.snapshots.messages import SnapshotMessage
 from ostraka_server.values import Ballot, Entry, Faulty
 from ostraka_server.wire import replica_pb2 as wire
 
 numbers = st.integers(0, 2**64 - 1)
+groups = st.integers(0, 2**32 - 1)
 ballots = st.builds(Ballot, st.integers(0, 2**32 - 1), numbers, numbers)
 entries = st.builds(Entry, numbers, ballots, st.binary(max_size=20))
 FIELDS = {
@@ -28,6 +26,8 @@ FIELDS = {
     "bytes": st.binary(max_size=40),
     "tuple[Faulty, ...]": st.lists(st.builds(Faulty, numbers, ballots), max_size=4).map(tuple),
     "tuple[Entry, ...]": st.lists(entries, max_size=4).map(tuple),
+    "Sequence[int]": st.lists(groups, max_size=4).map(tuple),
+    "Mapping[int, int]": st.dictionaries(groups, numbers, max_size=4),
     "tuple[int, ...]": st.lists(numbers, max_size=4).map(tuple),
 }
 
@@ -49,7 +49,7 @@ def _of_one_ballot(message: ReplicaMessage) -> m.Message:
     )
 
 
-KINDS = (*get_args(m.Message), *get_args(SnapshotMessage), *get_args(ReadPointMessage), *get_args(ErrandMessage))
+KINDS = get_args(ReplicaMessage)
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -114,3 +114,8 @@ def test_damaged_bytes_are_a_message_or_malformed(message: ReplicaMessage, data:
         except codec.MalformedMessage:
             continue
         assert isinstance(decoded, KINDS)
+
+
+def test_highest_slots_that_are_not_as_many_as_their_groups_are_malformed() -> None:
+    with pytest.raises(codec.MalformedMessage, match="left out"):
+        codec.decode(wire.Message(highest=wire.Highest(groups=[1, 2], slots=[7])).SerializeToString())

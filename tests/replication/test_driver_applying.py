@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 from ostraka_server.paxos import messages as m
 from ostraka_server.replication import applier
-from ostraka_server.replication.schedule import POSTPONED_S
+from ostraka_server.replication.schedule import PAUSE_S, POSTPONED_S, STEP_BYTES
 from ostraka_server.values import Entry
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.machine import commands
@@ -87,7 +87,33 @@ async def test_a_node_answers_before_it_applies_what_it_only_follows(clock):
         applied = []
         write._ended = lambda *_: applied.append(followed.machine.applied_slot)
         await turner.accepted(2, 2)
-        assert (applied, followed.machine.applied_slot) == ([0], 1)
+        assert (applied, followed.machine.applied_slot) == ([0], 0)
+        await clock.sleep(1.1 * PAUSE_S)
+        assert followed.machine.applied_slot == 1
+
+
+@virtual_time
+async def test_a_write_that_comes_while_a_node_catches_up_waits_for_one_step(clock):
+    async with awaiting_votes(clock) as (turner, followed, _):
+        large = entry(commands.put(b"k", bytes(STEP_BYTES)))
+        await turner.hear(2, m.Accept(LEADER, tuple(Entry(slot, LEADER, large) for slot in range(2, 12)), 11), group=2)
+        await turner.accepted(2, 2)
+        write = Asked(put(), deadline=1e9)
+        followed.applier._on_applied = lambda entry, _: entry.slot == 3 and turner.group.submit(write)
+        await clock.sleep(5 * PAUSE_S)
+        assert followed.machine.applied_slot == 3
+        await turner.accepted(2, 3)
+        await clock.sleep(1.1 * PAUSE_S)
+        assert write.reply.HasField("put") and followed.machine.applied_slot == 11
+
+
+@virtual_time
+async def test_a_node_without_writes_of_its_own_postpones_nothing(clock):
+    async with awaiting_votes(clock) as (turner, followed, _):
+        await turner.accepted(2, 2)
+        await clock.sleep(1.1 * POSTPONED_S)
+        await turner.hear(2, m.Accept(LEADER, (Entry(2, LEADER, b""),), 2), group=2)
+        assert followed.machine.applied_slot == 2
 
 
 @virtual_time
@@ -98,9 +124,11 @@ async def test_what_is_postponed_waits_for_a_bounded_time(clock):
 
 
 @virtual_time
-async def test_what_is_postponed_does_not_pile_up(clock):
+async def test_later_entries_do_not_prolong_that(clock):
     async with awaiting_votes(clock) as (turner, followed, _):
+        await clock.sleep(0.9 * POSTPONED_S)
         await turner.hear(2, m.Accept(LEADER, (Entry(2, LEADER, b""),), 2), group=2)
+        await clock.sleep(0.2 * POSTPONED_S)
         assert followed.machine.applied_slot == 2
 
 

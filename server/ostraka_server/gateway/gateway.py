@@ -31,6 +31,7 @@ from ostraka_server.gateway.spread_gets import SpreadGets
 from ostraka_server.levels import Level
 from ostraka_server.machine import Limits, reach, validate
 from ostraka_server.replication.group import Group
+from ostraka_server.replication.quorum_reads import QuorumReads
 
 PLACED_BY_KEY = frozenset(("grant", "renew", "revoke"))
 """Requests whose key says in which shard a lease is, and may be left out where there is one."""
@@ -75,6 +76,7 @@ class Gateway:
         self._clock = clock
         self._router: Router | None = None
         self._transactions: Transactions | None = None
+        self._quorum_reads: QuorumReads | None = None
         self._write_refusal: Callable[[], Reply | None] = _no_refusal
         self.refusal: Reply | None = refusals.not_ready("the other nodes")
         """The answer to everything, while this node takes nothing."""
@@ -124,11 +126,18 @@ class Gateway:
         """The cluster is being formed and these nodes are missing."""
         self.refusal = refusals.not_ready(", ".join(nodes) or "the first epoch")
 
-    def open(self, router: Router, write_refusal: Callable[[], Reply | None], transactions: Transactions) -> None:
+    def open(
+        self,
+        router: Router,
+        write_refusal: Callable[[], Reply | None],
+        transactions: Transactions,
+        quorum_reads: QuorumReads | None = None,
+    ) -> None:
         """The groups are there. `write_refusal`: the answer to writes that would be carried out here, while there is no
         room for them."""
         self._router = router
         self._transactions = transactions
+        self._quorum_reads = quorum_reads
         self._write_refusal = write_refusal
         self.refusal = None
         for group in list(router.groups.values()):
@@ -260,16 +269,13 @@ class Gateway:
         elif call.kind in BETWEEN_NODES:
             call.answer(refusals.wrong_shard("a shard was split"))
         elif call.kind == "gets" and call.request.any_shards:
-            led_first = sorted(shards, key=self._leads, reverse=True)  # their turn sends the others' questions along
-            SpreadGets(call, led_first, self._limits.range_response_bytes_max, self._clock).begin(self.begin)
+            assert self._router is not None
+            gets = SpreadGets(call, shards, self._limits.range_response_bytes_max, self._clock)
+            gets.begin(self._router.groups, self.begin, self._quorum_reads)
         elif call.kind in GATHERED:
             self._gathering.begin(call, shards)
         else:
             call.answer(refusals.several_shards(call.kind or "", [shard.shard for shard in shards]))
-
-    def _leads(self, shard: Shard) -> bool:
-        assert self._router is not None
-        return shard.group in self._router.groups and self._router.groups[shard.group].leads
 
     def _ended(self, call: Call, reply: Reply) -> None:
         admission = self._admission

@@ -1,6 +1,7 @@
 """Gets of keys in several shards, as one command: a client's batch stays whole, however many shards there are.
 
-Rule 1. Each shard's keys are read at a read point of their own, as if they had been asked for by themselves.
+Rule 1. Each shard's keys are read at a read point of their own, as if they had been asked for by themselves. Shards
+at rest get theirs together (`replication/quorum_reads.py`).
 Rule 2. No key waits long for another shard. Where a part fails, finds no room in the answer or comes long after the
 first, the whole is refused, and its caller asks each shard by itself.
 """
@@ -8,7 +9,7 @@ first, the whole is refused, and its caller asks each shard by itself.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -17,10 +18,14 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls import refusals
 from ostraka_server.calls.call import Call
 from ostraka_server.gateway.layout import Shard
+from ostraka_server.replication.group import Group
+from ostraka_server.replication.quorum_reads import QuorumReads
 
 PATIENCE_S: Final = 0.1
 PATIENCE_SHARE: Final = 0.25
 """Of the time that the call has left: the rest is for asking again."""
+
+Route = Callable[[Call], None]
 
 
 class SpreadGets:
@@ -32,31 +37,41 @@ class SpreadGets:
         self._room = bytes_max
         self._whole = Reply()
         self._parts: dict[int, Call] = {}
-        """By shard, those that are not answered yet."""
+        """By group, those that are not answered yet."""
         self._clock = clock
         self._timer: Timer | None = None
         keys = sorted(call.request.keys)
         for shard in shards:
             if own := keys[bisect_left(keys, shard.start) : bisect_left(keys, shard.end) if shard.end else None]:
-                self._add(shard.shard, own)
+                self._add(shard.group, own)
 
-    def begin(self, begin: Callable[[Call], None]) -> None:
-        """Have each part carried out by this."""
-        for part in list(self._parts.values()):
-            if not part.is_answered:
-                begin(part)
+    def begin(self, groups: Mapping[int, Group], route: Route, quorum_reads: QuorumReads | None) -> None:
+        """`groups`: those of this node. `route` has a part carried out as a call of its own."""
+        asked: Collection[int] = ()
+        if quorum_reads is not None:
+            asked = quorum_reads.ask(self._parts, lambda current: self._go_on(asked, groups, route, current))
+        self._go_on([number for number in self._parts if number not in asked], groups, route, current=())
 
-    def _add(self, shard: int, keys: Sequence[bytes]) -> None:
+    def _go_on(
+        self, numbers: Collection[int], groups: Mapping[int, Group], route: Route, current: Collection[int]
+    ) -> None:
+        """Read the parts of groups that are `current`: they have applied their read points. Of the others those come
+        first that are led here: their turn sends the questions to other leaders along."""
+        for number in sorted(numbers, key=lambda number: number not in groups or not groups[number].leads):
+            if (part := self._parts.get(number)) is not None:
+                (groups[number].read_locally if number in current else route)(part)
+
+    def _add(self, group: int, keys: Sequence[bytes]) -> None:
         command, call = Command(), self._call
         command.gets.keys.extend(keys)
         command.gets.takes_columns = call.request.takes_columns
-        answer = partial(self._take, shard, keys[0] <= call.key <= keys[-1])
+        answer = partial(self._take, group, keys[0] <= call.key <= keys[-1])
         part = Call(command.SerializeToString(), command, call.deadline, answer, taken_at=call.taken_at)
         part.is_shared, part.waits_until = True, call.waits_until
-        self._parts[shard] = part
+        self._parts[group] = part
 
-    def _take(self, shard: int, has_first_key: bool, reply: Reply) -> None:
-        if self._parts.pop(shard, None) is None:  # it was given up
+    def _take(self, group: int, has_first_key: bool, reply: Reply) -> None:
+        if self._parts.pop(group, None) is None:  # it was given up
             return
         if reply.HasField("error") or reply.range.more:
             return self._give_up()

@@ -25,6 +25,7 @@ from ostraka_server.replication.group import Group
 from ostraka_server.replication.handover import hand_over, within
 from ostraka_server.replication.hosted_group import Descriptor, HostedGroup, NodeParts
 from ostraka_server.replication.outbox import Transport
+from ostraka_server.replication.quorum_reads import QuorumReads
 from ostraka_server.replication.unflushed import Unflushed
 from ostraka_server.storage.data_directory import cluster_id
 from ostraka_server.storage.disk_reserve import DiskReserve
@@ -127,7 +128,9 @@ class Replicas:
         asking = Asking(self._gateway.begin, self.router, self.driver.tell, first_nonce, self._clock)
         self.driver.on_errand = asking.hear
         self.transactions = Coordinator(asking, self.router, self._clock)
-        self._gateway.open(self.router, lambda: self.reserve.refusal, self.transactions)
+        quorum_reads = QuorumReads(self.groups, self.driver.tell, first_nonce, self._clock)
+        self.driver.on_quorum_read = quorum_reads.hear
+        self._gateway.open(self.router, lambda: self.reserve.refusal, self.transactions, quorum_reads)
         self.driver.follow(_log_leaders)
         log.info("serving", extra=fields(cluster=f"{self.cluster:016x}", groups=len(self.groups)))
 

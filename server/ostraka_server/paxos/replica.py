@@ -116,6 +116,11 @@ class Replica:
         return self._acceptor.decided_through
 
     @property
+    def highest_slot(self) -> int:
+        """Nothing above it was ever accepted here, be it an entry that the disk has lost since."""
+        return max((self.decided_through, *self._acceptor.accepted, *self._acceptor.faulty))
+
+    @property
     def has_room(self) -> bool:
         """Whether `propose` would take a payload now."""
         return self.leadership is not None and self.leadership.has_room
@@ -155,8 +160,7 @@ class Replica:
             self._at_once(source, Fetch(self.ballot, self.decided_through + 1))
 
     def pulse(self, now: float, again_at: float) -> Sequence[Send]:
-        """Heartbeats that are due, where that is all there is to do (`Ready` does without them); the next are due
-        then."""
+        """As `Leadership.pulse`; `Ready` does without these heartbeats."""
         return self.leadership.pulse(now, again_at) if self.leadership else ()
 
     def hear_pulse(self, sender: ReplicaId, beat: Heartbeat, now: float) -> HeartbeatAck | None:
@@ -199,8 +203,7 @@ class Replica:
             self.leadership.beat(now, self._ready)
 
     def stand(self, now: float) -> None:
-        """Where nobody leads that is known here, ask now whether a quorum would follow. For a group that has just
-        begun: others wait for the election timeout."""
+        """Where no leader is known, ask now whether a quorum would follow: a new group need not wait for a timeout."""
         if self._leader is None and (self._campaign is None or self._campaign.phase is Phase.ASKING):
             self._ask(now)
 
@@ -212,10 +215,8 @@ class Replica:
             self._step_down(now)
 
     def install(self, through: int, now: float) -> None:
-        """A snapshot of the state through slot `through` was durably installed: go on behind it.
-
-        Ignored while leading, and where it is not ahead: what is known decided here is final.
-        """
+        """A snapshot of the state through slot `through` was durably installed: go on behind it. Ignored while
+        leading, and where it is not ahead: what is known decided here is final."""
         if self.leads or through <= self.decided_through:
             return self._ignore("a snapshot that is not ahead")
         self._acceptor.install(through)
@@ -255,9 +256,7 @@ class Replica:
     # Following: accept, acknowledge, believe what is decided, fetch and serve
 
     def _on_accept(self, sender: ReplicaId, message: Accept, now: float) -> None:
-        if message.ballot.replica != sender:
-            return self._ignore("ballot of another replica")
-        if self._refuse_lower(sender, message.ballot):
+        if self._refuse(sender, message.ballot):
             return
         self._hear_leader(sender, message.ballot, now)
         if self._acceptor.contradicts(message.ballot, message.entries):
@@ -268,9 +267,7 @@ class Replica:
         self._believe(sender, message.ballot, message.decided_through, now)
 
     def _on_heartbeat(self, sender: ReplicaId, message: Heartbeat, now: float) -> None:
-        if message.ballot.replica != sender:
-            return self._ignore("ballot of another replica")
-        if self._refuse_lower(sender, message.ballot):
+        if self._refuse(sender, message.ballot):
             return
         self._hear_leader(sender, message.ballot, now)
         self._believe(sender, message.ballot, message.decided_through, now)
@@ -371,9 +368,7 @@ class Replica:
             self._after_sync(member, Prepare(ballot, self.decided_through + 1))
 
     def _on_prepare(self, sender: ReplicaId, message: Prepare, now: float) -> None:
-        if message.ballot.replica != sender:
-            return self._ignore("ballot of another replica")
-        if self._refuse_lower(sender, message.ballot):
+        if self._refuse(sender, message.ballot):
             return
         self._follow(message.ballot, now)
         if (promise := self._acceptor.report(message.first)) is None:
@@ -445,6 +440,11 @@ class Replica:
         lead.acknowledged(sender, message, now, self._ready)
 
     # Giving way to higher ballots
+
+    def _refuse(self, sender: ReplicaId, ballot: Ballot) -> bool:
+        if ballot.replica != sender:
+            self._ignore("ballot of another replica")
+        return ballot.replica != sender or self._refuse_lower(sender, ballot)
 
     def _refuse_lower(self, sender: ReplicaId, ballot: Ballot) -> bool:
         if ballot >= self.ballot:

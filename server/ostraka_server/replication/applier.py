@@ -176,8 +176,16 @@ class Applier:
         self._apply_backlog()
 
     def keep(self, entries: Iterable[Entry]) -> None:
-        """Take decided entries. They wait for `go_on`."""
+        """Take decided entries. They wait for `go_on` or `apply_some`."""
         self._backlog.extend(entries)
+
+    def apply_some(self, payload_bytes: int) -> bool:
+        """Apply entries that were kept until they have had so many bytes; whether there are more, and room for them."""
+        while payload_bytes > 0 and self._may_apply():
+            entry = self._backlog.take()
+            payload_bytes -= len(entry.payload)
+            self._apply(entry)
+        return self._may_apply()
 
     def refill(self, entries: Iterable[Entry]) -> None:
         """Entries that follow on what was applied, read from the log."""
@@ -227,14 +235,18 @@ class Applier:
             return
         machine = self.machine
         enough = machine.unflushed_bytes + TURN_BYTES_MAX
-        while self._backlog and not (self.lost or self.stands):
-            if machine.unflushed_entries >= self._unflushed_max and not self.store_stays:
-                return
-            if self.unflushed.is_full(machine.unflushed_bytes):
-                return
+        while self._may_apply():
             if machine.unflushed_bytes >= enough:
                 return self._wake()
             self._apply(self._backlog.take())
+
+    def _may_apply(self) -> bool:
+        if not self._backlog or self.lost or self.stands:
+            return False
+        machine = self.machine
+        if machine.unflushed_entries >= self._unflushed_max and not self.store_stays:
+            return False
+        return not self.unflushed.is_full(machine.unflushed_bytes)
 
     def _apply(self, entry: Entry) -> None:
         try:

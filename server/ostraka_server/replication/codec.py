@@ -8,13 +8,14 @@ from typing import Any
 
 from ostraka_server.paxos import messages as m
 from ostraka_server.replication import errands as e
+from ostraka_server.replication import quorum_reads as q
 from ostraka_server.replication import read_index as r
 from ostraka_server.replication.snapshots import messages as s
 from ostraka_server.values import Ballot, Entry, Faulty, ReplicaId
 from ostraka_server.wire import replica_pb2 as wire
 
-ReplicaMessage = m.Message | s.SnapshotMessage | r.ReadPointMessage | e.ErrandMessage
-
+BesideConsensus = s.SnapshotMessage | r.ReadPointMessage | q.QuorumReadMessage | e.ErrandMessage
+ReplicaMessage = m.Message | BesideConsensus
 
 Addressed = tuple[int, ReplicaId, ReplicaId, ReplicaMessage]
 """Group, sender, receiver, message."""
@@ -151,6 +152,24 @@ def _errand(to: wire.Message, message: e.Errand) -> None:
     to.errand.nonce, to.errand.command, to.errand.timeout_ms = message.nonce, message.command, message.timeout_ms
 
 
+def _ask_highest(to: wire.Message, message: q.AskHighest) -> None:
+    to.ask_highest.nonce = message.nonce
+    to.ask_highest.groups.extend(message.groups)
+
+
+def _highest(to: wire.Message, message: q.Highest) -> None:
+    body = to.highest
+    body.nonce = message.nonce
+    body.groups.extend(message.slots.keys())
+    body.slots.extend(message.slots.values())
+
+
+def _read_highest(ballot: Ballot, body: wire.Highest) -> q.Highest:
+    if len(body.groups) != len(body.slots):
+        raise MalformedMessage("highest slots with something left out")
+    return q.Highest(ballot, body.nonce, dict(zip(body.groups, body.slots, strict=True)))
+
+
 def _read_promise(ballot: Ballot, promise: wire.Promise) -> m.Promise:
     faulty = tuple(Faulty(each.slot, _read_ballot(each.ballot)) for each in promise.faulty)
     return m.Promise(ballot, _read_slots(promise.accepted), promise.decided_through, faulty)
@@ -175,6 +194,8 @@ _ENCODERS: dict[type, Callable[[wire.Message, Any], object]] = {
     s.Chunk: lambda to, x: to.chunk.CopyFrom(wire.Chunk(digest=x.digest, offset=x.offset, data=x.data)),
     r.AskReadPoint: lambda to, x: to.ask_read_point.CopyFrom(wire.AskReadPoint(nonce=x.nonce)),
     r.ReadPoint: lambda to, x: to.read_point.CopyFrom(wire.ReadPoint(nonce=x.nonce, slot=x.slot, decided=x.decided)),
+    q.AskHighest: _ask_highest,
+    q.Highest: _highest,
     e.Errand: _errand,
     e.ErrandDone: lambda to, x: to.errand_done.CopyFrom(wire.ErrandDone(nonce=x.nonce, reply=x.reply)),
 }
@@ -198,6 +219,8 @@ _DECODERS: dict[str, Callable[[Ballot, Any], ReplicaMessage]] = {
     "chunk": lambda b, x: s.Chunk(b, x.digest, x.offset, x.data),
     "ask_read_point": lambda b, x: r.AskReadPoint(b, x.nonce),
     "read_point": lambda b, x: r.ReadPoint(b, x.nonce, x.slot, x.decided),
+    "ask_highest": lambda b, x: q.AskHighest(b, x.nonce, tuple(x.groups)),
+    "highest": _read_highest,
     "errand": lambda b, x: e.Errand(x.nonce, x.command, x.timeout_ms, b),
     "errand_done": lambda b, x: e.ErrandDone(x.nonce, x.reply, b),
 }

@@ -6,7 +6,8 @@ Rule 1: nothing is dropped or changed in meaning. To consensus this is a network
 Rule 2: an Accept leaves before any other message of its group to that follower, so with the next heartbeat at the
 latest. Only errands overtake it: their receiver is about to propose, and would first have to wait for a sync.
 Rule 3: a follower that serves reads gets its entries at once: its readers wait for them.
-Rule 4: it also leaves once an entry has waited for its quorum for `DEFERRED_S`.
+Rule 4: it also leaves once an entry has waited for its quorum for `DEFERRED_S`, and with half a window of entries or
+over `DEFERRED_BYTES_MAX`.
 """
 
 from __future__ import annotations

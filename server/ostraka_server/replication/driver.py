@@ -23,6 +23,7 @@ from ostraka_server.replication.driven import Hosted, Log
 from ostraka_server.replication.errands import ErrandMessage
 from ostraka_server.replication.group import Group
 from ostraka_server.replication.outbox import Outbox, Transport
+from ostraka_server.replication.quorum_reads import QuorumReadMessage
 from ostraka_server.replication.read_index import ReadPointMessage
 from ostraka_server.replication.schedule import Schedule
 from ostraka_server.replication.snapshots.messages import SnapshotMessage
@@ -68,7 +69,8 @@ class Driver:
         self._bell = Bell(clock, self._rouse)
         self._expire_at = 0.0
         self.on_errand: Callable[[Group, ReplicaId, ErrandMessage], None] = lambda *_: None
-        """Told of errands, and of their ends."""
+        self.on_quorum_read: Callable[[Group, ReplicaId, QuorumReadMessage], None] = lambda *_: None
+        """Told of such questions of other nodes, and of the answers to this one's."""
         self.turn_seconds = seconds()
         self.refused_messages = 0
         self.sync_seconds = seconds()
@@ -110,7 +112,7 @@ class Driver:
         self.truncate(group, base)
         await self._truncated.wait()
 
-    def tell(self, group: Group, to: ReplicaId, message: SnapshotMessage | ReadPointMessage | ErrandMessage) -> None:
+    def tell(self, group: Group, to: ReplicaId, message: codec.BesideConsensus) -> None:
         """Send something that is not consensus', now. What several groups say in numbers shares frames."""
         self._post_to(group, to, message)
         if isinstance(message, ErrandMessage) or (self._outbox.gathers and isinstance(message, ReadPointMessage)):
@@ -167,6 +169,8 @@ class Driver:
                 return
         elif isinstance(message, ErrandMessage):
             return self.on_errand(group, sender, message)
+        elif isinstance(message, QuorumReadMessage):
+            return self.on_quorum_read(group, sender, message)
         else:
             group.receive(sender, message, size)
         self._schedule.awake[number] = None
@@ -193,14 +197,9 @@ class Driver:
         """Turn whenever there is something to do."""
         while True:
             while not self._has_work:
-                await self._stirred(min(self._schedule.deadlines.values()))
+                await self._stirred(min(self._schedule.step_at, *self._schedule.deadlines.values()))
             self._has_work = False
-            synced = await self.turn()
-            if self._schedule.postponed and not self._schedule.awaits_votes():
-                await next_turn()  # the answers leave first
-                for number in self._schedule.postponed:
-                    self.wake(number)
-            elif self._has_work and not synced:
+            if not await self.turn() and self._has_work:
                 await next_turn()  # or nothing else would run on the loop
 
     async def turn(self) -> bool:
@@ -233,18 +232,19 @@ class Driver:
         return must_sync
 
     def _finish(self, groups: Sequence[Group], turned: Sequence[tuple[Group, Ready]]) -> None:
-        """Apply what is decided, or postpone that."""
-        postponed = [group.id for group, ready in turned if ready.decided and self._schedule.may_postpone(group)]
+        """Apply what is decided, or postpone that. A turn with nothing else to do applies some of what was."""
+        schedule = self._schedule
+        schedule.postpone(groups, [group for group, ready in turned if ready.decided], self._clock.now())
         for group, ready in turned:
-            group.finish(ready, postpone=group.id in postponed)
+            group.finish(ready, postpone=group.id in schedule.postponed)
+        if not groups and (stepped := schedule.take_step(self._clock.now())) is not None:
+            groups = (stepped,)
         for group in groups:
-            if group.id in postponed:
-                self._schedule.postpone(group, self._clock.now())
-            else:
-                self._schedule.postponed.pop(group.id, None)
+            if group.id not in schedule.postponed:
                 self._refill(group)
                 self._hosted[group.id].notice_applied()
-            self._schedule.note(group)
+            schedule.note(group)
+        schedule.plan_step(self._clock.now())
 
     def _beat(self, now: float) -> None:
         """Heartbeats of the groups that have nothing else to do, all at the same moments: so one message has them

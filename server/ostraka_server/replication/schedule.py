@@ -1,14 +1,24 @@
-"""Which of a node's groups have something to do, and when: a turn visits no others."""
+"""Which of a node's groups have something to do, and when: a turn visits no others.
+
+A node that leads some shards and follows others answers first. While it has writes of its own, it postpones applying
+what others have decided, and makes up for that in the pauses between them.
+
+Rule 1: nothing is postponed in a group that leads or in which calls wait, and nothing for longer than `POSTPONED_S`.
+Rule 2: a pause begins `PAUSE_S` after the last of its own writes was answered. It is used by steps of `STEP_BYTES`, so
+that the next write finds the node free soon.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 
 from ostraka_server.replication.group import Group
 
-POSTPONED_S = 0.01
-"""A follower that has left decided entries unapplied is due so much later."""
+POSTPONED_S = 0.05
+PAUSE_S = 0.002
+STEP_BYTES = 8 << 10
+"""Of payloads; one entry may go beyond."""
 
 
 class Schedule:
@@ -21,7 +31,12 @@ class Schedule:
         self.waiting: dict[int, None] = {}
         """Those with calls that wait, whose deadlines may pass."""
         self.postponed: dict[int, float] = {}
-        """Followers that have left decided entries for their next turn, and by when that is to be."""
+        """Followers that have left decided entries unapplied, and until when they may."""
+        self.step_at = inf
+        """From when on a turn that has nothing else to do applies some of these."""
+        self._has_writes = False
+        """Whether the latest turn has left writes that wait for votes."""
+        self._wrote_at = -inf
         self.deadlines: dict[int, float] = {}
         self.attend_deadlines: dict[int, float] = {}
         """By when each has to be turned, or attended to while the log syncs."""
@@ -46,16 +61,32 @@ class Schedule:
         else:
             self.waiting.pop(group.id, None)
 
-    def may_postpone(self, group: Group) -> bool:
-        """Whether a group is to apply later. What nobody here waits for is postponed, once, while somebody waits for
-        votes: these would else find the node busy."""
-        return not group.leads and self.awaits_votes() and not group.waiting and group.id not in self.postponed
+    def postpone(self, groups: Iterable[Group], decided: Iterable[Group], now: float) -> None:
+        """Settle which of a turn's groups are `postponed`. `decided`: those of them with new entries to apply."""
+        if self._awaits_votes() or self._has_writes or now < self._wrote_at + POSTPONED_S:
+            for group in decided:
+                self.postponed.setdefault(group.id, now + POSTPONED_S)
+        for group in groups:
+            if group.id in self.postponed and (self.postponed[group.id] <= now or group.leads or group.waiting):
+                del self.postponed[group.id]
 
-    def postpone(self, group: Group, now: float) -> None:
-        """It has left decided entries for its next turn."""
-        self.postponed[group.id] = now + POSTPONED_S
+    def plan_step(self, now: float) -> None:
+        """A turn is over."""
+        if self._has_writes:
+            self._wrote_at = now
+        self._has_writes = self._awaits_votes()
+        self.step_at = self._wrote_at + PAUSE_S if self.postponed and not self._has_writes else inf
 
-    def awaits_votes(self) -> bool:
+    def take_step(self, now: float) -> Group | None:
+        """Where it is time, have a group apply some of what it has postponed; that group."""
+        if now < self.step_at:
+            return None
+        group = next((self._groups[number] for number in self.postponed), None)
+        if group is not None and not group.applier.apply_some(STEP_BYTES):
+            del self.postponed[group.id]
+        return group
+
+    def _awaits_votes(self) -> bool:
         """Whether calls wait in a group that is led here, and has proposed what is not decided yet."""
         for number in self.waiting:
             if (lead := self._groups[number].replica.leadership) is not None and lead.pending:

@@ -498,6 +498,58 @@ class ReadPoint(_message.Message):
 Global___ReadPoint: _TypeAlias = ReadPoint  # noqa: Y015
 
 @_typing.final
+class AskHighest(_message.Message):
+    """What replication/quorum_reads.py sends beside consensus. Nodes that do not know the question leave it unanswered."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NONCE_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
+    nonce: _builtins.int
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        nonce: _builtins.int = ...,
+        groups: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups", "nonce", b"nonce"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AskHighest: _TypeAlias = AskHighest  # noqa: Y015
+
+@_typing.final
+class Highest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NONCE_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
+    SLOTS_FIELD_NUMBER: _builtins.int
+    nonce: _builtins.int
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        nonce: _builtins.int = ...,
+        groups: _abc.Iterable[_builtins.int] | None = ...,
+        slots: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups", "nonce", b"nonce", "slots", b"slots"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Highest: _TypeAlias = Highest  # noqa: Y015
+
+@_typing.final
 class Beats(_message.Message):
     """Heartbeats of many groups at the price of one, or the answers to them: column by column, each as long. Sender and receiver
     have the same ids in all of these groups. Ballots are those of the leader.
@@ -618,6 +670,8 @@ class Message(_message.Message):
     BEATS_FIELD_NUMBER: _builtins.int
     ERRAND_FIELD_NUMBER: _builtins.int
     ERRAND_DONE_FIELD_NUMBER: _builtins.int
+    ASK_HIGHEST_FIELD_NUMBER: _builtins.int
+    HIGHEST_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     sender: _builtins.int
     receiver: _builtins.int
@@ -667,6 +721,10 @@ class Message(_message.Message):
     def errand(self) -> Global___Errand: ...
     @_builtins.property
     def errand_done(self) -> Global___ErrandDone: ...
+    @_builtins.property
+    def ask_highest(self) -> Global___AskHighest: ...
+    @_builtins.property
+    def highest(self) -> Global___Highest: ...
     def __init__(
         self,
         *,
@@ -695,12 +753,14 @@ class Message(_message.Message):
         beats: Global___Beats | None = ...,
         errand: Global___Errand | None = ...,
         errand_done: Global___ErrandDone | None = ...,
+        ask_highest: Global___AskHighest | None = ...,
+        highest: Global___Highest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["accept", b"accept", "accepted", b"accepted", "ask_read_point", b"ask_read_point", "ballot", b"ballot", "beats", b"beats", "body", b"body", "chunk", b"chunk", "decided", b"decided", "errand", b"errand", "errand_done", b"errand_done", "fetch", b"fetch", "heartbeat", b"heartbeat", "heartbeat_ack", b"heartbeat_ack", "nack", b"nack", "offer_snapshot", b"offer_snapshot", "pre_prepare", b"pre_prepare", "pre_promise", b"pre_promise", "prepare", b"prepare", "promise", b"promise", "read_point", b"read_point", "request_chunk", b"request_chunk", "take_over", b"take_over", "want_snapshot", b"want_snapshot"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["accept", b"accept", "accepted", b"accepted", "ask_highest", b"ask_highest", "ask_read_point", b"ask_read_point", "ballot", b"ballot", "beats", b"beats", "body", b"body", "chunk", b"chunk", "decided", b"decided", "errand", b"errand", "errand_done", b"errand_done", "fetch", b"fetch", "heartbeat", b"heartbeat", "heartbeat_ack", b"heartbeat_ack", "highest", b"highest", "nack", b"nack", "offer_snapshot", b"offer_snapshot", "pre_prepare", b"pre_prepare", "pre_promise", b"pre_promise", "prepare", b"prepare", "promise", b"promise", "read_point", b"read_point", "request_chunk", b"request_chunk", "take_over", b"take_over", "want_snapshot", b"want_snapshot"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept", b"accept", "accepted", b"accepted", "ask_read_point", b"ask_read_point", "ballot", b"ballot", "beats", b"beats", "body", b"body", "chunk", b"chunk", "decided", b"decided", "errand", b"errand", "errand_done", b"errand_done", "fetch", b"fetch", "group", b"group", "heartbeat", b"heartbeat", "heartbeat_ack", b"heartbeat_ack", "nack", b"nack", "offer_snapshot", b"offer_snapshot", "pre_prepare", b"pre_prepare", "pre_promise", b"pre_promise", "prepare", b"prepare", "promise", b"promise", "read_point", b"read_point", "receiver", b"receiver", "request_chunk", b"request_chunk", "sender", b"sender", "take_over", b"take_over", "want_snapshot", b"want_snapshot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept", b"accept", "accepted", b"accepted", "ask_highest", b"ask_highest", "ask_read_point", b"ask_read_point", "ballot", b"ballot", "beats", b"beats", "body", b"body", "chunk", b"chunk", "decided", b"decided", "errand", b"errand", "errand_done", b"errand_done", "fetch", b"fetch", "group", b"group", "heartbeat", b"heartbeat", "heartbeat_ack", b"heartbeat_ack", "highest", b"highest", "nack", b"nack", "offer_snapshot", b"offer_snapshot", "pre_prepare", b"pre_prepare", "pre_promise", b"pre_promise", "prepare", b"prepare", "promise", b"promise", "read_point", b"read_point", "receiver", b"receiver", "request_chunk", b"request_chunk", "sender", b"sender", "take_over", b"take_over", "want_snapshot", b"want_snapshot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["pre_prepare", "pre_promise", "prepare", "promise", "accept", "accepted", "nack", "heartbeat", "heartbeat_ack", "fetch", "decided", "take_over", "want_snapshot", "offer_snapshot", "request_chunk", "chunk", "ask_read_point", "read_point", "beats", "errand", "errand_done"]  # noqa: Y015
+    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["pre_prepare", "pre_promise", "prepare", "promise", "accept", "accepted", "nack", "heartbeat", "heartbeat_ack", "fetch", "decided", "take_over", "want_snapshot", "offer_snapshot", "request_chunk", "chunk", "ask_read_point", "read_point", "beats", "errand", "errand_done", "ask_highest", "highest"]  # noqa: Y015
     _WhichOneofArgType_body: _TypeAlias = _typing.Literal["body", b"body"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_body) -> _WhichOneofReturnType_body | None: ...
 

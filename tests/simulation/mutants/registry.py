@@ -198,6 +198,8 @@ MUTANTS: dict[str, Mutant] = {
     "shards begin anew": _splitting("P6 P8 P10 P13", {Fault.CRASH}, splitting.shards_begin_anew, "tests/replication"),
     "positions guessed": _splitting("P10", set(), splitting.positions_guessed, "tests/gateway"),
     "one revision for all": _splitting("P10", set(), splitting.one_revision_for_all, "tests/gateway"),
+    "undecided left out of quorum reads": _splitting("P10", set(), splitting.undecided_left_out, "tests/paxos"),
+    "others unheard in quorum reads": _splitting("P10", set(), splitting.others_unheard, "tests/replication"),
     "staged parts given up unasked": _committing(20, committing.given_up_unasked, "tests/transactions"),
     "parts of others ended": _committing(21, committing.parts_of_others_ended, "tests/machine"),
     "reads pass claims": _committing(22, committing.reads_pass_claims, "tests/replication"),

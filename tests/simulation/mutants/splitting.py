@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
@@ -14,9 +15,11 @@ from ostraka_server.gateway.gathering import Gathering
 from ostraka_server.machine import Birth, Domain
 from ostraka_server.machine.results import Refused
 from ostraka_server.machine.sessions import Sessions
+from ostraka_server.paxos import Replica
 from ostraka_server.replication.births import Births
 from ostraka_server.replication.hosted_group import HostedGroup
-from tests.simulation.mutants.mutant import WAKES_AT, Patches, method
+from ostraka_server.replication.quorum_reads import Highest, QuorumReads
+from tests.simulation.mutants.mutant import WAKES_AT, Patches, decided_through, method, sleeping
 
 
 def _divided_at(domain: Domain) -> int:
@@ -91,3 +94,21 @@ def positions_guessed() -> Patches:
                 part.revision, part.strength = 0, LINEARIZABLE
 
     return [patch.object(Gathering, "_look", look)]
+
+
+def undecided_left_out() -> Patches:
+    """For a quorum read a replica tells what it knows to be decided, not what it has accepted."""
+    sound: property = vars(Replica)["highest_slot"]
+    assert sound.fget is not None
+    return [patch.object(Replica, "highest_slot", property(sleeping(sound.fget, decided_through)))]
+
+
+def others_unheard() -> Patches:
+    """A quorum read waits for the answer of another node, and then goes by what its own has accepted."""
+    original = QuorumReads._take
+
+    def take(self: QuorumReads, question: Any, sender: int, answer: Highest) -> None:
+        slots = {number: slot if slot < WAKES_AT else 0 for number, slot in answer.slots.items()}
+        original(self, question, sender, replace(answer, slots=slots))
+
+    return [patch.object(QuorumReads, "_take", take)]

@@ -100,6 +100,17 @@ class Load:
         if random.random() < READS_BY_STRENGTH:
             return await self._read_by_strength(client, random, key, timeout)
         request, stale = self._draw(random, key, number)
+        is_done = await self._record(client, number, request, stale, timeout)
+        if is_done and isinstance(request, Put):
+            self._has_put(client, random, key)
+        return is_done
+
+    def _has_put(self, client: SimulatedClient, random: Random, key: bytes) -> None:
+        """A put was acknowledged just now."""
+
+    async def _record(
+        self, client: SimulatedClient, number: int, request: Request, stale: bool, timeout: float
+    ) -> bool:
         with self.seen.begin(number, request, stale=stale) as call:
             try:
                 with nullcontext() if isinstance(request, Range) else prompt(client.process, timeout):

@@ -11,13 +11,15 @@ from ostraka.position import Position
 from tests.simulation.stack import judgement, transactions
 from tests.simulation.stack.cluster import Cluster, SimulatedClient
 from tests.simulation.stack.lineages import Lineages, seen_of
-from tests.simulation.stack.load import Load
+from tests.simulation.stack.load import TIMEOUTS_S, Load
 from tests.simulation.stack.plan import StackPlan
 from tests.simulation.stack.translation import row_of
 from tests.simulation.violation import Violation
 
 END = b"key~"
 PAGE_SIZES = 1, 2, 5
+READ_BACK, READ_WITH = 0.3, 3
+"""This share of the puts, with so many other keys."""
 
 
 class ShardLoad(Load):
@@ -43,6 +45,14 @@ class ShardLoad(Load):
         self._positions.append((scan.position, start, rows))
         self._cluster.trace.count("position read")
         return True
+
+    def _has_put(self, client: SimulatedClient, random: Random, key: bytes) -> None:
+        """Read it back at once, in one batch with keys of other shards: most replicas do not know of it yet."""
+        if random.random() < READ_BACK and not self._stopped:
+            others = [f"key {random.randrange(self._plan.keys):03}".encode() for _ in range(READ_WITH)]
+            for each in (key, *others):
+                self._calls += 1
+                client.process.start(self._record(client, self._calls, Get(each), False, max(TIMEOUTS_S)))
 
     def _draw(self, random: Random, key: bytes, number: int) -> tuple[Request, bool]:
         request, stale = super()._draw(random, key, number)
