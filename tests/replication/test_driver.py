@@ -13,6 +13,7 @@ from ostraka_server.paxos import messages as m
 from ostraka_server.replication import codec
 from ostraka_server.replication.driver import DECIDED_BYTES_MAX, EXPIRY_STEP_S, SYNC_PATIENCE_S
 from ostraka_server.replication.inbox import INBOX_BYTES_MAX, INBOX_FULL
+from ostraka_server.replication.read_index import ReadPoint
 from ostraka_server.replication.snapshots.messages import WantSnapshot
 from ostraka_server.values import EMPTY_STATE, Entry
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
@@ -222,7 +223,7 @@ async def test_messages_that_wait_for_a_hopeless_sync_take_bounded_room(clock: V
     await clock.sleep(SYNC_PATIENCE_S + 1.0)
     payload = bytes(1 << 20)
     for slot in range(2, 42):
-        await turner.hear(2, m.Accept(LEADER, (Entry(slot, LEADER, payload),), 0))
+        await turner.hear(2, m.Accept(LEADER, (Entry(slot, LEADER, payload),), 0), ReadPoint(LEADER, slot, 0))
     turner.runner.gate.set()
     await turns()
     assert max(turner.log.entries) == 1 + INBOX_BYTES_MAX // len(payload)

@@ -133,6 +133,16 @@ async def test_later_entries_do_not_prolong_that(clock):
 
 
 @virtual_time
+async def test_nothing_stays_postponed_once_an_unknown_group_is_heard_of(clock):
+    """What is postponed may be the split that makes it, and its election needs a vote from here."""
+    async with awaiting_votes(clock) as (turner, followed, _):
+        await turner.hear(2, m.PrePrepare(LEADER, 0), group=3)
+        assert followed.machine.applied_slot == 1
+        await turner.hear(2, m.Accept(LEADER, (Entry(2, LEADER, b""),), 2), group=2)
+        assert followed.machine.applied_slot == 2, "or the split that is heard of next"
+
+
+@virtual_time
 async def test_no_read_waits_for_what_is_postponed(clock):
     async with awaiting_votes(clock) as (_, followed, _):
         followed.submit(Asked(get(), deadline=1e9))

@@ -58,7 +58,10 @@ class SpreadGets:
         """Read the parts of groups that are `current`: they have applied their read points. Of the others those come
         first that are led here: their turn sends the questions to other leaders along."""
         for number in sorted(numbers, key=lambda number: number not in groups or not groups[number].leads):
-            if (part := self._parts.get(number)) is not None:
+            if (part := self._parts.get(number)) is None:
+                continue
+            part.expire(self._clock.now())
+            if not part.is_answered:
                 (groups[number].read_locally if number in current else route)(part)
 
     def _add(self, group: int, keys: Sequence[bytes]) -> None:

@@ -70,7 +70,7 @@ class Driver:
         self._expire_at = 0.0
         self.on_errand: Callable[[Group, ReplicaId, ErrandMessage], None] = lambda *_: None
         self.on_quorum_read: Callable[[Group, ReplicaId, QuorumReadMessage], None] = lambda *_: None
-        """Told of such questions of other nodes, and of the answers to this one's."""
+        """Both are told of what other nodes ask, and of their answers."""
         self.turn_seconds = seconds()
         self.refused_messages = 0
         self.sync_seconds = seconds()
@@ -157,7 +157,7 @@ class Driver:
         group = self._groups.get(number)
         if group is None or receiver != group.replica.id or group.members.get(sender) != node:
             self.refused_messages += 1
-            return
+            return self._schedule.hurry(self._clock.now())  # it may be of a shard whose split is postponed here
         if isinstance(message, Accepted):
             return self._count(group, sender, message)
         if number not in self._schedule.awake and self._is_pulse(group, sender, message):

@@ -239,7 +239,6 @@ class Group:
 
     def hear(self, sender: ReplicaId, message: ReadPointMessage) -> bool:
         """Another replica asks for a read point, or answers; whether that is done with, without a turn."""
-        self._take_in(self._now(), ticks=False)  # the entries that an answer calls decided may have come just before it
         is_done = self._reads.hear(sender, message, self._now())
         self._answer_reads()
         if self._proposals.due < inf:  # the reader may meet the claims that these writes end
@@ -322,10 +321,11 @@ class Group:
         self._reads.take_confirmed(ready)
         self._answer_reads()
 
-    def _take_in(self, now: float, *, ticks: bool = True) -> None:
+    def _take_in(self, now: float) -> None:
         for sender, message in self._inbox.take_all():
             self.replica.step(sender, message, now)
-        if ticks and now >= self.replica.deadline:
+        self._reads.pass_on_decided(now)
+        if now >= self.replica.deadline:
             self.replica.tick(now)
 
     def _propose(self, now: float) -> None:

@@ -251,6 +251,7 @@ class ReadIndex:
         self._asking = Asking(2 * replica.config.heartbeat_s)
         self._askers = Askers()
         self._asked_at: dict[ReplicaId, float] = {}
+        self._decided: tuple[ReplicaId, ReadPoint] | None = None
 
     def readers(self, now: float) -> Sequence[ReplicaId]:
         """The other replicas that serve reads."""
@@ -307,9 +308,15 @@ class ReadIndex:
         elif self._asking.answered(message.nonce):
             self.pending.confirmed(message.nonce, message.slot)
             if message.decided and message.slot > self._replica.decided_through:
-                self._replica.hear_decided(sender, message.ballot, message.slot, now)
+                self._decided = sender, message
                 return False
         return True
+
+    def pass_on_decided(self, now: float) -> None:
+        """Tell the replica what an answer has called decided, now that it has the entries which came before that."""
+        if self._decided is not None:
+            (sender, point), self._decided = self._decided, None
+            self._replica.hear_decided(sender, point.ballot, point.slot, now)
 
     def take_confirmed(self, ready: Ready) -> None:
         """What the replica's own rounds have confirmed."""

@@ -3,7 +3,8 @@
 A node that leads some shards and follows others answers first. While it has writes of its own, it postpones applying
 what others have decided, and makes up for that in the pauses between them.
 
-Rule 1: nothing is postponed in a group that leads or in which calls wait, and nothing for longer than `POSTPONED_S`.
+Rule 1: it postpones until `POSTPONED_S` after its latest write, but not in a group that leads or in which calls wait.
+An entry is postponed for as long at most, or until the sync ends that is under way then.
 Rule 2: a pause begins `PAUSE_S` after the last of its own writes was answered. It is used by steps of `STEP_BYTES`, so
 that the next write finds the node free soon.
 """
@@ -37,6 +38,8 @@ class Schedule:
         self._has_writes = False
         """Whether the latest turn has left writes that wait for votes."""
         self._wrote_at = -inf
+        """When the latest turn ended that began so."""
+        self._hurries_until = -inf
         self.deadlines: dict[int, float] = {}
         self.attend_deadlines: dict[int, float] = {}
         """By when each has to be turned, or attended to while the log syncs."""
@@ -67,8 +70,13 @@ class Schedule:
             for group in decided:
                 self.postponed.setdefault(group.id, now + POSTPONED_S)
         for group in groups:
-            if group.id in self.postponed and (self.postponed[group.id] <= now or group.leads or group.waiting):
+            if group.id in self.postponed and not self._may_wait(group, now):
                 del self.postponed[group.id]
+
+    def hurry(self, now: float) -> None:
+        """Have the next turn apply all that is postponed, and postpone nothing for a while."""
+        self.awake.update(dict.fromkeys(self.postponed))
+        self._hurries_until = now + POSTPONED_S
 
     def plan_step(self, now: float) -> None:
         """A turn is over."""
@@ -85,6 +93,9 @@ class Schedule:
         if group is not None and not group.applier.apply_some(STEP_BYTES):
             del self.postponed[group.id]
         return group
+
+    def _may_wait(self, group: Group, now: float) -> bool:
+        return self._hurries_until <= now < self.postponed[group.id] and not (group.leads or group.waiting)
 
     def _awaits_votes(self) -> bool:
         """Whether calls wait in a group that is led here, and has proposed what is not decided yet."""

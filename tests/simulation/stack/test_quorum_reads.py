@@ -5,7 +5,7 @@ from unittest.mock import patch
 import pytest
 
 from ostraka.v1.exchange_pb2 import Command
-from ostraka_server.replication.quorum_reads import AskHighest, QuorumReads
+from ostraka_server.replication.quorum_reads import PATIENCE_S, AskHighest, QuorumReads
 from ostraka_server.replication.read_index import AskReadPoint
 from tests.simulation.stack.cluster import run
 from tests.simulation.stack.test_reads import Asking
@@ -49,7 +49,7 @@ def test_shards_at_rest_cost_one_question_to_a_quorum(size):
 
 @pytest.mark.parametrize("size", [3, 5])
 def test_every_node_sees_a_write_that_was_just_acknowledged(size):
-    """Though only the leader knows that it is decided, and the spare followers have not even got it."""
+    """Though only the leader knows that it is decided, and a spare follower may not even have got it."""
 
     async def scenario(cluster):
         client = await at_rest(cluster)
@@ -74,5 +74,16 @@ def test_nodes_that_do_not_know_the_question_cost_a_little_time_now_and_then():
             for _ in range(20):
                 assert await values(cluster, cluster.nodes[0]) == [b"old"] * len(KEYS)
             assert cluster.now - began < 0.7
+
+    run(scenario)
+
+
+def test_a_call_whose_time_is_up_while_the_question_is_unanswered_ends_with_it():
+    async def scenario(cluster):
+        await at_rest(cluster)
+        cluster.cut_off(cluster.nodes[:1], 3.0)
+        began = cluster.now
+        assert (await Asking(cluster, cluster.nodes[0])(GETS, timeout_ms=10)).HasField("error")
+        assert cluster.now - began < 1.5 * PATIENCE_S
 
     run(scenario)
