@@ -6,10 +6,12 @@ from contextlib import asynccontextmanager
 from functools import partial
 from unittest.mock import patch
 
+from ostraka_server.levels import Level
 from ostraka_server.paxos import messages as m
 from ostraka_server.replication import applier
 from ostraka_server.replication.schedule import PAUSE_S, POSTPONED_S, STEP_BYTES
 from ostraka_server.values import Entry
+from ostraka_server.wire.entry_pb2 import Entry as Payload
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.machine import commands
 from tests.machine.commands import entry
@@ -133,13 +135,12 @@ async def test_later_entries_do_not_prolong_that(clock):
 
 
 @virtual_time
-async def test_nothing_stays_postponed_once_an_unknown_group_is_heard_of(clock):
-    """What is postponed may be the split that makes it, and its election needs a vote from here."""
+async def test_a_split_is_not_postponed(clock):
+    """The election in the new shard needs a vote from here."""
     async with awaiting_votes(clock) as (turner, followed, _):
-        await turner.hear(2, m.PrePrepare(LEADER, 0), group=3)
-        assert followed.machine.applied_slot == 1
-        await turner.hear(2, m.Accept(LEADER, (Entry(2, LEADER, b""),), 2), group=2)
-        assert followed.machine.applied_slot == 2, "or the split that is heard of next"
+        split = Payload(format=Level.SHARDS, split={"group": 3, "at": b"m"}).SerializeToString()
+        await turner.hear(2, m.Accept(LEADER, (Entry(2, LEADER, split),), 2), group=2)
+        assert followed.machine.applied_slot == 2
 
 
 @virtual_time

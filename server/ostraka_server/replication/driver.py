@@ -157,7 +157,7 @@ class Driver:
         group = self._groups.get(number)
         if group is None or receiver != group.replica.id or group.members.get(sender) != node:
             self.refused_messages += 1
-            return self._schedule.hurry(self._clock.now())  # it may be of a shard whose split is postponed here
+            return
         if isinstance(message, Accepted):
             return self._count(group, sender, message)
         if number not in self._schedule.awake and self._is_pulse(group, sender, message):
@@ -234,7 +234,7 @@ class Driver:
     def _finish(self, groups: Sequence[Group], turned: Sequence[tuple[Group, Ready]]) -> None:
         """Apply what is decided, or postpone that. A turn with nothing else to do applies some of what was."""
         schedule = self._schedule
-        schedule.postpone(groups, [group for group, ready in turned if ready.decided], self._clock.now())
+        schedule.postpone(groups, turned, self._clock.now())
         for group, ready in turned:
             group.finish(ready, postpone=group.id in schedule.postponed)
         if not groups and (stepped := schedule.take_step(self._clock.now())) is not None:

@@ -4,7 +4,8 @@ A node that leads some shards and follows others answers first. While it has wri
 what others have decided, and makes up for that in the pauses between them.
 
 Rule 1: it postpones until `POSTPONED_S` after its latest write, but not in a group that leads or in which calls wait.
-An entry is postponed for as long at most, or until the sync ends that is under way then.
+An entry is postponed for as long at most, or until the sync ends that is under way then. A split is not: the new shard
+needs its votes.
 Rule 2: a pause begins `PAUSE_S` after the last of its own writes was answered. It is used by steps of `STEP_BYTES`, so
 that the next write finds the node free soon.
 """
@@ -14,6 +15,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 
+from ostraka_server.machine.entry import opened
+from ostraka_server.paxos import Ready
 from ostraka_server.replication.group import Group
 
 POSTPONED_S = 0.05
@@ -39,7 +42,6 @@ class Schedule:
         """Whether the latest turn has left writes that wait for votes."""
         self._wrote_at = -inf
         """When the latest turn ended that began so."""
-        self._hurries_until = -inf
         self.deadlines: dict[int, float] = {}
         self.attend_deadlines: dict[int, float] = {}
         """By when each has to be turned, or attended to while the log syncs."""
@@ -64,19 +66,17 @@ class Schedule:
         else:
             self.waiting.pop(group.id, None)
 
-    def postpone(self, groups: Iterable[Group], decided: Iterable[Group], now: float) -> None:
-        """Settle which of a turn's groups are `postponed`. `decided`: those of them with new entries to apply."""
-        if self._awaits_votes() or self._has_writes or now < self._wrote_at + POSTPONED_S:
-            for group in decided:
+    def postpone(self, groups: Iterable[Group], turned: Iterable[tuple[Group, Ready]], now: float) -> None:
+        """Settle which of a turn's groups are `postponed`. `turned`: those of them that have something to be done."""
+        is_busy = self._has_writes or now < self._wrote_at + POSTPONED_S or self._awaits_votes()
+        for group, ready in turned:
+            if is_busy and ready.decided and not group.leads:
                 self.postponed.setdefault(group.id, now + POSTPONED_S)
+                if any(opened(entry.slot, entry.payload).split is not None for entry in ready.decided):
+                    self.postponed[group.id] = now
         for group in groups:
-            if group.id in self.postponed and not self._may_wait(group, now):
+            if group.id in self.postponed and (self.postponed[group.id] <= now or group.leads or group.waiting):
                 del self.postponed[group.id]
-
-    def hurry(self, now: float) -> None:
-        """Have the next turn apply all that is postponed, and postpone nothing for a while."""
-        self.awake.update(dict.fromkeys(self.postponed))
-        self._hurries_until = now + POSTPONED_S
 
     def plan_step(self, now: float) -> None:
         """A turn is over."""
@@ -93,9 +93,6 @@ class Schedule:
         if group is not None and not group.applier.apply_some(STEP_BYTES):
             del self.postponed[group.id]
         return group
-
-    def _may_wait(self, group: Group, now: float) -> bool:
-        return self._hurries_until <= now < self.postponed[group.id] and not (group.leads or group.waiting)
 
     def _awaits_votes(self) -> bool:
         """Whether calls wait in a group that is led here, and has proposed what is not decided yet."""
