@@ -177,3 +177,17 @@ async def test_what_is_postponed_goes_on_once_while_its_own_group_syncs(clock):
         turner.runner.gate.set()
         await turns()
         assert followed.machine.applied_slot == 2 and not turner.task.done()
+
+
+@virtual_time
+async def test_a_step_of_what_was_postponed_is_bounded_like_a_turn(clock):
+    """Small entries may hold much, as deletes of ranges do."""
+    async with awaiting_votes(clock) as (turner, followed, _):
+        small = tuple(Entry(slot, LEADER, entry(commands.put(b"%d" % slot, b"v"))) for slot in range(2, 6))
+        await turner.hear(2, m.Accept(LEADER, small, 5), group=2)
+        with patch.object(applier, "TURN_BYTES_MAX", 1):
+            assert followed.applier.apply_some(STEP_BYTES)
+            assert followed.machine.applied_slot == 2
+            await turner.accepted(2, 2)
+            await clock.sleep(1.1 * PAUSE_S)
+        assert followed.machine.applied_slot == 5

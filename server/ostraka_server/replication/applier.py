@@ -10,6 +10,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from math import inf
 
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import Change, LockChange, Machine, Result
@@ -181,10 +182,7 @@ class Applier:
 
     def apply_some(self, payload_bytes: int) -> bool:
         """Apply entries that were kept until they have had so many bytes; whether there are more, and room for them."""
-        while payload_bytes > 0 and self._may_apply():
-            entry = self._backlog.take()
-            payload_bytes -= len(entry.payload)
-            self._apply(entry)
+        self._apply_backlog(payload_bytes)
         return self._may_apply()
 
     def refill(self, entries: Iterable[Entry]) -> None:
@@ -230,15 +228,17 @@ class Applier:
         self._backlog.restart(machine.applied_slot)
         self._wake()  # what is decided behind it is read from the log in a turn
 
-    def _apply_backlog(self) -> None:
+    def _apply_backlog(self, payload_bytes: float = inf) -> None:
         if not self._backlog:
             return
         machine = self.machine
         enough = machine.unflushed_bytes + TURN_BYTES_MAX
-        while self._may_apply():
+        while payload_bytes > 0 and self._may_apply():
             if machine.unflushed_bytes >= enough:
                 return self._wake()
-            self._apply(self._backlog.take())
+            entry = self._backlog.take()
+            payload_bytes -= len(entry.payload)
+            self._apply(entry)
 
     def _may_apply(self) -> bool:
         if not self._backlog or self.lost or self.stands:

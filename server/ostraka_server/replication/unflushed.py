@@ -23,8 +23,8 @@ class Unflushed:
 
     def is_urgent(self, own: int) -> bool:
         """Whether its store had better catch up now. From half of the memory on the largest group's does: one large
-        flush costs less than many small ones. That group may be at rest, so from three quarters on
-        those do, too, that have their part of this."""
+        flush costs less than many small ones. That group may be at rest, so from three quarters on so does that of
+        every group with its part of them."""
         if not self._exceeds(own, UNFLUSHED_BYTES_MAX // 2):
             return False
         return own >= max(self._sizes(), default=0) or self._exceeds(own, UNFLUSHED_BYTES_MAX * 3 // 4)
