@@ -212,8 +212,7 @@ class ReadOptions:
         if self.serializable and self.max_staleness is not None:
             raise ValueError("give either serializable= or max_staleness=, not both")
         for name, revision in (("revision", self.revision), ("min_revision", self.min_revision)):
-            if isinstance(revision, int) and not 0 < revision < 1 << 64:
-                raise ValueError(f"{name} is {revision}; revisions count from 1")
+            check_revision(name, revision)
         if self.max_staleness is not None and not 0 <= self.max_staleness < math.inf:
             raise ValueError(f"max_staleness is {self.max_staleness} s; it must be 0 or more, and finite")
 
@@ -234,6 +233,14 @@ class ReadOptions:
             raise TypeError("min_revision of a range is a number, of one shard's: a linearizable read sees every write")
         if self.min_revision is not None:
             request.min_revision = _revision_of(self.min_revision, request.key)
+
+
+def check_revision(name: str, revision: object) -> None:
+    """Raises ValueError for a number that is none, and TypeError for a text."""
+    if isinstance(revision, int) and not 0 < revision < 1 << 64:
+        raise ValueError(f"{name} is {revision}; revisions count from 1")
+    if isinstance(revision, str):
+        raise TypeError(f"{name} is the text {revision!r:.100}: give a number, or a position by Position.parse(text)")
 
 
 def _revision_of(revision: int | Position, key: bytes) -> int:

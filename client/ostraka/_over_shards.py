@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ostraka._caller import Caller
-from ostraka._codec import SMALLEST_KEY
+from ostraka._codec import SMALLEST_KEY, check_revision
 from ostraka._writer import Writer
 from ostraka.clock import Clock
 from ostraka.errors import Compacted, OutcomeUnknown
@@ -39,9 +39,8 @@ class OverShards:
     async def compact(self, revision: int | Position, timeout: float) -> None:
         """Give up history: of the only shard, or of each as the position has it."""
         deadline = self._clock.now() + timeout
+        check_revision("revision", revision)
         if isinstance(revision, int):
-            if not 0 < revision < 1 << 64:
-                raise ValueError(f"revision is {revision}; revisions count from 1")
             return await self._compact(0, SMALLEST_KEY, revision, deadline)
         response = await self._caller.call_any(SHARDS, ShardsRequest(), write=False, timeout=timeout)
         refused = list[Compacted]()  # by shards without a change since they were compacted last

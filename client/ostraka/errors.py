@@ -172,7 +172,7 @@ class Compacted(Permanent):
     """The revision asked for is older than the history that is kept."""
 
     what = "compacted"
-    remedy = "Ask for `compact_revision` or later, or keep more history on the servers."
+    remedy = "Ask for a later revision, position or time, or keep more history on the servers."
     refusal = True
 
     @property

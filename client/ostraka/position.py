@@ -74,6 +74,15 @@ class Position:
             raise ValueError(f"the position is that of other keys than {key!r}")
         return parts[bisect_right(parts, key, key=lambda part: part.start) - 1].revision
 
+    def revision_of_range(self, start: bytes, end: bytes) -> int | None:
+        """At which revision [start, end) was read, where an `end` of b"" means no end; None where that were several
+        shards. Raises ValueError where it was not read."""
+        revision, own_end = self.revision_of(start), self._wire.end
+        if own_end and not b"" < end <= own_end:
+            raise ValueError(f"the position is that of other keys than {own_end!r}")
+        is_divided = any(start < part.start and (not end or part.start < end) for part in self._wire.parts)
+        return None if is_divided else revision
+
 
 def _check(data: bytes) -> bytes:
     return crc32(data).to_bytes(CHECK_BYTES)

@@ -23,10 +23,10 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from ostraka._codec import END_OF_KEYS, Fence, Leased, as_bytes, key_or_range, key_range, next_key
 from ostraka.clock import Clock
-from ostraka.errors import Aborted, OutcomeUnknown
+from ostraka.errors import Aborted, OutcomeUnknown, TooLarge
 from ostraka.txn import Compare, Delete, Operation, Put, Txn, mod_revision
 from ostraka.v1 import kv_pb2
-from ostraka.values import KeyValue
+from ostraka.values import KeyValue, TxnResult
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
@@ -132,9 +132,7 @@ class Transaction:
             return await self.holds()
         unchanged = self._unchanged()
         reads = [Txn(unchanged)] if self._required else []  # tells which of the two has failed
-        done = await self._client.txn(
-            [*unchanged, *self._required], then=operations, otherwise=reads, fence=self._fence, timeout=self._timeout()
-        )
+        done = await self._txn([*unchanged, *self._required], then=operations, otherwise=reads, fence=self._fence)
         self.revision = done.revision
         if not done.succeeded and reads and done[reads[0]].succeeded:
             raise Aborted("what it requires does not hold")
@@ -155,7 +153,15 @@ class Transaction:
     async def holds(self) -> bool:
         """Whether all that was read is so at one moment."""
         compares = self._unchanged()
-        return len(compares) < 2 or (await self._client.txn(compares, timeout=self._timeout())).succeeded
+        return len(compares) < 2 or (await self._txn(compares)).succeeded
+
+    async def _txn(self, compares: list[Compare], **rest: Any) -> TxnResult:
+        try:
+            return await self._client.txn(compares, **rest, timeout=self._timeout())
+        except TooLarge as error:
+            if self._ranges:
+                error.add_note("What a transaction has read is compared: each key, and a range once for each shard.")
+            raise
 
     def _unchanged(self) -> list[Compare]:
         of_keys = [mod_revision(key) == (0 if kv is None else kv.mod_revision) for key, kv in self._reads.items()]

@@ -18,6 +18,7 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Any, Final, Generic, NoReturn, TypeVar
 
 from ostraka._codec import (
+    END_OF_KEYS,
     Fence,
     Leased,
     ReadOptions,
@@ -31,6 +32,7 @@ from ostraka._codec import (
     put_order_and_filters,
     put_result,
 )
+from ostraka.position import Position
 from ostraka.v1 import kv_pb2
 from ostraka.values import DeleteResult, KeyValue, PutResult, RangeResult, TxnResult
 
@@ -233,7 +235,8 @@ class Get(Operation[KeyValue | None]):
 @dataclass(frozen=True, eq=False)
 class Range(Operation[RangeResult]):
     """Read the keys of [start, end) or of a prefix, as the transaction has left them so far, or at a `revision`. The
-    options are those of `Client.range`. The transaction raises TooLarge if the result does not fit into one answer."""
+    options are those of `Client.range`, but that a revision is one shard's. The transaction raises TooLarge if the
+    result does not fit into one answer."""
 
     start: Bytes | None = None
     end: Bytes | None = None
@@ -254,7 +257,7 @@ class Range(Operation[RangeResult]):
         request.key, request.range_end = key_range(self.start, self.end, self.prefix)
         request.limit, request.keys_only = self.limit or 0, self.keys_only
         put_order_and_filters(request, self.sort_by, self.descending, self.mod_revisions, self.create_revisions)
-        ReadOptions(self.revision).put_into(request)
+        _put_revision(self.revision, request)
 
     def result(self, response: kv_pb2.OperationResponse) -> RangeResult:
         found = response.range
@@ -275,10 +278,23 @@ class Count(Operation[int]):
         request = operation.range
         request.key, request.range_end = key_range(self.start, self.end, self.prefix)
         request.count_only = True
-        ReadOptions(self.revision).put_into(request)
+        _put_revision(self.revision, request)
 
     def result(self, response: kv_pb2.OperationResponse) -> int:
         return response.range.count
+
+
+def _put_revision(revision: int | Position | None, request: kv_pb2.RangeRequest) -> None:
+    """A transaction takes no position, but the revision that it has for the range. Raises ValueError."""
+    if isinstance(revision, Position):
+        end = b"" if request.range_end == END_OF_KEYS else request.range_end
+        revision = revision.revision_of_range(request.key, end)
+        if revision is None:
+            raise ValueError(
+                "the position has several shards in this range: read it outside the transaction, since the past stays "
+                "as it is"
+            )
+    ReadOptions(revision).put_into(request)
 
 
 @dataclass(frozen=True, eq=False)

@@ -131,6 +131,7 @@ def test_a_position_stands_for_the_revisions_of_all_shards(ostraka: Runner, clie
     assert json.loads(ostraka("compact", f" {text} ", "--json").out) == {"compact_position": text}
     assert ("compact", Position.parse(text)) in client.calls
     assert ostraka("compact", text[:-2]).code == Exit.USAGE
+    assert b"neither a number nor a position" in ostraka("compact", "").err
     ostraka("get", "k", "--revision", text)
     assert client.calls[-2][-1] == {"revision": Position.parse(text)}
 

@@ -15,6 +15,7 @@ from ostraka.cli.txn_operations import USAGES, operation
 from ostraka.cli.txn_words import BadLine, as_text, words
 from ostraka.errors import OutcomeUnknown
 from ostraka.parsing.text import as_utf8
+from ostraka.position import Position
 from ostraka.v1 import kv_pb2
 from tests.cli.fakes import FakeClient, Outcome, Runner
 
@@ -330,6 +331,7 @@ def test_bad_operations(line: str, says: str) -> None:
         ("put a -", {"put": kv_pb2.PutRequest(key=b"a", value=b"-")}),
         ("get ä", {"get": kv_pb2.GetRequest(key="ä".encode())}),
         ("get a --revision 3", {"get": kv_pb2.GetRequest(key=b"a", revision=3)}),
+        (f"get a --revision {Position.at(3, b'a', b'')}", {"get": kv_pb2.GetRequest(key=b"a", revision=3)}),
         ("del a", {"delete": kv_pb2.DeleteRequest(key=b"a")}),
         ("del a --range-end c", {"delete": kv_pb2.DeleteRequest(key=b"a", range_end=b"c")}),
         ("del --prefix a", {"delete": kv_pb2.DeleteRequest(key=b"a", range_end=b"b")}),

@@ -62,6 +62,15 @@ def test_of_other_keys_a_position_tells_nothing(key: bytes) -> None:
         TWO.revision_of(key)
 
 
+def test_a_range_has_a_revision_where_it_is_in_one_shard() -> None:
+    ranges = [(b"a", b"m"), (b"m", b"x"), (b"a", b"m\0")]
+    assert [TWO.revision_of_range(*each) for each in ranges] == [4, 7, None]
+    assert Position.at(5, b"b", b"").revision_of_range(b"c", b"") == 5
+    for beyond in (b"x\0", b""):
+        with pytest.raises(ValueError, match="the position is that of other keys"):
+            TWO.revision_of_range(b"m", beyond)
+
+
 def test_without_an_end_it_is_that_of_all_keys_behind() -> None:
     assert Position.at(5, b"b", b"").revision_of(b"\xff" * 9) == 5
 

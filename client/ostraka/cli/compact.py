@@ -30,7 +30,7 @@ def compact(session: Session, revision: int | Position) -> None:
     Examples:
       ostraka compact 1000
       ostraka get greeting --json | jq .mod_revision | xargs ostraka compact
-      ostraka compact "$(ostraka position --at 2h)"
+      ostraka compact "$(ostraka position --at 30m)"
     """
     session.run(lambda client: client.compact(revision))
     if not isinstance(revision, int):

@@ -88,9 +88,9 @@ def _whole(file: BinaryIO) -> bytes:
 def delete(session: Session, key: str | None, range_end: str | None, prefix: str | None, prev: bool) -> None:
     """Delete KEY, or many keys at once.
 
-    Prints how many there were; none is no error. All go at once, so one delete takes some 20,000 keys of 128 bytes
-    at most; more are refused, and nothing is deleted: take smaller ranges, one after the other. Where the keys are in
-    several shards, they go shard by shard.
+    Prints how many there were; none is no error. All go at once, in however many shards. So one delete takes some
+    20,000 keys of 128 bytes in a shard at most; more are refused, and nothing is deleted: take smaller ranges, one
+    after the other.
 
     \b
     Examples:

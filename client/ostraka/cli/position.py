@@ -25,7 +25,7 @@ def position(session: Session, at: datetime | None) -> None:
     Examples:
       now=$(ostraka position)
       ostraka range --prefix user/ --revision "$now"
-      ostraka compact "$(ostraka position --at 2h)"
+      ostraka compact "$(ostraka position --at 30m)"
     """
     found = session.run(lambda client: client.position(at=at))
     if session.json:

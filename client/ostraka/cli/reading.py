@@ -30,6 +30,10 @@ class _Revision(click.IntRange):
                 return Position.parse(value.strip())
             except ValueError as error:
                 self.fail(str(error), param, ctx)
+        try:
+            int(value)
+        except ValueError:
+            self.fail(f"{value!r} is neither a number nor a position, which begins with @", param, ctx)
         return super().convert(value, param, ctx)
 
 

@@ -27,7 +27,7 @@ def shards(session: Session) -> None:
     """List the shards: their keys, size, load and leaders.
 
     Keys and sizes are those of the leader's store at its last checkpoint, by default up to 10 s ago; sizes include the
-    history. Rates are averages over some seconds.
+    history. For a while after a split both parts count the other's keys too. Rates are averages over some seconds.
 
     \b
     Examples:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
 from ostraka.cli.txn_words import BadLine, Word, as_bytes, words
+from ostraka.position import Position
 from ostraka.txn import Count, Delete, Get, Operation, Put, Range
 
 
@@ -22,6 +23,13 @@ def _number(word: Word) -> int:
     if not word.number:
         raise BadLine(f"{str(word)!r} is no whole number from 1")
     return word.number
+
+
+def _revision(word: Word) -> int | Position:
+    try:
+        return Position.parse(str(word)) if word.text.startswith(b"@") else _number(word)
+    except ValueError as error:
+        raise BadLine(str(error)) from None
 
 
 def _text(word: Word) -> bytes:
@@ -55,7 +63,7 @@ def _range(texts: list[bytes], options: dict[str, Any]) -> Operation[Any]:
 _VERBS: Final = {
     "put": _Verb("put KEY VALUE [--prev]", lambda texts, options: Put(*texts, **options), range(2, 3), {"prev": None}),
     "get": _Verb(
-        "get KEY [--revision N]", lambda texts, options: Get(*texts, **options), range(1, 2), {"revision": _number}
+        "get KEY [--revision N]", lambda texts, options: Get(*texts, **options), range(1, 2), {"revision": _revision}
     ),
     "del": _Verb(
         "del KEY [--range-end END] [--prev] or del --prefix PREFIX [--prev]",
@@ -75,7 +83,7 @@ _VERBS: Final = {
             "count": None,
             "sort-by": _order,
             "descending": None,
-            "revision": _number,
+            "revision": _revision,
         },
     ),
 }

@@ -259,7 +259,7 @@ class RangeRequest(_message.Message):
     """leave `count` 0: it costs a walk over all of the range"""
     @_builtins.property
     def position(self) -> _common_pb2.Position:
-        """as of it; `revision` is of one shard only"""
+        """as of it, not in a transaction; `revision` is of one shard only"""
 
     def __init__(
         self,

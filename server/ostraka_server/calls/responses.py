@@ -47,6 +47,7 @@ from ostraka_server.machine.results import (
     StagedResult,
     TxnResult,
 )
+from ostraka_server.machine.rows import Rows
 from ostraka_server.values import Row
 
 
@@ -140,8 +141,7 @@ class Answers:
         return reply
 
     def _range(self, request: RangeRequest, response: RangeResponse, machine: Machine) -> Refused | None:
-        revision = revision_of(request, machine)
-        rows = machine.rows_at(revision)
+        revision, rows = state_of(request, machine)
         if isinstance(rows, Refused):
             return rows
         response.read_revision = revision
@@ -186,8 +186,7 @@ def _fill_columns(to: Columns, rows: Sequence[Row]) -> None:
 
 
 def _get(request: GetRequest, response: GetResponse, machine: Machine) -> Refused | None:
-    revision = revision_of(request, machine)
-    rows = machine.rows_at(revision)
+    revision, rows = state_of(request, machine)
     if isinstance(rows, Refused):
         return rows
     response.read_revision = revision
@@ -223,11 +222,17 @@ def _transaction(request: TxnRequest, reply: Reply, machine: Machine) -> Refused
     return None
 
 
-def revision_of(request: GetRequest | RangeRequest, machine: Machine) -> int:
-    """Which revision is to be read; it may be refused."""
-    if request.at_unix_ms:
-        return machine.revision_at(request.at_unix_ms)
-    return request.revision or machine.revision
+def state_of(request: GetRequest | RangeRequest, machine: Machine) -> tuple[int, Rows | Refused]:
+    """Which revision is to be read, and its rows."""
+    if not request.at_unix_ms:
+        revision = request.revision or machine.revision
+        return revision, machine.rows_at(revision)
+    revision = machine.revision_at(request.at_unix_ms)
+    rows = machine.rows_at(revision)
+    if isinstance(rows, Refused) and rows.reason == Reason.COMPACTED:
+        why = f"history does not go back to that time: it begins with the shard's revision {rows.compact_revision}"
+        return revision, rows._replace(message=why)
+    return revision, rows
 
 
 _REFUSALS: Mapping[Reason.ValueType, Callable[[str], Reply]] = {

@@ -239,7 +239,9 @@ def _problem_of(request: RangeRequest, shards: Sequence[Shard]) -> str:
             return "its position is that of other keys"
     else:
         common = min(shard.revision for shard in shards[1:])
-        if max(request.revision, request.min_revision) > common:
+        if request.min_revision > common:
+            return "min_revision is one shard's: leave it out and read linearizably, which sees every write"
+        if request.revision > common:
             return (
                 f"a revision is one shard's, and only those up to {common} are the past of them all: name a position, "
                 "as an earlier answer tells it, or ask each by itself"

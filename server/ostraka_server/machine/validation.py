@@ -112,7 +112,8 @@ def validate(request: Request | None, limits: Limits) -> Refused | None:
         many = cast(Many, request)
         return refuse_many(many) or _refuse_sizes(many, limits)
     if type(request) is TxnRequest:
-        return _refuse_transaction_size(request, limits) or refuse_transaction_shape(request)
+        refused = _refuse_transaction_size(request, limits) or refuse_transaction_shape(request)
+        return refused or _refuse_positions(request)
     if type(request) is CompactRequest:
         return None if request.revision else _invalid("revision is 0: name the oldest one to keep; they count from 1")
     if kind in _OF_CLIENTS:
@@ -295,6 +296,13 @@ def _refuse_transaction_size(request: TxnRequest, limits: Limits) -> Refused | N
         )
     refused = next(filter(None, (_refuse_size(piece, limits) for piece in pieces(request))), None)
     return None if refused is None else _in_transaction(refused)
+
+
+def _refuse_positions(request: TxnRequest) -> Refused | None:
+    """No rule of shape: applying passes over a position, and logs may hold such entries."""
+    if any(type(piece) is RangeRequest and piece.HasField("position") for piece in pieces(request)):
+        return _invalid("a range in a transaction has no position: name its shard's revision, or read it outside")
+    return None
 
 
 def _refuse_size(request: OfKeys, limits: Limits) -> Refused | None:

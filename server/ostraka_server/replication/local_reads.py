@@ -21,7 +21,7 @@ from ostraka.v1.common_pb2 import BOUNDED
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import refusals
 from ostraka_server.calls.call import READS, Call
-from ostraka_server.calls.responses import Answers, refused, revision_of
+from ostraka_server.calls.responses import Answers, refused, state_of
 from ostraka_server.machine import Machine, RangeScan, Refused, Rows, ScanBudget
 from ostraka_server.paxos import Replica
 from ostraka_server.replication.claim_waits import ClaimWaits
@@ -71,8 +71,9 @@ class LongRead:
             if not isinstance(rows, Refused) or request.revision or request.at_unix_ms:
                 return rows
         self._scan = self._answers.walk(request)
-        self._revision, self._read_revision, self.as_of = machine.revision, revision_of(request, machine), as_of
-        return machine.rows_at(self._read_revision)
+        self._revision, self.as_of = machine.revision, as_of
+        self._read_revision, rows = state_of(request, machine)
+        return rows
 
 
 class LocalReads:

@@ -175,18 +175,22 @@ def problem_of(request: TxnRequest, shards: Sequence[Keys]) -> str:
             continue
         if type(piece) is Compare:
             target = piece.WhichOneof("target") or ""
-            if target == "unchanged_since":
-                touched = [keys for keys in shards if keys.have(piece)]
-                if piece.unchanged_since <= min(keys.revision for keys in touched[1:]):
-                    continue  # they were one shard then
+            if target == "unchanged_since" and piece.unchanged_since <= _one_shard_through(piece, shards):
+                continue
             if target == "unchanged_since" or (target.endswith("revision") and getattr(piece, target)):
                 return f"{target} is compared for a range of several shards, whose revisions are not the same"
         elif type(piece) is RangeRequest:
-            if piece.revision:
+            if piece.revision > _one_shard_through(piece, shards):
                 return "a range of several shards is read as of a revision, which is one shard's"
             if compares_revisions(piece):
                 return "a range of several shards is sorted or filtered by revisions, which cannot be compared"
     return ""
+
+
+def _one_shard_through(piece: Any, shards: Sequence[Keys]) -> int:
+    """Up to which revision the shards of a range were one."""
+    _, *later = (keys for keys in shards if keys.have(piece))
+    return min(keys.revision for keys in later)
 
 
 def _is_spread(piece: Any, shards: Sequence[Keys]) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from datetime import UTC, datetime
 from typing import Any
 from unittest.mock import patch
 
@@ -182,5 +183,71 @@ def test_what_was_just_committed_is_read_from_any_replica_without_waiting_for_a_
             assert (await client.get("z")).value == b"%d" % number
             took.append(round(cluster.now - began, 3))
         assert max(took) < 0.03, took
+
+    run(scenario)
+
+
+def test_a_range_as_of_a_position_is_that_of_the_past_or_refused() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client()
+        await client.txn(then=[Put("b", "old"), Put("i", "old")])
+        whole = await client.position()
+        await three_shards(cluster)
+        divided = await client.position()
+        await client.txn(then=[Put("b", "new"), Put("c", "new"), Put("i", "new")])
+        reads = [Range("a", "h", revision=divided), Count("a", "h", revision=divided), Range(revision=whole)]
+        first, count, everything = (await client.txn(then=reads)).results
+        assert ([kv.value for kv in first.kvs], count) == ([b"old"], 1)
+        assert [kv.value for kv in everything.kvs] == [b"old", b"old"]
+        with pytest.raises(ValueError, match="outside the transaction"):
+            await client.txn(then=[Range(revision=await client.position())])
+        with pytest.raises(InvalidRequest, match="one shard's"):
+            await client.txn(then=[Range(revision=(await client.get("i")).mod_revision)])
+
+    run(scenario)
+
+
+def test_a_position_that_a_transaction_would_pass_over_is_refused() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client()
+        position = await client.position()
+
+        class AsOthersSendIt(Range):
+            def put_into(self, operation):
+                super().put_into(operation)
+                operation.range.position.CopyFrom(position.wire)
+
+        with pytest.raises(InvalidRequest, match="no position"):
+            await client.txn(then=[Put("a", "1"), Txn([], then=[AsOthersSendIt()])])
+        assert await client.get("a") is None
+
+    run(scenario)
+
+
+def test_refusals_of_reads_over_shards_say_what_to_do_instead() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = await three_shards(cluster)
+        for number in range(3):
+            written = await client.put("a", str(number))
+        position = await client.position()
+        await client.compact(position)
+        long_ago = datetime(2001, 1, 1, tzinfo=UTC)
+        for read in (client.position(at=long_ago), client.get("a", at=long_ago), client.count("a", "b", at=long_ago)):
+            with pytest.raises(Compacted, match="history does not go back to that time") as refused:
+                await read
+            assert refused.value.compact_revision == written.revision
+        with pytest.raises(InvalidRequest, match=r"min_revision is one shard's.*linearizably"):
+            await client.count(min_revision=written.revision, serializable=True)
+        for call in (lambda: client.compact(str(position)), lambda: client.get("a", revision=str(position))):
+            with pytest.raises(TypeError, match=r"Position\.parse"):
+                await call()
+
+        async def read_much(tx):
+            for number in range(43):
+                await tx.range("a", f"z{number}")
+
+        with pytest.raises(TooLarge, match="129 compares") as too_large:
+            await client.transact(read_much)
+        assert "once for each shard" in too_large.value.__notes__[0]
 
     run(scenario)
