@@ -6,14 +6,14 @@ from ostraka._caller import Caller
 from ostraka._codec import SMALLEST_KEY, check_revision
 from ostraka._writer import Writer
 from ostraka.clock import Clock
-from ostraka.errors import Compacted, OutcomeUnknown
+from ostraka.errors import Compacted, DeadlineExceeded, OstrakaError, OutcomeUnknown
 from ostraka.position import Position
 from ostraka.transport import SHARDS, SPLIT
 from ostraka.v1.cluster_pb2 import ShardsRequest, SplitRequest, SplitResponse
 from ostraka.v1.exchange_pb2 import Command
 
 AGAIN_S = 0.1
-"""Between two tries to split at a key."""
+"""Between two tries to split at a key, or to learn the shards."""
 
 
 class OverShards:
@@ -42,17 +42,34 @@ class OverShards:
         check_revision("revision", revision)
         if isinstance(revision, int):
             return await self._compact(0, SMALLEST_KEY, revision, deadline)
-        response = await self._caller.call_any(SHARDS, ShardsRequest(), write=False, timeout=timeout)
-        refused = list[Compacted]()  # by shards without a change since they were compacted last
-        keys = {shard.shard: shard.start or SMALLEST_KEY for shard in response.shards}
+        keys = await self._first_keys(revision, deadline)
         revisions = {shard: revision.revision_of(key) for shard, key in keys.items()}  # may raise: before anything goes
-        for shard, key in keys.items():
+        refused = list[Compacted]()  # by shards without a change since they were compacted last
+        for asked, (shard, key) in enumerate(keys.items()):
             try:
                 await self._compact(shard, key, revisions[shard], deadline)
             except Compacted as error:
                 refused.append(error)
-        if len(refused) == len(response.shards):
+            except OstrakaError as error:
+                if asked == len(refused):
+                    raise
+                why = f"some shards are compacted, and it is safe to repeat; of shard {shard}: {error.why}"
+                raise OutcomeUnknown(why) from error
+        if len(refused) == len(keys):
             raise refused[0]
+
+    async def _first_keys(self, position: Position, deadline: float) -> dict[int, bytes]:
+        """By shard, as told by a node that knows of all in the position."""
+        wanted = {part.start for part in position.wire.parts[1:]}
+        while True:
+            left = deadline - self._clock.now()
+            response = await self._caller.call_any(SHARDS, ShardsRequest(), write=False, timeout=left)
+            keys = {shard.shard: shard.start or SMALLEST_KEY for shard in response.shards}
+            if not (unknown := wanted.difference(keys.values())):
+                return keys
+            if self._clock.now() + AGAIN_S >= deadline:
+                raise DeadlineExceeded(f"no node has told of the position's shard that begins with {min(unknown)!r}")
+            await self._caller.pause(self._clock.now() + AGAIN_S)
 
     async def _compact(self, shard: int, key: bytes, revision: int, deadline: float) -> None:
         command = Command()

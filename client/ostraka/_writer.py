@@ -249,6 +249,8 @@ class Sessions:
             command = Command()
             command.register.shard = shard
             command.register.client = client
+            if not shard:  # else it would take all of them
+                command.register.key = key
             try:
                 reply = await self._caller.call(command.SerializeToString(), key, write=True, timeout=left)
             except OutcomeUnknown as unknown:  # rule 1
@@ -262,8 +264,8 @@ class Sessions:
                     break  # the last try had hardly any time: what stood in the way before tells more
                 return error.with_traceback(None)
             else:
-                session = Session(client, shard, key)
-                self._current[shard] = self._current[reply.register.header.shard] = session
+                session = Session(client, reply.register.header.shard, key)
+                self._current[shard] = self._current[session.shard] = session
                 return None
         return DeadlineExceeded(f"the client could not be registered: {why or 'no time was left'}")
 

@@ -79,7 +79,6 @@ def test_a_shard_that_is_not_here_has_the_keys_that_it_began_with() -> None:
 
 
 def test_leaders_that_lag_behind_the_published_layout_set_no_number_aside_for_two_shards() -> None:
-    """What they publish has fewer shards than there are; the numbers of the others stay taken."""
     domains = domains_after((1, b"m"), (1, b"c"), (2, b"t"))
     for counts in product(range(3), repeat=4):
         published, owners = FIRST_LAYOUT, dict.fromkeys((1, 2, 3, 4), 0)

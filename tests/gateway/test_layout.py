@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ostraka_server.gateway.layout import FIRST_LAYOUT, Layout, MalformedLayout, Shard, allot
+from ostraka_server.gateway.layout import FIRST_LAYOUT, SHARDS_MAX, Layout, MalformedLayout, Shard, allot
 from ostraka_server.gateway.router import Router
+from ostraka_server.log import MAX_GROUPS
 from ostraka_server.wire.layout_pb2 import Layout as StoredLayout
 from tests.machine.splitting import split_shard
 from tests.replication.script import new_group
@@ -81,9 +84,20 @@ def test_each_shards_next_number_is_set_aside_and_none_is_used_twice() -> None:
     split = layout_of([b"m"], 2)
     second = allot(split, first)
     assert [(shard.shard, shard.next) for shard in second.shards] == [(1, 3), (2, 4)]
-    lagging = allot(FIRST_LAYOUT, second)  # whoever leads now has not seen the split yet
-    assert [shard.next for shard in lagging.shards] == [3]
-    assert [shard.next for shard in allot(split, lagging).shards] == [3, 5]
+    assert allot(FIRST_LAYOUT, second) == second, "whoever leads now has not seen the split yet"
+
+
+def test_no_more_numbers_are_set_aside_than_a_log_takes_groups() -> None:
+    published = FIRST_LAYOUT
+    for count in range(1, 2 * SHARDS_MAX):
+        published = allot(published, published)
+        assert all(shard.next for shard in published.shards) == (count < SHARDS_MAX)
+        assert published.allotted < MAX_GROUPS
+        if parent := next((shard for shard in reversed(published.shards) if shard.next), None):
+            child = Shard(parent.next, parent.next, parent.start + bytes([255 - count]), parent.end)
+            shards = [replace(shard, end=child.start) if shard is parent else shard for shard in published.shards]
+            published = allot(Layout(count + 1, tuple(sorted([*shards, child], key=lambda s: s.start))), published)
+    assert len(published.shards) == MAX_GROUPS - 1
 
 
 def test_a_request_need_not_name_the_only_shard() -> None:

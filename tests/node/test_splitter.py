@@ -12,8 +12,8 @@ import pytest
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.config import Split
+from ostraka_server.gateway.layout import SHARDS_MAX
 from ostraka_server.levels import Level
-from ostraka_server.log import MAX_GROUPS
 from ostraka_server.node.splitter import LOOK_S, Splitter
 from ostraka_server.replication.group import Group
 from ostraka_server.replication.hosted_group import HostedGroup
@@ -184,10 +184,10 @@ async def test_before_every_node_knows_of_shards_none_is_split(clock: VirtualClo
 async def test_there_are_no_more_shards_than_a_log_takes(clock: VirtualClock) -> None:
     splitting = Splitting(clock)
     system = splitting.hosted[0]
-    splitting.hosted |= dict.fromkeys(range(2, MAX_GROUPS), system)
+    splitting.hosted |= dict.fromkeys(range(2, SHARDS_MAX + 1), system)
     reason, message = await splitting.refused(1, b"m")
     assert reason == Reason.TOO_LARGE
-    assert f"there are {MAX_GROUPS - 1} shards" in message
+    assert f"SHARDS_MAX shards already, {SHARDS_MAX}" in message
 
 
 @virtual_time

@@ -246,7 +246,8 @@ def _problem_of(request: RangeRequest, shards: Sequence[Shard]) -> str:
                 f"a revision is one shard's, and only those up to {common} are the past of them all: name a position, "
                 "as an earlier answer tells it, or ask each by itself"
             )
-    if compares_revisions(request):
+    is_one_past = not _cuts(request) if request.HasField("position") else request.revision > 0
+    if compares_revisions(request) and not is_one_past:
         return "their revisions cannot be compared: neither filter nor sort by them, or ask each by itself"
     return ""
 
@@ -254,12 +255,17 @@ def _problem_of(request: RangeRequest, shards: Sequence[Shard]) -> str:
 def _as_told(request: RangeRequest, shards: Iterable[Shard]) -> Iterator[Shard]:
     """The shards, divided where the request's position has another revision: it may know of splits that this node has
     not applied yet."""
-    start, end = span(request.key, request.range_end)
-    cuts = [part.start for part in request.position.parts if start < part.start and (end is None or part.start < end)]
+    cuts = _cuts(request)
     for shard in shards:
         within = [cut for cut in cuts if shard.start < cut and (not shard.end or cut < shard.end)]
         for left, right in pairwise((shard.start, *within, shard.end)):
             yield replace(shard, start=left, end=right)
+
+
+def _cuts(request: RangeRequest) -> Sequence[bytes]:
+    """Where within its range its position has another revision."""
+    start, end = span(request.key, request.range_end)
+    return [part.start for part in request.position.parts if start < part.start and (end is None or part.start < end)]
 
 
 def _part(request: RangeRequest, shard: Shard) -> RangeRequest:

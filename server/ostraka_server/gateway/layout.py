@@ -14,6 +14,7 @@ from itertools import pairwise
 
 from google.protobuf.message import DecodeError
 
+from ostraka_server.log import MAX_GROUPS
 from ostraka_server.machine import Domain
 from ostraka_server.wire.layout_pb2 import Layout as StoredLayout
 
@@ -25,6 +26,9 @@ FIRST_SHARD = 1
 SHARDS: Mapping[int, int] = {SYSTEM_GROUP: SYSTEM_SHARD, FIRST_GROUP: FIRST_SHARD}
 """The groups that a cluster is formed with, and the shards that they serve. Every later shard has its group's
 number."""
+
+SHARDS_MAX = MAX_GROUPS // 2
+"""Each takes two numbers: its own, and that of the next shard that is split off from it."""
 
 LAYOUT_KEY = b"layout"
 """In the system group's own key space, which clients cannot reach."""
@@ -106,16 +110,20 @@ def layout_of(domains: Mapping[int, Domain]) -> Layout:
 
 
 def allot(present: Layout, known: Layout) -> Layout:
-    """`present`, with the number that each shard's next split will have; those that `known` has set aside stay so."""
+    """The shards of both, with the number that each one's next split will have. What `known` has set aside stays so.
+
+    Any of these numbers may come to be a group, without anybody being asked. So there are no more than a log takes."""
     highest = max(known.allotted, *(max(each.group, each.next) for each in (*present.shards, *known.shards)))
-    taken, set_aside = {each.group for each in present.shards}, {each.group: each.next for each in known.shards}
+    by_start = {each.start: each for each in (*known.shards, *present.shards)}  # whoever leads now may be behind
+    taken, set_aside = {each.group for each in by_start.values()}, {each.group: each.next for each in known.shards}
     shards = []
-    for shard in present.shards:
-        number = set_aside.get(shard.group, 0)
+    for start, end in pairwise((*sorted(by_start), b"")):
+        number = set_aside.get(by_start[start].group, 0)
         if not number or number in taken:
-            number = highest = highest + 1
-        shards.append(replace(shard, next=number))
-    return Layout(present.number, tuple(shards), highest)
+            number = highest + 1 if highest + 1 < MAX_GROUPS else 0
+            highest = max(highest, number)
+        shards.append(replace(by_start[start], end=end, next=number))
+    return Layout(len(shards), tuple(shards), highest)
 
 
 def _cover_every_key_once(shards: Iterable[Shard]) -> bool:

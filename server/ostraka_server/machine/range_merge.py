@@ -8,7 +8,16 @@ from math import inf
 from typing import Any, Final
 
 from ostraka.v1.common_pb2 import KeyValue
-from ostraka.v1.kv_pb2 import BY_KEY, BY_VALUE, BY_VERSION, DESCENDING, RangeRequest, RangeResponse
+from ostraka.v1.kv_pb2 import (
+    BY_CREATE_REVISION,
+    BY_KEY,
+    BY_MOD_REVISION,
+    BY_VALUE,
+    BY_VERSION,
+    DESCENDING,
+    RangeRequest,
+    RangeResponse,
+)
 from ostraka_server.machine.range_scan import MESSAGE_BYTES
 from ostraka_server.machine.rows import span
 
@@ -17,13 +26,15 @@ _ORDERS: Final[Mapping[int, Callable[[KeyValue], Any]]] = {
     BY_KEY: lambda kv: kv.key,
     BY_VERSION: lambda kv: (kv.version, kv.key),
     BY_VALUE: lambda kv: (kv.value, kv.key),
+    BY_CREATE_REVISION: lambda kv: (kv.create_revision, kv.key),
+    BY_MOD_REVISION: lambda kv: (kv.mod_revision, kv.key),
 }
 
 
 def compares_revisions(request: RangeRequest) -> bool:
-    """Whether it filters or sorts by them, which cannot be done with those of different shards."""
+    """Whether it filters or sorts by them, which for several shards can be done in their common past only."""
     filters = any(getattr(request, name) for name in _FILTERS)
-    return filters or not (request.sort_target in _ORDERS or request.count_only)
+    return filters or (request.sort_target in (BY_CREATE_REVISION, BY_MOD_REVISION) and not request.count_only)
 
 
 def keep_values(part: RangeRequest) -> None:

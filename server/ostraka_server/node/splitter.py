@@ -15,10 +15,10 @@ from ostraka.clock import Clock, next_turn
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import refusals
 from ostraka_server.config import Config
-from ostraka_server.gateway.layout import SYSTEM_GROUP
+from ostraka_server.gateway.layout import SHARDS_MAX, SYSTEM_GROUP
 from ostraka_server.levels import Level
-from ostraka_server.log import MAX_GROUPS
 from ostraka_server.logging_setup import fields
+from ostraka_server.machine import Domain
 from ostraka_server.replication.handover import within
 from ostraka_server.replication.hosted_group import HostedGroup
 
@@ -53,6 +53,8 @@ class Splitter:
         """Have a shard begin with the key `at`, by default one in the middle, split off from the shard that this group
         serves, and which is led here. The key, once the new shard has a leader; else why that is not so."""
         hosted, began = self._hosted[group], False
+        if at is not None and _begins_with(hosted.group.machine.domain, at):
+            return at
         found: Reply | bytes = refusals.deadline(surely_not_done=True)
 
         async def attempt() -> None:
@@ -93,7 +95,7 @@ class Splitter:
     async def _look(self, number: int, hosted: HostedGroup) -> bool:
         """Whether the shard was split."""
         domain, limits, load = hosted.group.machine.domain, self._config.split, hosted.load
-        wanted = [key for key in self._config.split_at if domain.has(key) and key != domain.start]
+        wanted = [key for key in self._config.split_at if domain.has(key) and not _begins_with(domain, key)]
         is_large = 0 < limits.above_bytes < hosted.present_bytes and hosted.reclaimer.is_done
         is_busy = 0 < limits.above_operations < load.writes_per_s + load.reads_per_s
         if (wanted or is_large or is_busy) and hosted.group.machine.level >= Level.SHARDS:
@@ -114,8 +116,8 @@ class Splitter:
             return refusals.wrong_shard(f"shard {group.shard} does not have {at!r} any more: try again")
         if at is not None and len(at) > (most := self._config.limits.key_bytes_max):
             return refusals.too_large(f"a key of {len(at)} bytes is over key_bytes_max, {most}")
-        if len(self._hosted) >= MAX_GROUPS:
-            return refusals.too_large(f"there are {MAX_GROUPS - 1} shards, and no log takes more")
+        if len(self._hosted) > SHARDS_MAX:  # one of them is the system group
+            return refusals.too_large(f"there are SHARDS_MAX shards already, {SHARDS_MAX}")
         if not hosted.has_room_to_split:
             return refusals.too_large(
                 f"a new shard begins with a copy of the store of shard {group.shard}, {hosted.store_bytes} bytes, and "
@@ -125,8 +127,6 @@ class Splitter:
 
     async def _propose(self, hosted: HostedGroup, number: int, at: bytes) -> Reply | bytes:
         group, domain = hosted.group, hosted.group.machine.domain
-        if at == domain.start:
-            return at
         if not group.own.split(number, at):
             return refusals.no_leader(group.shard)
         log.info("shard is split", extra=fields(group=group.id, new=number))
@@ -160,3 +160,8 @@ class Splitter:
             return marks[len(marks) // 2]
         keys = machine.rows.count(domain.start, domain.end or None)
         return milestone(domain.start, keys=keys // 2) if keys > 1 else None
+
+
+def _begins_with(domain: Domain, key: bytes) -> bool:
+    """The first shard begins with the smallest key that there is."""
+    return key == (domain.start or b"\0")

@@ -59,7 +59,7 @@ class GroupStats:
     commands: int = 0
     reads: int = 0
     keys_read: int = 0
-    """By reads of single keys, and one for every other read."""
+    """That gets asked for, and that ranges gave: what a split divides. A transaction counts as one."""
     damaged_stores: int = 0
     leaders: int = 0
     """Times that a leader became known here, be it the former one."""

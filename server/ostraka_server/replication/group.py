@@ -85,7 +85,7 @@ class Group:
         self._reads = ReadIndex(replica, first_nonce, host.send)
         self.readers = self._reads.readers
         self._claimed = ClaimWaits()
-        self._local = LocalReads(answers, self._reads.pending, replica, now, step_rows, self._claimed)
+        self._local = LocalReads(answers, self._reads.pending, replica, now, step_rows, self._claimed, self.stats)
         self.own = OwnEntries(replica, self.applier, self._proposals, now, wall, host.wake)
         """What its leader proposes of its own accord."""
         self._leasing = LeaseDuties(answers, replica, self.applier, now, self.own.propose)
@@ -156,7 +156,6 @@ class Group:
         if call.waits and self._leasing.wait(call):
             return None
         self.stats.reads += 1
-        self.stats.keys_read += call.size
         if self._claimed.holds_back(call, self.machine):
             return None
         if call.kind in LEASING_READS:

@@ -148,7 +148,7 @@ class HostedGroup:
         self.reclaimer = Reclaimer(self.group.applier, self.flusher, node.store_runner, clock)
         self._compactor = Compactor(self.group, config.history, clock, node.wall) if compacts else None
         self._is_settled = True
-        self.load, self._measured = Load(clock.now()), self.group.machine
+        self.load, self._measured = Load(clock.now()), (self.group.machine, self.group.machine.domain.range)
         driver.add(self)
 
     @classmethod
@@ -180,9 +180,10 @@ class HostedGroup:
                 tasks.create_task(each.run())
 
     def measure(self) -> None:
-        """To be called now and then, for `load`. What a machine begins with was no load."""
-        if self._measured is not self.group.machine:
-            self._measured, self.load = self.group.machine, Load(self._node.clock.now())
+        """To be called now and then, for `load`. What a machine begins with was no load, nor is what was split off."""
+        measured = self.group.machine, self.group.machine.domain.range
+        if self._measured != measured:
+            self._measured, self.load = measured, Load(self._node.clock.now())
         self.load.measure(self.group.machine.revision, self.group.stats.keys_read, self._node.clock.now())
 
     @property

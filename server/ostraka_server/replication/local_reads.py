@@ -24,6 +24,7 @@ from ostraka_server.calls.call import READS, Call
 from ostraka_server.calls.responses import Answers, refused, state_of
 from ostraka_server.machine import Machine, RangeScan, Refused, Rows, ScanBudget
 from ostraka_server.paxos import Replica
+from ostraka_server.replication.applier import GroupStats
 from ostraka_server.replication.claim_waits import ClaimWaits
 from ostraka_server.replication.read_index import PendingReads
 
@@ -87,6 +88,7 @@ class LocalReads:
         now: Callable[[], float],
         step_rows: int,
         claimed: ClaimWaits,
+        stats: GroupStats,
     ) -> None:
         """`pending` tells how recent the state is. `step_rows`: so many rows are looked at in one part. `claimed` takes
         reads that meet a claim before they have begun."""
@@ -96,6 +98,7 @@ class LocalReads:
         self._now = now
         self._step_rows = step_rows
         self._claimed = claimed
+        self._stats = stats
         self._new: deque[LongRead] = deque()
         self._under_way: deque[LongRead] = deque()
         self._waiting: deque[LongRead] = deque()
@@ -113,7 +116,7 @@ class LocalReads:
             reply = self._answers.to_read(call, machine, self._replica.ballot.round)
             if call.is_local_read:
                 self._tell_staleness(call, reply, self._pending.as_of(machine.applied_slot))
-            call.answer(reply)
+            self._answer(call, reply)
         return True
 
     def __len__(self) -> int:
@@ -160,8 +163,12 @@ class LocalReads:
             reply = read.go_on(machine, budget, as_of=as_of, ballot_round=ballot_round)
             if reply is not None:
                 self._tell_staleness(read.call, reply, read.as_of)
-                read.call.answer(reply)
+                self._answer(read.call, reply)
         return read.call.is_answered
+
+    def _answer(self, call: Call, reply: Reply) -> None:
+        self._stats.keys_read += len(reply.range.kvs) if call.kind == "range" else call.size
+        call.answer(reply)
 
     def _tell_staleness(self, call: Call, reply: Reply, as_of: float) -> None:
         """Of a bounded one, tell how old the state is that it saw."""

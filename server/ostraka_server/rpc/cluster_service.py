@@ -228,7 +228,7 @@ class ClusterService(ClusterServicer):
         group = router.groups.get(shard.group)
         if group is None:
             await self._refuse(context, refusals.no_leader(shard.shard))
-        if shard.start == request.key != b"":
+        if request.key == (shard.start or b"\0"):
             return pb.SplitResponse(header=self._header(), shard=shard.shard, key=shard.start)
         if not group.leads:
             return await self._pass_on(SPLIT, group, request, timeout, context)

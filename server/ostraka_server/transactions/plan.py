@@ -182,7 +182,7 @@ def problem_of(request: TxnRequest, shards: Sequence[Keys]) -> str:
         elif type(piece) is RangeRequest:
             if piece.revision > _one_shard_through(piece, shards):
                 return "a range of several shards is read as of a revision, which is one shard's"
-            if compares_revisions(piece):
+            if compares_revisions(piece) and not piece.revision:
                 return "a range of several shards is sorted or filtered by revisions, which cannot be compared"
     return ""
 

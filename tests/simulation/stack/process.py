@@ -123,6 +123,10 @@ def adopt(task: asyncio.Task[Any], context: Context) -> None:
         process._owns(task)
 
 
+def _nothing() -> None:
+    pass
+
+
 class _Timer:
     """See `ostraka.clock.Timer`."""
 
@@ -135,6 +139,7 @@ class _Timer:
 
     def cancel(self) -> None:
         self._clock.timers.pop(self, None)
+        self.callback = _nothing  # its time may have come, and its turn in a busy process not yet
 
     def fire(self) -> None:
         self._clock.fire(self)
@@ -179,4 +184,4 @@ class ProcessClock:
             return
         del self.timers[timer]
         self._trace.note(f"{process.name} timer")
-        process.happen("clock", timer.callback)
+        process.happen("clock", lambda: timer.callback())

@@ -232,3 +232,15 @@ def test_equal_seeds_are_equal_runs_and_others_are_not() -> None:
 @pytest.mark.parametrize("hash_seed", ["1", "4711"])
 def test_the_hash_of_strings_decides_nothing(hash_seed: str) -> None:
     assert digest_elsewhere(__name__, 1, hash_seed) == digest(1)
+
+
+def test_a_timer_that_is_cancelled_while_it_waits_for_a_busy_process_is_not_called() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        process, called = cluster.client().process, []
+        process.busy_s, at = 0.01, process.clock.now() + 1
+        process.clock.call_at(at, lambda: (called.append("first"), second.cancel()))
+        second = process.clock.call_at(at, lambda: called.append("second"))
+        await cluster.sleep(2)
+        assert called == ["first"]
+
+    run(scenario)

@@ -13,7 +13,7 @@ from contextlib import nullcontext
 from ostraka.checking import Outcome
 from ostraka.checking.calls import Stamps
 from ostraka.checking.transactions import Append, ReadList, Transaction, check_lists
-from ostraka.errors import Aborted, OstrakaError, OutcomeUnknown
+from ostraka.errors import Aborted, AnswerLost, OstrakaError, OutcomeUnknown
 from ostraka.txn import Get, Put, Range, absent, mod_revision
 from tests.simulation.stack.promptness import prompt
 from tests.simulation.violation import Violation
@@ -97,7 +97,7 @@ class TxnLoad:
             steps = [Append(key, number) for key in keys]
             with prompt(client.process, timeout):
                 done = await client.txn(unchanged, then=puts, timeout=timeout)
-        except (OutcomeUnknown, asyncio.CancelledError):
+        except (AnswerLost, OutcomeUnknown, asyncio.CancelledError):
             self._note(begun, None, Outcome.UNKNOWN, steps)
             raise
         if done.succeeded:

@@ -1,0 +1,176 @@
+"""What works with one shard works with many, at a cost that grows with the job; and there is an end to them."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import contextmanager
+from dataclasses import replace
+from unittest.mock import patch
+
+import pytest
+
+from ostraka.errors import Compacted, InvalidRequest, OstrakaError, OutcomeUnknown, TooLarge
+from ostraka_server.config import Split
+from ostraka_server.replication.driver import Driver
+from tests.simulation.stack import cluster as clusters
+from tests.simulation.stack.cluster import Cluster, run
+
+pytestmark = pytest.mark.simulation
+
+
+@contextmanager
+def without_a_leader(number):
+    """No node hears another in this group."""
+    take = Driver._take
+
+    def hear_others(driver, node, group, *message):
+        if group != number:
+            take(driver, node, group, *message)
+
+    with patch.object(Driver, "_take", hear_others):
+        yield
+
+
+def shards(cluster):
+    return len(cluster.group_numbers) - 1
+
+
+async def keys_of(scan):
+    return [kv.key async for kv in scan]
+
+
+def test_splits_at_once_make_no_more_groups_than_a_log_takes(monkeypatch) -> None:
+    monkeypatch.setattr("ostraka_server.log.acceptor.MAX_GROUPS", 8)
+    monkeypatch.setattr("ostraka_server.gateway.layout.MAX_GROUPS", 8)
+    monkeypatch.setattr("ostraka_server.node.splitter.SHARDS_MAX", 7)  # which each node checks by what it knows
+
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client()
+        for keys in ("m", "ft", "cipw", "bdgknrux"):
+            for each in await asyncio.gather(*map(client.split, keys), return_exceptions=True):
+                assert isinstance(each, OstrakaError) or not isinstance(each, BaseException)
+        await cluster.sleep(5)
+        assert shards(cluster) == 7
+        with pytest.raises(TooLarge, match="SHARDS_MAX"):
+            await client.split("z")
+        assert (await client.split("m")).shard == 2
+        await client.put("a", "")
+        assert await client.count() == 1
+
+    run(scenario)
+
+
+def test_the_first_shard_begins_with_the_smallest_key() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client()
+        assert (await client.split(b"\0")).shard == 1
+        assert shards(cluster) == 1
+
+    run(scenario)
+
+
+@pytest.fixture
+def splits_when_busy(monkeypatch):
+    configs = clusters.configs
+    split = Split(above_operations=100)
+    monkeypatch.setattr(clusters, "configs", lambda *given: [replace(each, split=split) for each in configs(*given)])
+
+
+async def ask_of_32_keys(cluster, ask, a_second):
+    await cluster.sleep(2)
+    client = cluster.client(balancer={cluster.must_lead.address: 1e9})
+    for number in range(32):
+        await client.put(f"{number:02}", "")
+        await cluster.sleep(0.1)
+    began = cluster.now
+    for number in range(25 * a_second):
+        await cluster.sleep(max(0.0, began + number / a_second - cluster.now))
+        await ask(client, number)
+
+
+@pytest.mark.usefixtures("splits_when_busy")
+@pytest.mark.parametrize(
+    ("ask", "a_second", "made"),
+    [
+        pytest.param(lambda client, _: client.count(), 130, 1, id="counts read no key"),
+        pytest.param(lambda client, _: keys_of(client.range()), 5, 2, id="scans read many"),
+        pytest.param(lambda client, number: client.get(f"{number * 7 % 32:02}"), 160, 2, id="gets"),
+    ],
+)
+def test_load_splits_a_shard_as_often_as_that_divides_it(ask, a_second, made) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await ask_of_32_keys(cluster, ask, a_second)
+        assert shards(cluster) == made
+
+    run(scenario)
+
+
+def test_revisions_of_one_past_are_compared() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client()
+        written = [await client.put(key, "") for key in "xbyaz"]
+        position, later = await client.position(), (written[1].revision, None)
+        scan = client.range(mod_revisions=later, page_size=2)
+        assert [kv.key for kv in await scan.page()] == [b"a", b"b"]
+        for _ in range(2):
+            for past in (position, written[-1].revision):
+                assert b"".join(await keys_of(client.range(revision=past, sort_by="mod"))) == b"xbyaz"
+                assert b"".join(await keys_of(client.range(revision=past, sort_by="create", limit=3))) == b"xby"
+                assert b"".join(await keys_of(client.range(revision=past, mod_revisions=later))) == b"abyz"
+            await client.split("m")
+            await client.put("c", "")
+        assert [kv.key for kv in await scan.page()] == [b"y", b"z"]
+        for past in (None, await client.position()):
+            with pytest.raises(InvalidRequest, match="cannot be compared"):
+                await keys_of(client.range(revision=past, sort_by="mod"))
+
+    run(scenario)
+
+
+def test_a_compaction_of_some_shards_does_not_say_that_nothing_was_done() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client()
+        await client.split("m")
+        for key in "azaz":
+            await client.put(key, "")
+        position = await client.position()
+        with without_a_leader(2):
+            await cluster.sleep(5)
+            with pytest.raises(OutcomeUnknown, match="some shards are compacted"):
+                await client.compact(position)
+        await client.compact(position)  # goes on where it ended
+
+    run(scenario)
+
+
+def test_a_compaction_takes_no_layout_that_lacks_shards_of_its_position() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client()
+        await client.put("z", "")
+        await cluster.sleep(2)
+        behind = cluster.followers[0]
+        cluster.cut_off([behind], 30)
+        await client.split("m")
+        old = await client.put("z", "old")
+        await client.put("z", "new")
+        await cluster.client(behind.address).compact(await client.position())
+        with pytest.raises(Compacted):
+            await client.get("z", revision=old.revision)
+
+    run(scenario)
+
+
+def test_the_first_write_of_a_client_needs_no_other_shard() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client()
+        for key in "hp":
+            await client.split(key)
+        with without_a_leader(2):
+            await cluster.sleep(5)
+            for key in "az":
+                await cluster.client().put(key, "")
+            fresh = cluster.client()
+            await asyncio.gather(*(fresh.put(key, "") for key in "bcxy"))
+        assert b"".join(await keys_of(client.range())) == b"abcxyz"
+
+    run(scenario)
