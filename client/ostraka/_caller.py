@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
@@ -163,6 +163,15 @@ class Caller:
             self._router.stale = True
             self._discovery.go_on()
         return key
+
+    @property
+    def layout_changes(self) -> int:
+        """As `Router.changes`."""
+        return self._router.changes
+
+    def split_off(self, shard: int) -> Sequence[bytes]:
+        """As `Router.split_off`."""
+        return self._router.split_off(shard)
 
     def parts(self, start: bytes, end: bytes | None) -> list[tuple[bytes, bytes | None]]:
         """As `Router.parts`."""

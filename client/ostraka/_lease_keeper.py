@@ -7,6 +7,8 @@ Rule 3. What nobody holds any more is not renewed: a lease of a task or thread e
 Rule 4. A lease that has keys in several shards is renewed in each of them, and lost with any.
 Rule 5. Leases that were renewed together may be in several shards by now. That one is unknown counts only where the
 renewal went by its own key; that it lives, only once the shards that the answer names are known.
+Rule 6. After a run of splits each copy names the next only, and to follow them one by one would outlast the lease. So
+the shards that came out of a newly named one are guessed to have copies, and asked at once. No guess loses a lease.
 """
 
 from __future__ import annotations
@@ -46,12 +48,14 @@ class Held:
         "believed_until",
         "id",
         "in_use",
+        "is_guess",
         "is_lost",
         "is_sure",
         "key",
         "on_lost",
         "parts",
         "renewed_at",
+        "shards",
         "ttl",
         "whole",
     )
@@ -63,6 +67,10 @@ class Held:
         self.whole = whole
         self.parts: list[Held] = []
         """What other shards have of it."""
+        self.shards: tuple[int, frozenset[int]] | None = None
+        """Of this and its parts, as of so many changes of the layout."""
+        self.is_guess = False
+        """Whether it is not among the parts of its whole yet (rule 6)."""
         self.id = lease
         self.key = key
         """Of the shard that has it."""
@@ -131,23 +139,27 @@ class LeaseKeeper:
 
     def renewed(self, held: Held) -> None:
         """Somebody else has renewed it: if it is kept, it is due at another time."""
-        if self._held.get(held.name) is held:
+        if self._is_kept(held):
             self.keep(held)
 
     def drop(self, held: Held) -> None:
         """It is given back, or is not to be renewed any more."""
         for each in (held, *held.parts):
-            if self._held.get(each.name) is each:
+            if self._is_kept(each):
                 del self._held[each.name]
 
     def forget(self, part: Held) -> None:
         """Its shard was only thought to have something of the lease."""
         if part.whole is not None and part in part.whole.parts:
             part.whole.parts.remove(part)
+            part.whole.shards = None
             self.drop(part)
 
     def _shards_of(self, held: Held) -> frozenset[int]:
-        return frozenset([self._caller.shard_of(each.key) for each in (held, *held.parts)])
+        changes = self._caller.layout_changes
+        if held.shards is None or held.shards[0] != changes:
+            held.shards = changes, frozenset([self._caller.shard_of(each.key) for each in (held, *held.parts)])
+        return held.shards[1]
 
     def knows_shards(self, answer: RenewResponse | RevokeResponse) -> bool:
         """Whether the layout has the shards that an answer tells of; else it is asked for."""
@@ -156,20 +168,45 @@ class LeaseKeeper:
 
     def extend(self, held: Held, keys: Iterable[bytes]) -> None:
         """The shards of these keys, one of each, may have something of the lease: for as long as `held` is believed."""
-        whole = held.whole or held
-        known = self._shards_of(whole)
         for key in keys:
-            if self._caller.shard_of(key) not in known:
-                part = Held(whole.id, key, whole.ttl, whole.on_lost, whole)
-                part.believed_until, part.renewed_at = held.believed_until, self._clock.now() - whole.ttl * RENEWED_AT
-                whole.parts.append(part)
-                if self._held.get(whole.name) is whole:
-                    self.keep(part)
+            self._add(held, key)
 
-    def name_shards(self, held: Held, shards: Sequence[int]) -> None:
-        """The same of shards that the layout has, by their numbers."""
-        if shards:
-            self.extend(held, [self._caller.key_in(shard) or SMALLEST_KEY for shard in shards])
+    def name_shards(self, held: Held, shards: Sequence[int]) -> Sequence[int]:
+        """The same of shards that the layout has, by their numbers. Gives those that were neither known nor guessed."""
+        return [shard for shard in shards if self._add(held, self._caller.key_in(shard) or SMALLEST_KEY)]
+
+    def _add(self, held: Held, key: bytes) -> bool:
+        """Have the shard of this key among the parts; whether nothing was known or guessed of it."""
+        whole, shard = held.whole or held, self._caller.shard_of(key)
+        if shard in (known := self._shards_of(whole)):
+            return False
+        whole.shards = self._caller.layout_changes, known | {shard}
+        if (guess := self._held.get((whole.id, key))) is not None and guess.is_guess and guess.whole is whole:
+            guess.is_guess = False
+            whole.parts.append(guess)
+            return False
+        whole.parts.append(part := self._part(held, key))
+        if self._is_kept(whole):
+            self.keep(part)
+        return True
+
+    def _guess(self, held: Held, keys: Iterable[bytes]) -> None:
+        whole = held.whole or held
+        for key in keys if self._is_kept(whole) else ():
+            if self._caller.shard_of(key) not in self._shards_of(whole) and (whole.id, key) not in self._held:
+                guess = self._part(held, key)
+                guess.is_guess = True
+                self.keep(guess)
+
+    def _part(self, held: Held, key: bytes) -> Held:
+        """One that is due now, and believed for as long as `held`."""
+        whole = held.whole or held
+        part = Held(whole.id, key, whole.ttl, whole.on_lost, whole)
+        part.believed_until, part.renewed_at = held.believed_until, self._clock.now() - whole.ttl * RENEWED_AT
+        return part
+
+    def _is_kept(self, held: Held) -> bool:
+        return self._held.get(held.name) is held
 
     async def close(self) -> None:
         """Renew nothing more."""
@@ -196,9 +233,9 @@ class LeaseKeeper:
             await self._caller.pause(now + AGAIN_S)
         now = self._clock.now()
         for held in due:
-            if self._held.get(held.name) is not held:
+            if not self._is_kept(held):
                 continue
-            if held.is_believed(now):
+            if held.is_believed(now) and not held.is_guess:
                 self._queue(held)
             else:
                 self._lose(held)
@@ -235,7 +272,7 @@ class LeaseKeeper:
     def _take_due(self, now: float) -> list[Held]:
         """Leases to be renewed now: those that are due, and others that soon are."""
         due: list[Held] = []
-        while len(due) < RENEWED_TOGETHER_MAX and (held := self._first()) is not None:
+        while (held := self._first()) is not None:
             early = 1 - TOGETHER if len(due) < MANY else 0.0
             if now < held.due_at - held.ttl * RENEWED_AT * early:
                 break
@@ -255,7 +292,8 @@ class LeaseKeeper:
         together: defaultdict[tuple[int, frozenset[int]], list[Held]] = defaultdict(list)
         for held in due:
             together[self._caller.shard_of(held.key), self._shards_of(held.whole or held)].append(held)
-        return together.values()
+        most = RENEWED_TOGETHER_MAX
+        return [each[first : first + most] for each in together.values() for first in range(0, len(each), most)]
 
     async def _renew(self, due: list[Held], now: float) -> bool:
         """Whether the servers gave an answer that is of use. What it does not settle stays due (rule 5)."""
@@ -275,9 +313,12 @@ class LeaseKeeper:
         shard, others = self._caller.shard_of(key), list(reply.renew.shards)
         for held, left_ms in zip(due, reply.renew.remaining_ms, strict=False):
             if left_ms and self._caller.shard_of(held.key) == shard:
-                self.name_shards(held, others)
+                if held.is_guess and held.whole is not None and self._is_kept(held.whole):
+                    self._add(held, held.key)
+                for new in self.name_shards(held, others):
+                    self._guess(held, self._caller.split_off(new))
                 held.renewed(now, left_ms / 1000)
-            elif held.key == key and self._held.get(held.name) is held:  # else it was given back meanwhile
+            elif held.key == key and self._is_kept(held):  # else it was given back meanwhile
                 self._end(held)
         return bool(reply.renew.remaining_ms)
 
@@ -289,6 +330,8 @@ class LeaseKeeper:
             self.forget(held)
 
     def _lose(self, held: Held) -> None:
+        if held.is_guess:
+            return self.drop(held)
         whole = held.whole or held
         self.drop(whole)
         if not whole.is_lost:

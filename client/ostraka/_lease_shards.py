@@ -11,8 +11,10 @@ not named, or the lease would be lost with it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from math import floor
+from typing import TypeVar
 
 from ostraka._batcher import Batcher
 from ostraka._caller import Caller
@@ -22,6 +24,8 @@ from ostraka.clock import Clock
 from ostraka.errors import DeadlineExceeded, NoSuchLease, OutcomeUnknown
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.lease_pb2 import GrantRequest, LeasesRequest, RenewRequest, RenewResponse, RevokeRequest, RevokeResponse
+
+Result = TypeVar("Result")
 
 
 class LeaseCall:
@@ -44,20 +48,11 @@ class LeaseCall:
 
     async def renew(self, held: Held, ttl_ms: int = 0, *, add: bool = False) -> float:
         """As RenewRequest says; the seconds left, 0 where it has ended."""
-        lefts, asked = list[float](), set[bytes]()
-        while each := next((each for each in (held, *held.parts) if each.key not in asked), None):
-            asked.add(each.key)
-            request, sent_at = RenewRequest(key=each.key, leases=[each.id], ttl_ms=ttl_ms, add=add), self._clock.now()
-            answer = (await self._write(Command(renew=request), each.key)).renew
-            await self._learn_shards(each, answer)
-            if (left := answer.remaining_ms[0] / 1000) or each.is_sure:
-                lefts.append(left)
-                each.ttl = each.ttl if add else ttl_ms / 1000 or each.ttl  # by which it is renewed from now on
-                each.renewed(sent_at, left)
-                self._keeper.renewed(each)
-            else:
-                self._keeper.forget(each)
-        return min(lefts)
+        lefts, asked = list[float | None](), set[bytes]()
+        while left := [each for each in (held, *held.parts) if each.key not in asked]:
+            asked.update(each.key for each in left)
+            lefts += await _at_once([self._renew(each, ttl_ms, add=add) for each in left])
+        return min(each for each in lefts if each is not None)
 
     async def revoke(self, held: Held) -> bool:
         """End a lease; whether there was one."""
@@ -101,36 +96,57 @@ class LeaseCall:
                 if starts == self._starts():
                     raise
             starts = self._starts()
-            for key, lease in self._one_a_shard(leased):
+            for lease, keys in self._one_a_shard(leased).items():
                 if held := lease if isinstance(lease, Held) else await self.find(lease):
-                    await self._bring(held, key)
+                    await self._bring(held, keys)
 
-    def _one_a_shard(self, leased: Iterable[tuple[bytes, Held | int]]) -> Iterable[tuple[bytes, Held | int]]:
-        return {(self._caller.shard_of(key), lease): (key, lease) for key, lease in leased}.values()
+    def _one_a_shard(self, leased: Iterable[tuple[bytes, Held | int]]) -> Mapping[Held | int, Mapping[int, bytes]]:
+        """By lease and shard, one of its keys."""
+        keys: defaultdict[Held | int, dict[int, bytes]] = defaultdict(dict)
+        for key, lease in leased:
+            keys[lease][self._caller.shard_of(key)] = key
+        return keys
 
-    async def _bring(self, held: Held, key: bytes) -> None:
-        """Have the shard of this key know a lease, unless that has ended."""
-        shard = self._caller.shard_of(key)
-        if shard == self._caller.shard_of(held.key):
+    async def _bring(self, held: Held, keys: Mapping[int, bytes]) -> None:
+        """Have the shards of these keys know a lease, unless that has ended."""
+        keys = {shard: key for shard, key in keys.items() if shard != self._caller.shard_of(held.key)}
+        if not keys:
             return
-        first = await self._name_shard(held, held.key, shard)
+        first = await self._name_shards(held, held.key, keys)
         if not first.remaining_ms[0]:
             return
-        if (granted_in := await self._grant(held, key)) != shard:  # it was split
-            await self._name_shard(held, held.key, granted_in)
-        await self._name_shard(held, key, first.header.shard)
+        await _at_once([self._copy(held, key, shard, first.header.shard) for shard, key in keys.items()])
         if not await self.renew(held):
-            await self.revoke(Held(held.id, key, held.ttl, held.on_lost))
+            await _at_once([self.revoke(Held(held.id, key, held.ttl, held.on_lost)) for key in keys.values()])
+
+    async def _copy(self, held: Held, key: bytes, shard: int, first: int) -> None:
+        """Into the shard of this key, which the `first` one names already."""
+        if (granted_in := await self._grant(held, key)) != shard:  # it was split
+            await self._name_shards(held, held.key, [granted_in])
+        await self._name_shards(held, key, [first])
 
     async def _grant(self, held: Held, key: bytes) -> int:
         """In the shard of this key; the number of that shard."""
         request = GrantRequest(key=key, lease=held.id, ttl_ms=ms_of(held.ttl))
         return (await self._write(Command(grant=request), key)).grant.header.shard
 
-    async def _name_shard(self, held: Held, key: bytes, shard: int) -> RenewResponse:
-        """Tell the shard of this key that another has a copy: by a renewal that adds no time."""
-        request = RenewRequest(key=key, leases=[held.id], add=True, shards=[shard])
+    async def _name_shards(self, held: Held, key: bytes, shards: Iterable[int]) -> RenewResponse:
+        """Tell the shard of this key that others have copies: by a renewal that adds no time."""
+        request = RenewRequest(key=key, leases=[held.id], add=True, shards=list(shards))
         return (await self._write(Command(renew=request), key)).renew
+
+    async def _renew(self, held: Held, ttl_ms: int, *, add: bool) -> float | None:
+        """In one shard. None where that was only thought to have it."""
+        request, sent_at = RenewRequest(key=held.key, leases=[held.id], ttl_ms=ttl_ms, add=add), self._clock.now()
+        answer = (await self._write(Command(renew=request), held.key)).renew
+        await self._learn_shards(held, answer)
+        if not (left := answer.remaining_ms[0] / 1000) and not held.is_sure:
+            self._keeper.forget(held)
+            return None
+        held.ttl = held.ttl if add else ttl_ms / 1000 or held.ttl  # by which it is renewed from now on
+        held.renewed(sent_at, left)
+        self._keeper.renewed(held)
+        return left
 
     async def _revoke(self, held: Held) -> bool:
         answer = (await self._write(Command(revoke=RevokeRequest(key=held.key, lease=held.id)), held.key)).revoke
@@ -164,3 +180,15 @@ class LeaseCall:
         if left <= 0:
             raise DeadlineExceeded(f"the shards of a lease have not all answered in {self._timeout:g} s")
         return floor(left * 10) / 10 or left
+
+
+async def _at_once(steps: Sequence[Awaitable[Result]]) -> list[Result]:
+    """Their results. Where some fail, the first error is raised once all have ended."""
+    if len(steps) == 1:
+        return [await steps[0]]
+    results = []
+    for each in await asyncio.gather(*steps, return_exceptions=True):
+        if isinstance(each, BaseException):
+            raise each
+        results.append(each)
+    return results

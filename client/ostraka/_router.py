@@ -14,7 +14,8 @@ from __future__ import annotations
 
 import random
 from bisect import bisect_right
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from itertools import takewhile
 from typing import Final
 
 from ostraka._nodes import Nodes
@@ -44,6 +45,8 @@ class Router:
         self.budget = Budget()
         self.stale = True
         """Members and layout are to be asked for: some answer did not fit them."""
+        self.changes = 0
+        """How often keys have come to be in other shards."""
         self._rng = rng
         self._addresses: dict[str, str] = {}  # node -> client address
         self._layout = 0  # its number, once it is known
@@ -72,6 +75,11 @@ class Router:
         """The first key of a shard, or any where it has the first of all; None where the shard is not known."""
         return self._starts[self._shards.index(shard)] if shard in self._shards else None
 
+    def split_off(self, shard: int) -> Sequence[bytes]:
+        """The first keys of the shards that came out of this one, or of those: they follow it, with higher numbers."""
+        after = self._shards.index(shard) + 1
+        return self._starts[after : after + len(list(takewhile(shard.__lt__, self._shards[after:])))]
+
     def parts(self, start: bytes, end: bytes | None) -> list[tuple[bytes, bytes | None]]:
         """The range [start, end), where an `end` of None means no end, cut where shards begin."""
         cuts = [each for each in self._starts if start < each and (end is None or each < end)]
@@ -86,6 +94,7 @@ class Router:
         present = sorted((s for s in shards if s.shard != SYSTEM_SHARD), key=lambda shard: shard.start)
         if present and layout >= self._layout:
             self._layout = layout
+            self.changes += self._shards != [shard.shard for shard in present]
             self._starts = [shard.start for shard in present]
             self._shards = [shard.shard for shard in present]
             self._leaders = {s.shard: s.leader_address for s in present if s.leader_address}

@@ -9,7 +9,9 @@ from unittest.mock import patch
 
 import pytest
 
+from ostraka._caller import Caller
 from ostraka.errors import Compacted, InvalidRequest, OstrakaError, OutcomeUnknown, TooLarge
+from ostraka.txn import Put
 from ostraka_server.config import Split
 from ostraka_server.replication.driver import Driver
 from tests.simulation.stack import cluster as clusters
@@ -172,5 +174,71 @@ def test_the_first_write_of_a_client_needs_no_other_shard() -> None:
             fresh = cluster.client()
             await asyncio.gather(*(fresh.put(key, "") for key in "bcxy"))
         assert b"".join(await keys_of(client.range())) == b"abcxyz"
+
+    run(scenario)
+
+
+async def many_shards(cluster, count):
+    """Each is split off from the one before."""
+    client = cluster.client()
+    keys = [f"k{number:02}" for number in range(1, count)]
+    for key in keys:
+        await client.split(key)
+    return ["a", *keys]
+
+
+@contextmanager
+def far_from_clients(seconds):
+    """What they send takes so long."""
+    call = Caller.call
+
+    async def slowly(caller, *arguments, **options):
+        await caller._clock.sleep(seconds)
+        return await call(caller, *arguments, **options)
+
+    with patch.object(Caller, "call", slowly):
+        yield
+
+
+def test_a_lease_outlives_a_long_chain_of_splits() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client()
+        async with client.lease(ttl=6) as lease:
+            await client.put("a", "", lease=lease)
+            await client.put("z", "", lease=lease)
+            with far_from_clients(0.4):
+                await many_shards(cluster, 16)
+                await cluster.sleep(12)
+            assert not lease.lost
+            assert await client.count() == 2
+        assert await client.count() == 0
+
+    run(scenario)
+
+
+def test_a_lease_is_not_lost_with_a_shard_that_was_only_guessed_to_have_it() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        holder, other = cluster.client(), cluster.client()
+        await other.split("h")
+        last = await other.split("p")
+        async with holder.lease(ttl=3) as lease:
+            await other.put("i", "", lease=lease.id)
+            with without_a_leader(last.shard):
+                await cluster.sleep(10)
+                assert not lease.lost
+                assert await other.get("i") is not None
+
+    run(scenario)
+
+
+def test_a_lease_is_brought_to_all_shards_of_a_transaction_at_once() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        keys, client = await many_shards(cluster, 12), cluster.client()
+        for key in keys:
+            await client.put(key, "")
+        async with client.lease(ttl=60) as lease:
+            with far_from_clients(0.4):
+                await client.txn(then=[Put(key, "", lease=lease) for key in keys], timeout=4)
+        assert await client.count() == 0
 
     run(scenario)
