@@ -185,7 +185,13 @@ class Caller:
             await self.pause(min(until, self._clock.now() + REFRESH_POLL_S))
         return not self._router.stale
 
-    async def pause(self, until: float, task: asyncio.Task[Any] | None = None) -> None:
+    async def meet_cluster(self, until: float) -> None:
+        """Return once the nodes have been asked for the layout for the first time, whatever came of it, or by then."""
+        self._check_usable()
+        if not (asking := self._discovery.first_asking()).done():
+            await self.pause(until, asking)
+
+    async def pause(self, until: float, task: asyncio.Future[Any] | None = None) -> None:
         """Wait between two tries, or for another's task; no longer once the client is closed."""
         if self._closed:
             return

@@ -35,6 +35,7 @@ class Discovery:
         self._transport = transport
         self._clock = clock
         self._refresh: asyncio.Task[None] | None = None
+        self._asked: asyncio.Future[None] | None = None
         self._background = Background()
         self._looked_for: set[str] = set()
         self._probed: set[str] = set()
@@ -50,6 +51,13 @@ class Discovery:
             while (address := self._nodes.to_probe(self._clock.now())) is not None:
                 self._background.start(self._probe(address))
 
+    def first_asking(self) -> asyncio.Future[None]:
+        """Done once the nodes have been asked for members and layout; that is begun now, if it never was."""
+        if self._asked is None:
+            self._asked = asyncio.get_running_loop().create_future()
+            self.go_on()
+        return self._asked
+
     async def close(self) -> None:
         """Ask nothing more."""
         self._closed = True
@@ -57,6 +65,7 @@ class Discovery:
 
     async def _refresh_router(self) -> None:
         """Ask one node after the other for members and layout, until one answers."""
+        asked = self.first_asking()
         for address in self._nodes.each():
             try:
                 members = await MEMBERS.call(self._transport, address, MembersRequest(), REFRESH_TIMEOUT_S)
@@ -66,6 +75,8 @@ class Discovery:
             self._router.update(members.members, shards.shards, shards.layout)
             self._find_weighted()
             break
+        if not asked.done():
+            asked.set_result(None)
         await self._clock.sleep(REFRESH_PAUSE_S)
 
     def _find_weighted(self) -> None:

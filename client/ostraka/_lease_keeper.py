@@ -46,9 +46,9 @@ class Held:
 
     __slots__ = (
         "believed_until",
+        "guesses",
         "id",
         "in_use",
-        "is_guess",
         "is_lost",
         "is_sure",
         "key",
@@ -69,8 +69,8 @@ class Held:
         """What other shards have of it."""
         self.shards: tuple[int, frozenset[int]] | None = None
         """Of this and its parts, as of so many changes of the layout."""
-        self.is_guess = False
-        """Whether it is not among the parts of its whole yet (rule 6)."""
+        self.guesses: dict[Held, None] = {}
+        """What may come to be parts (rule 6), while it is kept."""
         self.id = lease
         self.key = key
         """Of the shard that has it."""
@@ -86,6 +86,11 @@ class Held:
     def name(self) -> _Name:
         """What it is known by here."""
         return self.id, self.key
+
+    @property
+    def is_guess(self) -> bool:
+        """Whether it is one of the guesses of its whole."""
+        return self.whole is not None and self in self.whole.guesses
 
     @property
     def due_at(self) -> float:
@@ -144,9 +149,10 @@ class LeaseKeeper:
 
     def drop(self, held: Held) -> None:
         """It is given back, or is not to be renewed any more."""
-        for each in (held, *held.parts):
+        for each in (held, *held.parts, *held.guesses):
             if self._is_kept(each):
                 del self._held[each.name]
+        held.guesses.clear()
 
     def forget(self, part: Held) -> None:
         """Its shard was only thought to have something of the lease."""
@@ -181,8 +187,8 @@ class LeaseKeeper:
         if shard in (known := self._shards_of(whole)):
             return False
         whole.shards = self._caller.layout_changes, known | {shard}
-        if (guess := self._held.get((whole.id, key))) is not None and guess.is_guess and guess.whole is whole:
-            guess.is_guess = False
+        if (guess := self._held.get((whole.id, key))) is not None and guess in whole.guesses:
+            del whole.guesses[guess]
             whole.parts.append(guess)
             return False
         whole.parts.append(part := self._part(held, key))
@@ -195,7 +201,7 @@ class LeaseKeeper:
         for key in keys if self._is_kept(whole) else ():
             if self._caller.shard_of(key) not in self._shards_of(whole) and (whole.id, key) not in self._held:
                 guess = self._part(held, key)
-                guess.is_guess = True
+                whole.guesses[guess] = None
                 self.keep(guess)
 
     def _part(self, held: Held, key: bytes) -> Held:
@@ -313,7 +319,7 @@ class LeaseKeeper:
         shard, others = self._caller.shard_of(key), list(reply.renew.shards)
         for held, left_ms in zip(due, reply.renew.remaining_ms, strict=False):
             if left_ms and self._caller.shard_of(held.key) == shard:
-                if held.is_guess and held.whole is not None and self._is_kept(held.whole):
+                if held.is_guess:
                     self._add(held, held.key)
                 for new in self.name_shards(held, others):
                     self._guess(held, self._caller.split_off(new))
@@ -330,9 +336,10 @@ class LeaseKeeper:
             self.forget(held)
 
     def _lose(self, held: Held) -> None:
-        if held.is_guess:
-            return self.drop(held)
         whole = held.whole or held
+        if held.is_guess:
+            del whole.guesses[held]
+            return self.drop(held)
         self.drop(whole)
         if not whole.is_lost:
             whole.is_lost = True

@@ -43,6 +43,8 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 
 SPAN_MAX: Final = 10_000
 """Below what the servers take (`machine/sessions.py`)."""
+LAYOUT_SHARE: Final = 0.2
+"""Of its timeout, a first write waits for the layout. Without that it registers in all shards, and needs them all."""
 REGISTER_PAUSE_S: Final = 0.05
 """Before another id is tried."""
 REGISTER_AGAIN_S: Final = 0.2
@@ -207,6 +209,7 @@ class Sessions:
     async def registered(self, key: bytes, timeout: float) -> Session:
         """As `current`, once there is a session. Raises OstrakaError, within `timeout` seconds: nothing was sent."""
         deadline = self._clock.now() + timeout
+        await self._caller.meet_cluster(self._clock.now() + LAYOUT_SHARE * timeout)
         while (session := self.current(key)) is None:
             if self._closed:
                 raise ClientClosed("close() was called")
@@ -249,8 +252,6 @@ class Sessions:
             command = Command()
             command.register.shard = shard
             command.register.client = client
-            if not shard:  # else it would take all of them
-                command.register.key = key
             try:
                 reply = await self._caller.call(command.SerializeToString(), key, write=True, timeout=left)
             except OutcomeUnknown as unknown:  # rule 1
@@ -264,8 +265,8 @@ class Sessions:
                     break  # the last try had hardly any time: what stood in the way before tells more
                 return error.with_traceback(None)
             else:
-                session = Session(client, reply.register.header.shard, key)
-                self._current[shard] = self._current[session.shard] = session
+                session = Session(client, shard, key)
+                self._current[shard] = self._current[reply.register.header.shard] = session
                 return None
         return DeadlineExceeded(f"the client could not be registered: {why or 'no time was left'}")
 

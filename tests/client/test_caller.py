@@ -41,9 +41,9 @@ async def test_a_hundred_puts_are_few_frames(clock: VirtualClock) -> None:
 @virtual_time
 async def test_from_one_endpoint_the_leader_is_found(clock: VirtualClock) -> None:
     cluster = FakeCluster()
-    async with await informed(cluster, clock, "a2:1") as client:  # n2 forwards to n1
+    async with await informed(cluster, clock, "a2:1") as client:
         await client.put("k", "v")
-    assert [command.HasField("register") for command in cluster.named("n2").greetings] == [True]
+    assert not cluster.named("n2").greetings, "it was asked for the layout before"
     assert (keys(cluster, "n2"), keys(cluster, "n1")) == ([], [b"first", b"k"])
     assert cluster.refreshes == 1
 
@@ -300,7 +300,7 @@ async def test_a_cancelled_call_is_withdrawn_from_the_node(clock: VirtualClock) 
     node.behaviour = silent
     async with client_of(cluster, clock) as client:
         call = asyncio.create_task(client.put("k", "v"))
-        await turns()
+        await turns(20)
         call.cancel()
         with pytest.raises(asyncio.CancelledError):
             await call
@@ -314,7 +314,7 @@ async def test_closing_ends_the_calls_in_flight(clock: VirtualClock) -> None:
     cluster.named("n1").behaviour = silent
     client = client_of(cluster, clock)
     write, read = asyncio.create_task(client.put("k", "v")), asyncio.create_task(client.get("k"))
-    await turns()
+    await turns(20)
     await client.close()
     with pytest.raises(errors.OutcomeUnknown):
         await write

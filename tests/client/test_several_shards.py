@@ -180,7 +180,7 @@ async def test_calls_that_were_batched_by_an_old_layout_are_carried_out_each_in_
 @virtual_time
 async def test_a_lock_goes_on_to_who_waits_for_it_though_it_is_another_shards_by_then(clock: VirtualClock) -> None:
     cluster = LoneCluster(clock)
-    async with await filled(cluster, clock) as holder, client_of(cluster, clock) as other:
+    async with await filled(cluster, clock) as holder, client_of(cluster, clock, seed=2) as other:
         async with holder.lock("y", timeout=3.0) as lock:
             waiting = asyncio.create_task(other.lock("y", timeout=3.0).acquire())
             await clock.sleep(1.0)

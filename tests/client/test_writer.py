@@ -208,7 +208,7 @@ async def test_numbers_of_calls_that_were_cancelled_or_abandoned_are_over(clock:
         script(node, silent, doubtful, silent)
         cancelled = asyncio.create_task(client.put("1", "v"))
         given_up = asyncio.create_task(client.put("2", "v", timeout=0.5))
-        await turns()
+        await turns(20)
         cancelled.cancel()
         with pytest.raises(asyncio.CancelledError):
             await cancelled

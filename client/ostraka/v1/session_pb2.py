@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from ostraka.v1 import common_pb2 as ostraka_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18ostraka/v1/session.proto\x12\nostraka.v1\x1a\x17ostraka/v1/common.proto\"=\n\x0fRegisterRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x0e\n\x06\x63lient\x18\x02 \x01(\x06\x12\x0b\n\x03key\x18\x03 \x01(\x0c\">\n\x10RegisterResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\"-\n\x0c\x43loseRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x0e\n\x06\x63lient\x18\x02 \x01(\x06\";\n\rCloseResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader2\x8e\x01\n\x07Session\x12\x45\n\x08Register\x12\x1b.ostraka.v1.RegisterRequest\x1a\x1c.ostraka.v1.RegisterResponse\x12<\n\x05\x43lose\x12\x18.ostraka.v1.CloseRequest\x1a\x19.ostraka.v1.CloseResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18ostraka/v1/session.proto\x12\nostraka.v1\x1a\x17ostraka/v1/common.proto\"0\n\x0fRegisterRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x0e\n\x06\x63lient\x18\x02 \x01(\x06\">\n\x10RegisterResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\"-\n\x0c\x43loseRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x0e\n\x06\x63lient\x18\x02 \x01(\x06\";\n\rCloseResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader2\x8e\x01\n\x07Session\x12\x45\n\x08Register\x12\x1b.ostraka.v1.RegisterRequest\x1a\x1c.ostraka.v1.RegisterResponse\x12<\n\x05\x43lose\x12\x18.ostraka.v1.CloseRequest\x1a\x19.ostraka.v1.CloseResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,13 +33,13 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'ostraka.v1.session_pb2', _g
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_REGISTERREQUEST']._serialized_start=65
-  _globals['_REGISTERREQUEST']._serialized_end=126
-  _globals['_REGISTERRESPONSE']._serialized_start=128
-  _globals['_REGISTERRESPONSE']._serialized_end=190
-  _globals['_CLOSEREQUEST']._serialized_start=192
-  _globals['_CLOSEREQUEST']._serialized_end=237
-  _globals['_CLOSERESPONSE']._serialized_start=239
-  _globals['_CLOSERESPONSE']._serialized_end=298
-  _globals['_SESSION']._serialized_start=301
-  _globals['_SESSION']._serialized_end=443
+  _globals['_REGISTERREQUEST']._serialized_end=113
+  _globals['_REGISTERRESPONSE']._serialized_start=115
+  _globals['_REGISTERRESPONSE']._serialized_end=177
+  _globals['_CLOSEREQUEST']._serialized_start=179
+  _globals['_CLOSEREQUEST']._serialized_end=224
+  _globals['_CLOSERESPONSE']._serialized_start=226
+  _globals['_CLOSERESPONSE']._serialized_end=285
+  _globals['_SESSION']._serialized_start=288
+  _globals['_SESSION']._serialized_end=430
 # @@protoc_insertion_point(module_scope)

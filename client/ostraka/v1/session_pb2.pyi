@@ -23,23 +23,19 @@ class RegisterRequest(_message.Message):
 
     SHARD_FIELD_NUMBER: _builtins.int
     CLIENT_FIELD_NUMBER: _builtins.int
-    KEY_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
-    """0: that of `key`; without a key, all"""
+    """0: the only one, where there is but one"""
     client: _builtins.int
     """drawn at random by the client; not 0"""
-    key: _builtins.bytes
-    """for who does not know the shards yet"""
     def __init__(
         self,
         *,
         shard: _builtins.int = ...,
         client: _builtins.int = ...,
-        key: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "key", b"key", "shard", b"shard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "shard", b"shard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -48,6 +48,7 @@ from ostraka_server.machine.results import (
     TxnResult,
 )
 from ostraka_server.machine.rows import Rows
+from ostraka_server.machine.sessions import is_never_done
 from ostraka_server.values import Row
 
 
@@ -92,7 +93,7 @@ class Answers:
             reply.outcome.staged.extend(result.staged)
         else:
             refusal = refused(result)
-            refusal.error.detail.never_done = bool(call.parsed.client)  # whose session was looked up first
+            refusal.error.detail.never_done = is_never_done(call.parsed, result)
             return refusal
         self._head(header, ballot_round, result.revision)
         return reply

@@ -249,8 +249,6 @@ class Gateway:
 
     def _group_of_shard(self, router: Router, call: Call) -> Group | None:
         shard: int = call.request.shard
-        if shard == 0 and call.kind == "register" and call.request.key:
-            shard = router.layout.shard_of(call.request.key).shard
         group = router.data_group(shard)
         if group is None and shard == 0 and call.kind in TO_EACH_SHARD:
             self._gathering.begin(call, router.layout.shards)

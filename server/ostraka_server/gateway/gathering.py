@@ -225,6 +225,7 @@ def names_position(call: Call) -> bool:
 
 def _problem_of(request: RangeRequest, shards: Sequence[Shard]) -> str:
     """Why they cannot answer together."""
+    common = min((shard.revision for shard in shards[1:]), default=0)
     if request.HasField("position"):
         start, end = span(request.key, request.range_end)
         position = request.position
@@ -238,7 +239,6 @@ def _problem_of(request: RangeRequest, shards: Sequence[Shard]) -> str:
         ):
             return "its position is that of other keys"
     else:
-        common = min(shard.revision for shard in shards[1:])
         if request.min_revision > common:
             return "min_revision is one shard's: leave it out and read linearizably, which sees every write"
         if request.revision > common:
@@ -246,10 +246,18 @@ def _problem_of(request: RangeRequest, shards: Sequence[Shard]) -> str:
                 f"a revision is one shard's, and only those up to {common} are the past of them all: name a position, "
                 "as an earlier answer tells it, or ask each by itself"
             )
-    is_one_past = not _cuts(request) if request.HasField("position") else request.revision > 0
-    if compares_revisions(request) and not is_one_past:
+    if compares_revisions(request) and not _is_of_one_past(request, common):
         return "their revisions cannot be compared: neither filter nor sort by them, or ask each by itself"
     return ""
+
+
+def _is_of_one_past(request: RangeRequest, common: int) -> bool:
+    """Whether it reads its keys as of when they were in one shard, which they were through revision `common`."""
+    if not request.HasField("position"):
+        return request.revision > 0
+    cuts = _cuts(request)
+    revisions = {_revision_at(request.position, key) for key in (request.key, *cuts)}
+    return not cuts or (len(revisions) == 1 and max(revisions) <= common)
 
 
 def _as_told(request: RangeRequest, shards: Iterable[Shard]) -> Iterator[Shard]:

@@ -195,6 +195,12 @@ def is_answer(command: Command, result: Result) -> bool:
     return type(result) is not StagedResult
 
 
+def is_never_done(command: Command, refusal: Refused) -> bool:
+    """Whether no other try of the same write has had an effect, or will: its session gives each this answer. One that
+    has expired knows nothing of them."""
+    return bool(command.client) and refusal.reason != common_pb2.EXPIRED and is_answer(command, refusal)
+
+
 _FOR_NOW = (common_pb2.WRONG_SHARD, common_pb2.CLAIMED)
 
 

@@ -117,7 +117,7 @@ def validate(request: Request | None, limits: Limits) -> Refused | None:
     if type(request) is CompactRequest:
         return None if request.revision else _invalid("revision is 0: name the oldest one to keep; they count from 1")
     if kind in _OF_CLIENTS:
-        return refuse_client(cast(OfClients, request)) or _refuse_bytes(len(getattr(request, "key", b"")), 0, limits)
+        return refuse_client(cast(OfClients, request))
     if type(request) is LeasedPutRequest:
         return refuse_leased_put(request) or _refuse_size(request.put, limits)
     if type(request) is FencedRequest:

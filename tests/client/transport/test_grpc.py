@@ -186,7 +186,7 @@ def test_a_refused_connection_is_known_before_anything_is_sent() -> None:
             assert (await error_of(transport.open(address))).code == Status.UNAVAILABLE
             await transport.close()
             async with Client(address) as client:
-                with pytest.raises(errors.ConnectionLost, match=r"tried \d+ times in 0.5 s"):
+                with pytest.raises(errors.ConnectionLost, match=r"tried \d+ times in 0\.[45]\d* s"):
                     await client.put("k", "v", timeout=0.5)
 
     asyncio.run(main())

@@ -73,6 +73,8 @@ class LockLoad:
             await self._write(client, name, lock, random)
             for _ in range(writes):
                 await client.process.clock.sleep(random.uniform(0, ttl))
+                if self._stopped:
+                    break
                 await self._write(client, name, lock, random)
             await lock.release()
         except OstrakaError as error:

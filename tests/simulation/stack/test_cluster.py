@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from ostraka.errors import InvalidRequest, Overloaded, TooLarge
+from ostraka.errors import InvalidRequest, OutcomeUnknown, Overloaded, TooLarge
 from ostraka.v1.kv_pb2 import GetRequest, GetResponse, PutRequest, PutResponse
 from ostraka_server.config import Store
 from ostraka_server.gateway.layout import FIRST_LAYOUT, LAYOUT_KEY, SYSTEM_GROUP, Layout, allot
@@ -242,5 +242,28 @@ def test_a_timer_that_is_cancelled_while_it_waits_for_a_busy_process_is_not_call
         second = process.clock.call_at(at, lambda: called.append("second"))
         await cluster.sleep(2)
         assert called == ["first"]
+
+    run(scenario)
+
+
+def test_a_write_whose_answer_was_lost_and_whose_session_was_evicted_then_is_in_doubt(monkeypatch) -> None:
+    monkeypatch.setattr("ostraka_server.machine.sessions.SESSIONS_MAX", 2)
+
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client()
+        await client.put("a", "")
+        call = client._caller.call
+
+        async def lose_the_answer(*arguments, **options):
+            client._caller.call = call
+            await call(*arguments, **options)
+            for _ in range(2):
+                await cluster.client().put("b", "")
+            raise OutcomeUnknown("the connection broke")
+
+        client._caller.call = lose_the_answer
+        with pytest.raises(OutcomeUnknown, match="evicted"):
+            await client.put("z", "done")
+        assert (await client.get("z")).value == b"done"
 
     run(scenario)

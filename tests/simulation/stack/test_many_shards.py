@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from unittest.mock import patch
 
@@ -121,6 +121,8 @@ def test_revisions_of_one_past_are_compared() -> None:
                 assert b"".join(await keys_of(client.range(revision=past, mod_revisions=later))) == b"abyz"
             await client.split("m")
             await client.put("c", "")
+        paged = client.range(revision=written[-1].revision, mod_revisions=later, page_size=1)
+        assert b"".join(await keys_of(paged)) == b"abyz"
         assert [kv.key for kv in await scan.page()] == [b"y", b"z"]
         for past in (None, await client.position()):
             with pytest.raises(InvalidRequest, match="cannot be compared"):
@@ -172,7 +174,11 @@ def test_the_first_write_of_a_client_needs_no_other_shard() -> None:
             for key in "az":
                 await cluster.client().put(key, "")
             fresh = cluster.client()
-            await asyncio.gather(*(fresh.put(key, "") for key in "bcxy"))
+            too_long, unanswered, *done = await asyncio.gather(
+                *(fresh.put(key, "") for key in ("i" * 5000, *"ibcxy")), return_exceptions=True
+            )
+            assert isinstance(too_long, OstrakaError) and isinstance(unanswered, OstrakaError)
+            assert not any(isinstance(each, BaseException) for each in done)
         assert b"".join(await keys_of(client.range())) == b"abcxyz"
 
     run(scenario)
@@ -240,5 +246,25 @@ def test_a_lease_is_brought_to_all_shards_of_a_transaction_at_once() -> None:
             with far_from_clients(0.4):
                 await client.txn(then=[Put(key, "", lease=lease) for key in keys], timeout=4)
         assert await client.count() == 0
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("first_is_led", [True, False])
+def test_a_lease_that_is_revoked_while_its_shards_are_guessed_is_let_go(first_is_led) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        holder, other, lost = cluster.client(), cluster.client(), []
+        lease = holder.lease(ttl=9, on_lost=lost.append)
+        await lease.grant()
+        for key in "ahpz":
+            await holder.put(key, "", lease=lease)
+        for key in "hpw":
+            await other.split(key)
+        while not any(each.is_guess for each in holder._leasing.keeper._held.values()):
+            await cluster.sleep(0.0005)
+        with nullcontext() if first_is_led else without_a_leader(1), suppress(OutcomeUnknown):
+            await lease.revoke()
+        await cluster.sleep(30)
+        assert (lost, await other.count()) == ([], 0)
 
     run(scenario)
