@@ -14,7 +14,7 @@ pytestmark = pytest.mark.simulation
 
 BUGS = {
     "L4": (
-        patch.object(LeaseKeeper, "name_shards", lambda *_: None),
+        patch.object(LeaseKeeper, "name_shards", lambda *_: ()),
         patch("tests.simulation.stack.lease_load.STEPS", (20,)),  # or L5 would notice it first
     ),
     "L5": (patch.object(LeaseCall, "revoke", LeaseCall._revoke),),
