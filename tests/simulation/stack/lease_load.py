@@ -54,7 +54,7 @@ class LeaseLoad(LockLoad):
                     break
                 await self._step(client, lease, keys, random)
                 await client.process.clock.sleep(random.expovariate(2))
-            if lease.lost and self._plan.faults <= {Fault.SPLIT}:
+            if lease.lost and self._is_only_split():
                 self._violated("L6", f"{lease} was lost")
         if lease.lost or not self._true_clocks:
             return  # a shard in which it has run out names no others: there it runs out, too
@@ -62,6 +62,10 @@ class LeaseLoad(LockLoad):
             if await client.get(key) is not None:
                 self._violated("L5", f"{key} is there, and {lease} was revoked")
         self._cluster.trace.count("lease revoked")
+
+    def _is_only_split(self):
+        """Whether nothing else has befallen the cluster: the healing of a run may kill a node, too."""
+        return self._plan.faults <= {Fault.SPLIT} and not self._cluster.trace.counts["healed but for one that is down"]
 
     async def _step(self, client, lease, keys, random):
         """Put another key with the lease, or look for one."""
