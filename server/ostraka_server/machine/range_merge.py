@@ -2,33 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from heapq import merge
 from math import inf
-from typing import Any, Final
+from typing import Final
 
-from ostraka.v1.common_pb2 import KeyValue
-from ostraka.v1.kv_pb2 import (
-    BY_CREATE_REVISION,
-    BY_KEY,
-    BY_MOD_REVISION,
-    BY_VALUE,
-    BY_VERSION,
-    DESCENDING,
-    RangeRequest,
-    RangeResponse,
-)
-from ostraka_server.machine.range_scan import MESSAGE_BYTES
+from ostraka.v1.kv_pb2 import BY_CREATE_REVISION, BY_MOD_REVISION, BY_VALUE, DESCENDING, RangeRequest, RangeResponse
+from ostraka_server.machine.range_scan import MESSAGE_BYTES, ORDERS
 from ostraka_server.machine.rows import span
 
 _FILTERS: Final = ("min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision")
-_ORDERS: Final[Mapping[int, Callable[[KeyValue], Any]]] = {
-    BY_KEY: lambda kv: kv.key,
-    BY_VERSION: lambda kv: (kv.version, kv.key),
-    BY_VALUE: lambda kv: (kv.value, kv.key),
-    BY_CREATE_REVISION: lambda kv: (kv.create_revision, kv.key),
-    BY_MOD_REVISION: lambda kv: (kv.mod_revision, kv.key),
-}
 
 
 def compares_revisions(request: RangeRequest) -> bool:
@@ -64,7 +47,7 @@ def merge_rows(
     if request.count_only:
         return
     cuts = {each.kvs[-1].key for each in found if each.more}
-    order, size = _ORDERS[request.sort_target], 0
+    order, size = ORDERS[request.sort_target], 0
     for kv in merge(*(each.kvs for each in found), key=order, reverse=request.sort_order == DESCENDING):
         size += MESSAGE_BYTES + len(kv.key) + len(kv.value)
         if whole.kvs and (len(whole.kvs) == request.limit or size > bytes_max):

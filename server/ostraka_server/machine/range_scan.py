@@ -46,13 +46,15 @@ _COUNTED_AT_ONCE = 1 << 16
 
 Order = Callable[[Row], Any]
 
-# Rows that are equal in what they are sorted by follow one another by key. Descending is ascending reversed.
-_ORDERS: dict[SortTarget.ValueType, Order] = {
+ORDERS: dict[SortTarget.ValueType, Callable[[Any], Any]] = {
+    BY_KEY: lambda row: row.key,
     BY_VERSION: lambda row: (row.version, row.key),
     BY_CREATE_REVISION: lambda row: (row.create_revision, row.key),
     BY_MOD_REVISION: lambda row: (row.mod_revision, row.key),
     BY_VALUE: lambda row: (row.value, row.key),
 }
+"""Of rows, and of keys in answers. Those that are equal in what they are sorted by follow one another by key.
+Descending is ascending reversed."""
 
 
 def answer_bytes(row: Row) -> int:
@@ -209,7 +211,7 @@ def _page(request: RangeRequest, bytes_max: int) -> _Page:
     if request.sort_target == BY_KEY:
         return _FirstRows(request.limit, bytes_max)
     backwards = request.sort_order == DESCENDING
-    return _BestRows(_ORDERS[request.sort_target], request.limit, bytes_max, descending=backwards)
+    return _BestRows(ORDERS[request.sort_target], request.limit, bytes_max, descending=backwards)
 
 
 class _FirstRows:
