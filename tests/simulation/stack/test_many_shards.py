@@ -13,24 +13,11 @@ from ostraka._caller import Caller
 from ostraka.errors import Compacted, InvalidRequest, OstrakaError, OutcomeUnknown, TooLarge
 from ostraka.txn import Put
 from ostraka_server.config import Split
-from ostraka_server.replication.driver import Driver
 from tests.simulation.stack import cluster as clusters
 from tests.simulation.stack.cluster import Cluster, run
+from tests.simulation.stack.leaderless import without_a_leader
 
 pytestmark = pytest.mark.simulation
-
-
-@contextmanager
-def without_a_leader(number):
-    """No node hears another in this group."""
-    take = Driver._take
-
-    def hear_others(driver, node, group, *message):
-        if group != number:
-            take(driver, node, group, *message)
-
-    with patch.object(Driver, "_take", hear_others):
-        yield
 
 
 def shards(cluster):

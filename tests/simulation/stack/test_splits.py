@@ -5,15 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from dataclasses import replace
-from typing import Any
-from unittest.mock import patch
 
 import pytest
 
 from ostraka_server.config import Log
 from ostraka_server.gateway.layout import FIRST_GROUP, SYSTEM_GROUP
-from ostraka_server.replication.driver import Driver
 from tests.simulation.stack.cluster import LIMITS, Cluster, KiB, run
+from tests.simulation.stack.leaderless import without_a_leader
 
 pytestmark = pytest.mark.simulation
 
@@ -38,17 +36,12 @@ def test_a_shard_is_split_and_both_go_on() -> None:
 
 def test_without_the_system_group_nothing_waits() -> None:
     """Nor does a further split of each shard, whose number was set aside."""
-    take = Driver._take
-
-    def hear_others(driver: Driver, node: str, group: int, *message: Any) -> None:
-        if group != SYSTEM_GROUP:
-            take(driver, node, group, *message)
 
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
         await client.split("key 20")
         await cluster.sleep(1.0)
-        with patch.object(Driver, "_take", hear_others):
+        with without_a_leader(SYSTEM_GROUP):
             await cluster.sleep(120.0)
             assert not any(group.leads for group in cluster.groups(SYSTEM_GROUP))
             began = cluster.now

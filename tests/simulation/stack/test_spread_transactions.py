@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from datetime import UTC, datetime
-from typing import Any
-from unittest.mock import patch
 
 import pytest
 
 from ostraka.errors import Compacted, DeadlineExceeded, Fenced, InvalidRequest, NoSuchLease, TooLarge
 from ostraka.txn import Count, Delete, Get, Put, Range, Txn, exists, held, mod_revision, value, version
-from ostraka_server.replication.driver import Driver
 from tests.simulation.stack.cluster import Cluster, run
+from tests.simulation.stack.leaderless import without_a_leader
 
 pytestmark = pytest.mark.simulation
 
@@ -138,16 +136,11 @@ def test_what_cannot_be_done_is_refused_by_name_and_claims_nothing() -> None:
 
 def test_two_of_three_shards_are_not_enough() -> None:
     """The third has no majority: what the others have staged is never seen, and goes."""
-    take = Driver._take
-
-    def hear_others(driver: Driver, node: str, group: int, *message: Any) -> None:
-        if group != 4:
-            take(driver, node, group, *message)
 
     async def scenario(cluster: Cluster) -> None:
         client = await three_shards(cluster)
         assert [shard.shard for shard in (await client.shards()).shards if shard.shard] == [1, 2, 4]
-        with patch.object(Driver, "_take", hear_others):
+        with without_a_leader(4):
             with pytest.raises(DeadlineExceeded, match="no effect"):
                 await client.txn(then=[Put("a", ""), Put("i", ""), Put("z", "")], timeout=3.0)
             assert await client.get("a") is None
