@@ -22,6 +22,9 @@ TIMEOUTS_S = 1.0, 5.0
 KINDS = {"append": 30, "read": 8, "read_all": 5, "move": 20, "sum": 10, "take": 20, "leave": 12, "look": 4}
 """Of calls, with their weights. Each has a method."""
 SEVERAL_CALLS = "append", "take"
+UNDER_WAY = 8
+"""After healing, nobody begins anything while so many calls wait. A node that is slowed down may lead these keys, and
+then has less to give than is asked for: the queue would grow until no call is answered in time, whatever the code."""
 
 
 class TxnLoad:
@@ -32,6 +35,7 @@ class TxnLoad:
         self._lists, self._accounts, self._duties = ([_key(4 * kind + each) for each in range(4)] for kind in range(3))
         self._number, self._stopped, self._stamp = 0, False, Stamps(lambda: cluster.now)
         self._seen, self._wrong = [], []
+        self._healed_at, self._under_way = cluster.now + plan.duration_s, 0
         for number in range(plan.clients):
             self.hire(plan.random(f"client {number}"))
         dividing = cluster.client()
@@ -66,18 +70,22 @@ class TxnLoad:
         mean = self._plan.operations_per_s * self._plan.load / self._plan.clients / 2  # each is several calls
         while not self._stopped:
             await client.process.clock.sleep(random.expovariate(mean))
-            self.burst(client, random.choice((1, 1, 2, 6)), random)
+            if self._cluster.now < self._healed_at or self._under_way < UNDER_WAY:
+                self.burst(client, random.choice((1, 1, 2, 6)), random)
 
     async def call(self, client, random):
         """Ask for something; whether that was answered."""
         kind, timeout = random.choices(list(KINDS), list(KINDS.values()))[0], random.choice(TIMEOUTS_S)
         self._number += 1
+        self._under_way += 1
         try:
             with nullcontext() if kind in SEVERAL_CALLS else prompt(client.process, timeout):
                 await getattr(self, f"_{kind}")(client, random, self._number, timeout)
         except OstrakaError as error:
             self._cluster.trace.count(f"{kind}: {type(error).__name__}")
             return isinstance(error, Aborted)
+        finally:
+            self._under_way -= 1
         self._cluster.trace.count(kind)
         return True
 
