@@ -16,8 +16,10 @@ Of a write, by what its tries so far have told:
    write begins anew under another one.
 6. Some try may have had an effect, it is in doubt: only its answer, or that it is lost (`AnswerLost`), ends the doubt.
    Whatever else later tries are told, is said of them and not of that one: OutcomeUnknown.
-7. A write whose caller was cancelled, and has ended, never takes effect after one made later. Its number is over, and
-   the later write tells the servers so. Only where it is part of a batch does its command go on: later writes wait.
+7. A write whose caller was cancelled, and has ended, never takes effect after one made later in its shard. Its number
+   is over, and the later write tells the servers so; it waits until lower numbers are over, too. Where another session
+   takes over, as after a split, the former is closed in that shard first. Only where the write is part of a batch does
+   its command go on: later writes wait.
 """
 
 from __future__ import annotations
@@ -51,8 +53,12 @@ REGISTER_AGAIN_S: Final = 0.2
 """More than what a call's tries may leave unused of its time."""
 REGISTER_ENDS_WITHIN_S: Final = 0.05
 """Of its deadline, on a busy machine."""
+CANCELLED_POLL_S: Final = 0.005
+"""Between two looks whether the numbers below that of a cancelled write are over."""
 CLOSE_TIMEOUT_S: Final = 0.5
 """Closing a session is a courtesy: the servers evict an idle one in time."""
+
+_BEHIND: Final = "a write that was given up before is still under way"
 
 
 class Writer:
@@ -74,17 +80,24 @@ class Writer:
         was_evicted = False
         while True:
             session = sessions.current(key) or await sessions.registered(key, deadline - self._clock.now())
+            if session.hides_cancelled:
+                await self._pause_behind_cancelled(deadline)
+                continue
             sequence = session.number(command)
             data = command.SerializeToString()
             try:
-                return await self._caller.call(data, key, write=True, timeout=deadline - self._clock.now())
+                try:
+                    return await self._caller.call(data, key, write=True, timeout=deadline - self._clock.now())
+                except OutcomeUnknown as doubt:
+                    return await self._repeat(data, key, doubt, deadline)
             except SessionExpired:
                 sessions.discard(session)
                 if was_evicted:  # the shard that it was registered with has the key no more
                     await self._caller.refresh(deadline)
                 was_evicted = True
-            except OutcomeUnknown as doubt:
-                return await self._repeat(data, key, doubt, deadline)
+            except asyncio.CancelledError:
+                sessions.cancel(session, sequence, key)
+                raise
             finally:
                 session.end(sequence)
             if self._clock.now() >= deadline:
@@ -103,7 +116,12 @@ class Writer:
         for task in tuple(self._abandoned):
             await self._caller.pause(deadline, task)
         if self._clock.now() >= deadline:
-            raise DeadlineExceeded("a write that was given up before is still under way")
+            raise DeadlineExceeded(_BEHIND)
+
+    async def _pause_behind_cancelled(self, deadline: float) -> None:
+        await self._clock.sleep(min(CANCELLED_POLL_S, max(0.0, deadline - self._clock.now())))
+        if self._clock.now() >= deadline:
+            raise DeadlineExceeded(_BEHIND)
 
     async def _repeat(self, data: bytes, key: bytes, doubt: OutcomeUnknown, deadline: float) -> Reply:
         """Send a write that is in doubt until that ends."""
@@ -130,12 +148,14 @@ class Writer:
 class Session:
     """A registered client id, and the numbers of its writes. `key` is one of its shard's."""
 
-    __slots__ = ("_ended", "_lowest", "_next", "client", "key", "shard")
+    __slots__ = ("_ended", "_lowest", "_next", "cancelled", "client", "key", "shard")
 
     def __init__(self, client: int, shard: int, key: bytes) -> None:
         self.client = client
         self.shard = shard
         self.key = key
+        self.cancelled = 0
+        """The highest number whose caller was."""
         self._next = self._lowest = 1
         self._ended: set[int] = set()  # above the lowest, which is not
 
@@ -148,6 +168,11 @@ class Session:
     def is_idle(self) -> bool:
         """Whether no number is in use."""
         return self._next == self._lowest
+
+    @property
+    def hides_cancelled(self) -> bool:
+        """Whether a write could not tell the servers yet that a cancelled one is over."""
+        return self._lowest <= self.cancelled
 
     def number(self, command: Command) -> int:
         """Give a write its number, to be ended when nobody wants its answer any more."""
@@ -199,6 +224,7 @@ class Sessions:
         self._rng = rng
         self._current: dict[int, Session] = {}  # by shard
         self._registrations: dict[int, _Registration] = {}  # by shard, the latest
+        self._with_cancelled: dict[Session, None] = {}  # whose writes may yet turn up, until it is closed in its shard
         self._closed = False
 
     def current(self, key: bytes) -> Session | None:
@@ -231,6 +257,14 @@ class Sessions:
             registration = self._registrations[shard] = _Registration(task, deadline)
         return registration
 
+    def cancel(self, session: Session, sequence: int, key: bytes) -> None:
+        """The caller of a write was cancelled (rule 7)."""
+        session.cancelled = max(sequence, session.cancelled)
+        self._with_cancelled[session] = None
+        shard = self._caller.shard_of(key)
+        if self._current.get(shard) is not session:  # the next one closes it there
+            self._current.pop(shard, None)
+
     def discard(self, session: Session) -> None:
         """The servers do not know this session any more."""
         self._current = {shard: each for shard, each in self._current.items() if each is not session}
@@ -254,6 +288,7 @@ class Sessions:
             command.register.client = client
             try:
                 reply = await self._caller.call(command.SerializeToString(), key, write=True, timeout=left)
+                await self._close_former(reply.register.header.shard, key, deadline)
             except OutcomeUnknown as unknown:  # rule 1
                 why = unknown.why
                 again_at = self._clock.now() + REGISTER_PAUSE_S
@@ -270,12 +305,26 @@ class Sessions:
                 return None
         return DeadlineExceeded(f"the client could not be registered: {why or 'no time was left'}")
 
+    async def _close_former(self, shard: int, key: bytes, deadline: float) -> None:
+        """Sessions with cancelled writes that this shard may have: its own, and those of the shards that it came out
+        of, which have lower numbers (rule 7). Raises OstrakaError."""
+        closed: set[Session] = set()
+        while former := [each for each in self._with_cancelled if each.shard <= shard and each not in closed]:
+            for session in former:
+                await self._caller.call(_closing(session, shard), key, write=True, timeout=deadline - self._clock.now())
+                if session.shard == shard:
+                    self._with_cancelled.pop(session, None)
+            closed.update(former)
+
     async def _close(self, session: Session) -> None:
-        command = Command()
-        command.close.shard = session.shard
-        command.close.client = session.client
         with contextlib.suppress(OstrakaError):
-            await self._caller.call(command.SerializeToString(), session.key, write=True, timeout=CLOSE_TIMEOUT_S)
+            await self._caller.call(_closing(session, session.shard), session.key, write=True, timeout=CLOSE_TIMEOUT_S)
+
+
+def _closing(session: Session, shard: int) -> bytes:
+    command = Command()
+    command.close.shard, command.close.client = shard, session.client
+    return command.SerializeToString()
 
 
 def _times(number: int) -> str:
