@@ -24,7 +24,7 @@ PASSING: Mapping[str, Set[str]] = {
     "RevisionTimes": {"_dirty"},
     "Sessions": {"evicted", "repeats", "_gone", "_recorded", "_uses"},
     "Staging": {"_changed"},
-    "Leases": {"_touched", "_touched_keys", "_ticked", "_order"},
+    "Leases": {"_touched", "_touched_keys", "_ticked", "_order", "_is_claimed"},
     "Lease": {"due_ms"},
     "Locks": {"_touched", "changes"},
     "Reader": {"_directory", "_opened"},

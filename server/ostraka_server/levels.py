@@ -32,6 +32,9 @@ class Level(IntEnum):
     TRANSACTIONS = 8
     """Transactions may be over several shards."""
 
+    CLAIMED_LEASES = 9
+    """A lease lasts for the puts that are staged with it, and ends even where these have filled it beyond its limit."""
+
 
 HIGHEST: Final = max(Level)
 

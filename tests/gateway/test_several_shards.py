@@ -12,6 +12,8 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import CompactRequest, RangeRequest
 from ostraka.v1.lease_pb2 import GrantRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, Fence, FencedRequest
+from ostraka.v1.transaction_pb2 import Attempt, OutcomeRequest
+from ostraka_server.calls.call import Call
 from ostraka_server.gateway.gateway import PARKED_RETRY_S
 from ostraka_server.gateway.layout import FIRST_LAYOUT
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
@@ -180,3 +182,18 @@ async def test_a_call_for_a_shard_that_a_client_knows_earlier_waits_for_it(clock
     await clock.sleep(2 * PARKED_RETRY_S)
     node.settle()
     assert replies[0].HasField("register")
+
+
+@pytest.mark.parametrize(("rounds_ahead", "pending"), [(0, False), (1, True)])
+def test_a_leader_does_not_declare_dead_what_a_later_one_attempts(rounds_ahead: int, pending: bool) -> None:
+    @virtual_time
+    async def check(clock: VirtualClock) -> None:
+        node = two_shards(clock)
+        ballot = node.groups[1].replica.ballot
+        attempt = Attempt(group=1, round=ballot.round + rounds_ahead, replica=ballot.replica, number=9, anchor=b"a")
+        command, replies = Command(outcome=OutcomeRequest(attempt=attempt)), list[Reply]()
+        node.gateway.begin(Call(command.SerializeToString(), command, clock.now() + 1, replies.append))
+        (reply,) = replies
+        assert (reply.WhichOneof("result"), reply.outcome.pending) == ("outcome", pending)
+
+    check()

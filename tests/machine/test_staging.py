@@ -8,7 +8,7 @@ import pytest
 
 from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import Command
-from ostraka.v1.kv_pb2 import Compare, LeasedPutRequest, Operation, PutRequest
+from ostraka.v1.kv_pb2 import Compare, GetRequest, LeasedPutRequest, Operation, PutRequest, TxnRequest
 from ostraka.v1.lease_pb2 import GrantRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, ReleaseRequest
 from ostraka.v1.transaction_pb2 import (
@@ -21,7 +21,7 @@ from ostraka.v1.transaction_pb2 import (
     Staged,
     StageRequest,
 )
-from ostraka_server.levels import Level
+from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.machine import Machine, Refused
 from ostraka_server.machine.results import CommitResult, OutcomeResult, StagedResult
 from ostraka_server.wire.entry_pb2 import Entry
@@ -34,8 +34,8 @@ GROUP, CHILD, LEADER = 2, 3, 5
 
 
 class Shard:
-    def __init__(self, *commands):
-        self.base = DictBase()
+    def __init__(self, *commands, level=HIGHEST):
+        self.base, self.level = DictBase(), level
         self.machine = Machine(self.base, self.base.state, group=GROUP)
         self.does(*commands)
 
@@ -44,14 +44,21 @@ class Shard:
         data = [command.SerializeToString() for command in commands]
         return apply(
             self.machine,
-            Entry(
-                format=Level.TRANSACTIONS, round=round, proposer=LEADER, commands=data, group_ms=time_ms
-            ).SerializeToString(),
+            Entry(format=self.level, round=round, proposer=LEADER, commands=data, group_ms=time_ms).SerializeToString(),
         )
 
     def restarts(self):
         flush(self.machine, self.base)
         self.machine = Machine(self.base, self.base.state, group=GROUP)
+
+    def splits(self, at):
+        """The new shard."""
+        apply(self.machine, split_entry(CHILD, at))
+        flush(self.machine, self.base)
+        child = Shard()
+        child.base = deepcopy(self.base)
+        child.machine = Machine(child.base, child.base.state, group=CHILD)
+        return child
 
     def value(self, key):
         row = self.machine.get(key)
@@ -78,6 +85,10 @@ def resolve(*staged, of=None, key=b""):
 
 def commit(*commands, of=None, staged=()):
     return Command(commit=CommitRequest(attempt=of or attempt(), part=part(*commands), staged=staged))
+
+
+def leased(key, lease, value=b"", ttl_ms=0):
+    return Command(leased_put=LeasedPutRequest(put=PutRequest(key=key, value=value), lease=lease, ttl_ms=ttl_ms))
 
 
 def test_what_is_staged_shows_once_it_is_resolved_as_committed():
@@ -199,11 +210,7 @@ def test_a_split_divides_what_is_staged_and_the_commits():
     shard = Shard()
     (staged,) = shard.does(stage(put(b"b", b"1"), delete(b"c", b"w"), put(b"x", b"1")))
     shard.does(commit(put(b"a"), of=attempt(2), staged=[Staged(group=9, slot=4)]))
-    apply(shard.machine, split_entry(CHILD, b"m"))
-    flush(shard.machine, shard.base)
-    base = deepcopy(shard.base)
-    child = Shard()
-    child.base, child.machine = base, Machine(base, base.state, group=CHILD)
+    child = shard.splits(b"m")
     for each, own, other in ((shard, b"b", b"x"), (child, b"x", b"b")):
         each.does()
         assert bool(each.machine.staging.commits) == (each is shard)
@@ -220,8 +227,7 @@ def test_leases_and_locks_last_as_long_as_a_transaction_counts_on_them():
         Command(acquire=AcquireRequest(name=b"l", owner=6, ttl_ms=1000)),
     )
     token = shard.machine.leasing.locks.token(b"l")
-    leased = Command(leased_put=LeasedPutRequest(put=PutRequest(key=b"b"), lease=5))
-    (staged,) = shard.does(stage(leased, compares=[Compare(key=b"l", held=token)]))
+    (staged,) = shard.does(stage(leased(b"b", 5), compares=[Compare(key=b"l", held=token)]))
     shard.does(time_ms=5000)
     (refused,) = shard.does(Command(release=ReleaseRequest(name=b"l", owner=6)))
     assert refused.reason == common_pb2.CLAIMED
@@ -231,3 +237,65 @@ def test_leases_and_locks_last_as_long_as_a_transaction_counts_on_them():
     shard.does(time_ms=6000)
     assert shard.value(b"b") is None
     assert shard.machine.leasing.locks.token(b"l") == 0
+
+
+def test_keys_may_swap_the_leases_that_came_with_them():
+    shard = Shard(leased(b"x", 1, ttl_ms=1000), leased(b"y", 2, ttl_ms=9000))
+    swap = [Operation(leased_put=leased(key, lease).leased_put) for key, lease in ((b"x", 2), (b"y", 1))]
+    shard.does(Command(txn=TxnRequest(then=swap)))
+    shard.restarts()
+    shard.does(time_ms=5000)
+    assert (shard.value(b"x"), shard.value(b"y")) == (b"", None)
+    assert audit.of_machine(shard.machine) == []
+
+
+@pytest.mark.parametrize(("level", "value"), [(Level.CLAIMED_LEASES, b"new"), (Level.TRANSACTIONS, None)])
+def test_a_lease_outlives_its_last_key_for_a_put_that_is_staged(level, value):
+    shard = Shard(leased(b"y", 1, ttl_ms=9000), put(b"z", b"old"), level=level)
+    (staged,) = shard.does(stage(leased(b"z", 1, b"new")))
+    shard.does(delete(b"y"))
+    shard.restarts()
+    shard.does(resolve(staged))
+    assert shard.value(b"z") == value
+    assert audit.of_machine(shard.machine) == []
+
+
+@pytest.mark.parametrize(
+    "has_it",
+    [leased(b"b", 1, ttl_ms=9000), Command(acquire=AcquireRequest(name=b"b", owner=1, ttl_ms=9000))],
+    ids=["a key", "a lock"],
+)
+def test_a_lease_goes_along_with_a_staged_put_that_is_split_off_from_all_else_of_it(has_it):
+    shard = Shard(has_it)
+    (staged,) = shard.does(stage(leased(b"z", 1, b"new")))
+    child = shard.splits(b"m")
+    shard.does(resolve(staged, key=b"b"))
+    child.does(resolve(staged, key=b"z"))
+    assert child.value(b"z") == b"new"
+    assert shard.machine.leasing.leases.get(1).also == (CHILD,)
+    assert audit.of_machine(child.machine) == []
+
+
+@pytest.mark.parametrize(("level", "left"), [(Level.CLAIMED_LEASES, 0), (Level.TRANSACTIONS, 2)])
+def test_a_lease_ends_that_staged_puts_have_filled_beyond_its_limit(level, left):
+    shard, large = Shard(leased(b"a", 1, ttl_ms=1000), leased(b"b", 2, ttl_ms=2000), level=level), bytes(9 << 20)
+    attempts = attempt(1), attempt(2)
+    staged = shard.does(*(stage(leased(b"k%d" % each.number, 1, large), of=each) for each in attempts))
+    shard.does(*(resolve(part, of=each) for part, each in zip(staged, attempts, strict=True)))
+    for time_ms in (5000, 5001):
+        shard.does(time_ms=time_ms)
+    assert len(shard.machine.leasing.leases) == left
+
+
+def test_a_part_without_claims_fares_alike_in_a_split_whether_or_not_the_replica_has_restarted():
+    digests = set()
+    for restarts in (False, True):
+        shard = Shard(put(b"b"))
+        past = Part(operations=[Operation(get=GetRequest(key=b"b", revision=2))])
+        shard.does(Command(stage=StageRequest(attempt=attempt(), part=past)))
+        if restarts:
+            shard.restarts()
+        shard.splits(b"m")
+        shard.does(resolve(key=b"b"))
+        digests.add(shard.machine.digest)
+    assert len(digests) == 1

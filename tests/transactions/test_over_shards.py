@@ -40,7 +40,7 @@ def transaction(chance: Random, depth: int = 1) -> TxnRequest:
 
 def _span(chance: Random) -> dict[str, bytes]:
     key, end = chance.choice(KEYS), chance.choice(ENDS)
-    return {"key": key, "range_end": end if end in (b"", b"\0") or end > key else b""}
+    return {"key": key, "range_end": end if end in (b"", b"\0") or end >= key else b""}
 
 
 def _compare(chance: Random) -> Compare:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from ostraka.v1.common_pb2 import Reason, ResponseHeader
+from ostraka.v1.common_pb2 import WRONG_SHARD, Reason, ResponseHeader
 from ostraka.v1.exchange_pb2 import BatchResponse, Reply
 from ostraka.v1.kv_pb2 import (
     Columns,
@@ -21,7 +21,7 @@ from ostraka.v1.kv_pb2 import (
     TxnResponse,
 )
 from ostraka_server.calls import refusals
-from ostraka_server.calls.call import Call
+from ostraka_server.calls.call import MAY_BE_SPREAD, Call
 from ostraka_server.calls.leasing_responses import fill_leasing, fill_numbers, tell_leases
 from ostraka_server.machine import (
     AnswerLost,
@@ -50,6 +50,14 @@ from ostraka_server.machine.results import (
 from ostraka_server.machine.rows import Rows
 from ostraka_server.machine.sessions import is_never_done
 from ostraka_server.values import Row
+
+
+def needs_other_shards(call: Call, result: Result) -> bool:
+    """Whether a write was proposed before its leader had applied a split, and has to be routed anew. So it is also
+    where an earlier try of it was committed over several shards: only a coordinator makes the answer of that."""
+    if type(result) is Refused:
+        return result.reason == WRONG_SHARD
+    return type(result) is CommitResult and call.kind in MAY_BE_SPREAD
 
 
 class Answers:

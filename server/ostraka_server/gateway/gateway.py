@@ -3,6 +3,7 @@
 Any node answers any request. A call whose group has no known leader waits here for one, until its deadline; so does a
 call that came back because its leader had just changed, or its keys had become another shard's. Nothing waits longer
 than its deadline, and a read that any node may answer, not even so long: another node may hear from the leader.
+Who waits for a lock is sent on at once: a leader that this node does not hear keeps the place for seconds only.
 """
 
 from __future__ import annotations
@@ -62,8 +63,8 @@ class Transactions(Protocol):
     def begin(self, call: Call) -> None:
         """Take a call whose first shard is led by this node."""
 
-    def is_at_work(self, attempt: Attempt) -> bool:
-        """Whether an attempt may yet be committed from here."""
+    def may_commit(self, attempt: Attempt, anchor: Group) -> bool:
+        """Whether an attempt may yet be committed, after an entry that is proposed here now."""
 
 
 class Gateway:
@@ -308,7 +309,18 @@ class Gateway:
             call.answer(refusal)
         elif call.is_spread:
             self._the_transactions.begin(call)
-        elif call.kind == "outcome" and self._the_transactions.is_at_work(call.request.attempt):
+        elif call.kind in BETWEEN_NODES:
+            self._carry_out_part(group, call)
+        else:
+            group.submit(call)
+
+    def _carry_out_part(self, group: Group, call: Call) -> None:
+        """Of a transaction over several shards. Nodes make these, so `request_bytes_max` has not bounded them."""
+        size, most = len(call.command), group.replica.config.window_bytes
+        if size > most and call.kind in ("stage", "commit"):
+            why = f"its part in shard {group.shard}, with what it read in others, has {size} bytes"
+            call.answer(refusals.too_large(f"{why}, over paxos.window_bytes, {most}: do less in one transaction"))
+        elif call.kind == "outcome" and self._the_transactions.may_commit(call.request.attempt, group):
             call.answer(Reply(outcome=OutcomeResponse(pending=True)))
         else:
             group.submit(call)
@@ -331,7 +343,7 @@ class Gateway:
         present = self._group_of(call)
         if present is not None and present is not group:
             self._route(present, call)
-        elif present is not None and call.forwarded and group.leader_node is None:
+        elif present is not None and (call.forwarded or call.waits) and group.leader_node is None:
             call.answer(refusals.no_leader(group.shard))
         elif present is not None:
             self._park(group.id, call)

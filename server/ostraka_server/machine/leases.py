@@ -6,14 +6,14 @@ Rule 2. A lease has ended once time has come to its deadline, for every command,
 Rule 3. Leases that have run out are ended in the order of their deadlines, then ids.
 Rule 4. A key is attached to the lease of the put that made its present row, or to none.
 Rule 5. A renewal never leaves less time than there was, unless it names a new time to live.
-Rule 6. A lease that came with a key (`of_key`) ends once it has none.
+Rule 6. A lease that came with a key (`of_key`) ends once it has none, unless a transaction is about to give it one.
 
 All bounds here are part of the entry format, as in `sessions.py`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from heapq import heapify, heappop, heappush, heapreplace
 
 from ostraka_server.machine.overlay import PAST_OVERHEAD_BYTES, ROW_OVERHEAD_BYTES
@@ -64,7 +64,9 @@ def held_bytes(key: bytes, value: bytes) -> int:
 class Leases:
     """A part of the machine's records."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_claimed: Callable[[int], bool]) -> None:
+        """`is_claimed`: whether a put is staged with a lease."""
+        self._is_claimed = is_claimed
         self.time_ms = 0
         """The group's, as of the last entry that told it."""
         self.generation = 0
@@ -194,16 +196,16 @@ class Leases:
             self._touched_keys[key] = None
         return sorted(lease.keys)
 
-    def attach(self, key: bytes, lease: Lease, size: int) -> None:
-        """A put of this key named a lease."""
+    def attach(self, key: bytes, lease: Lease, size: int, spared: Container[int] = ()) -> None:
+        """A put of this key named a lease. `spared`: leases that are about to get a key."""
         if self.attached.get(key) == lease.id:
             lease.size -= lease.keys.pop(key)
         else:
-            self.detach((key,))
+            self.detach((key,), spared)
         self._attach(lease, key, size)
         self._touched_keys[key] = None
 
-    def detach(self, keys: Iterable[bytes]) -> None:
+    def detach(self, keys: Iterable[bytes], spared: Container[int] = ()) -> None:
         """They were put without a lease, or deleted (rule 6)."""
         if not self.attached:  # nearly always
             return
@@ -213,7 +215,7 @@ class Leases:
                 holder = self._table[lease]
                 holder.size -= holder.keys.pop(key)
                 self._touched_keys[key] = None
-                if holder.of_key and not holder.keys:
+                if holder.of_key and not (holder.keys or lease in spared or self._is_claimed(lease)):
                     self.end(holder)
 
     def part(self, lease: int, other: int, *, had_lock: bool) -> None:
@@ -224,7 +226,7 @@ class Leases:
         self.name_others(parted, (other,))
         if had_lock:
             parted.lock = b""
-            if not parted.keys:
+            if not (parted.keys or self._is_claimed(lease)):
                 self.end(parted)
 
     def name_others(self, lease: Lease, shards: Iterable[int]) -> None:

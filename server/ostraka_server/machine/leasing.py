@@ -6,19 +6,21 @@ lease, its keys and its hold on a lock, ends under one.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from ostraka.v1 import common_pb2
 from ostraka.v1.kv_pb2 import LeasedPutRequest, PutRequest
 from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, FencedRequest, ProclaimRequest, ReleaseRequest
+from ostraka_server.levels import Level
 from ostraka_server.machine.claims import Claims, Span, of_key, of_lease, of_lock
 from ostraka_server.machine.deleting import DELETE_BYTES_MAX
 from ostraka_server.machine.domain import Domain
 from ostraka_server.machine.layers import Layers
 from ostraka_server.machine.leases import LEASES_MAX, Lease, Leases, held_bytes
 from ostraka_server.machine.locks import WAITERS_MAX, Claim, Lock, Locks, generation_at
+from ostraka_server.machine.overdue import Overdue
 from ostraka_server.machine.results import NumbersResult, Refused
 from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.values import Row
@@ -37,15 +39,17 @@ Answer = tuple[NumbersResult | Refused, int]
 class Leasing:
     """The leases and locks of one shard."""
 
-    def __init__(self, layers: Layers, domain: Domain, claims: Claims) -> None:
-        """What `claims` are about goes on until they are given up."""
-        self.leases = Leases()
+    def __init__(self, layers: Layers, domain: Domain, claims: Claims, level: Callable[[], int]) -> None:
+        """What `claims` are about goes on until they are given up. `level`: the shard's feature level."""
+        self.leases = Leases(self._is_claimed)
+        self.overdue = Overdue(self.leases)
         self.locks = Locks(self.leases)
         self.expired = 0
         """Leases that ran out, since this machine was made."""
         self._layers = layers
         self._domain = domain
         self._claims = claims
+        self._level = level
 
     def begin(self, wall_ms: int) -> None:
         """The shard has come to the level that knows them."""
@@ -57,7 +61,9 @@ class Leasing:
         leases, locks, domain = self.leases, self.locks, self._domain
         keys = [key for key in leases.attached if not domain.has(key)]
         parted = dict.fromkeys(leases.attached[key] for key in keys)
-        parted.update((lease.id, None) for lease in leases.after(0) if not (lease.of_key or lease.lock))
+        for each in leases.after(0):
+            if not (each.of_key or each.lock) or self._is_claimed(each.id):
+                parted[each.id] = None
         leases.detach(keys)
         holders = locks.let_go([name for name in locks.names if not domain.has(name)])
         for lease in parted.keys() - holders:
@@ -70,14 +76,25 @@ class Leasing:
         leases = self.leases
         leases.advance(time_ms)
         ended = size = 0
-        while (lease := leases.due()) is not None and ended < ENDED_MAX and size + lease.size <= DELETE_BYTES_MAX:
+        while (lease := leases.due()) is not None and ended < ENDED_MAX:
+            # Puts that were staged side by side may have filled one beyond the limit.
+            if size + lease.size > DELETE_BYTES_MAX and (ended or self._level() < Level.CLAIMED_LEASES):
+                break
             ended, size = ended + 1, size + lease.size
-            if self._claims and self._claims.stand_against(_goes_with(lease)):
+            if self._claims and self._claims.stand_against(goes_with := list(_goes_with(lease))):
                 leases.renew(lease, POSTPONED_MS, add=True)
+                self.overdue.add(lease, goes_with)
                 continue
             self.expired += 1
             revision = self._end(lease, revision, digest, lost=True)
+        if self.overdue:
+            self.overdue.look()
         return revision
+
+    def _is_claimed(self, lease: int) -> bool:
+        if not self._claims or self._level() < Level.CLAIMED_LEASES:
+            return False
+        return self._claims.stand_against((of_lease(lease, writes=True),))
 
     # -- what puts, deletes and transactions ask
 
@@ -119,9 +136,9 @@ class Leasing:
             return None if lock is None or lock.holder is None else self.leases.get(lock.holder.owner)
         return self.leases.get(request.lease) if kind == "revoke" else None
 
-    def attach(self, put: PutRequest, lease: Lease, digest: StateDigest) -> None:
-        """A key that was just put goes with a lease."""
-        self.leases.attach(put.key, lease, held_bytes(put.key, put.value))
+    def attach(self, put: PutRequest, lease: Lease, digest: StateDigest, spared: Container[int] = ()) -> None:
+        """A key that was just put goes with a lease. `spared`: see `Leases.attach`."""
+        self.leases.attach(put.key, lease, held_bytes(put.key, put.value), spared)
         digest.lease(lease.id, lease.deadline_ms)
 
     # -- commands

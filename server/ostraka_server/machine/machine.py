@@ -69,7 +69,7 @@ class Machine:
         self._history, self._times, self._sessions = History(), RevisionTimes(), Sessions()
         self.staging = Staging(self.domain)
         """Parts of transactions over several shards. To be read only."""
-        self.leasing = Leasing(self._layers, self.domain, self.staging.claims)
+        self.leasing = Leasing(self._layers, self.domain, self.staging.claims, lambda: self._level)
         """Leases and locks. To be read only."""
         self._transacting = Transacting(group, self._layers, self.leasing, self.staging, self.rows_at)
         leases, locks = self.leasing.leases, self.leasing.locks

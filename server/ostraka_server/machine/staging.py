@@ -162,13 +162,12 @@ class Staging:
         """The shard was split, or began as a part of another: each keeps what is about its own."""
         start, end = self._domain.range
         for stage in list(self.stages.values()):
-            own = [part for each in stage.claimed if (part := each.within(start, end)) is not None]
-            if own != stage.claimed:
-                self.end(stage)
-                writes = (clipped_operation(each, start, end) for each in stage.writes)
-                stage.claimed, stage.writes = own, [each for each in writes if each is not None]
-                if own:
-                    self.stage(stage)
+            self.end(stage)
+            writes = (clipped_operation(each, start, end) for each in stage.writes)
+            stage.writes = [each for each in writes if each is not None]
+            stage.claimed = [part for each in stage.claimed if (part := each.within(start, end)) is not None]
+            if stage.claimed:
+                self.stage(stage)
         for name, commit in list(self.commits.items()):
             if not self._domain.has(commit.attempt.anchor):
                 del self.commits[name]

@@ -67,8 +67,9 @@ class Transacting:
         """Do what was done in the workspace. The revision afterwards."""
         digest.transact(succeeded, len(workspace.writes))
         workspace.commit(self._layers, digest)
+        named = {lease.id for _, lease in workspace.leased}
         for put, lease in workspace.leased:
-            self._leasing.attach(put, lease, digest)
+            self._leasing.attach(put, lease, digest, spared=named)
         leased = {put.key for put, _ in workspace.leased}
         self._leasing.leases.detach(key for key in workspace.changed if key not in leased)
         return workspace.revision

@@ -120,7 +120,7 @@ def write_again(writes: Iterable[Operation], workspace: Workspace, leasing: Leas
             if lease is not None:
                 workspace.leased.append((put, lease))
                 workspace.put(put.key, put.value)
-            elif (row := workspace.get(put.key)) is not None:  # the lease went with its last other key, in a split
+            elif (row := workspace.get(put.key)) is not None:  # below CLAIMED_LEASES: it went with its last other key
                 workspace.delete((row,))
 
 

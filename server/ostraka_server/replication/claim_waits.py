@@ -4,6 +4,7 @@ Rule 1. A read of the present waits: what was claimed may be committed already, 
 those that may be stale, do not.
 Rule 2. A write that was refused for a claim had no effect, and is proposed again.
 Rule 3. Nobody overtakes whom they would keep waiting: calls that want the same go in the order in which they came.
+Rule 4. No part is staged that would keep a lease which has run out: it waits for that to end.
 """
 
 from __future__ import annotations
@@ -51,7 +52,10 @@ class ClaimWaits:
 
     def stands_behind(self, call: Call, machine: Machine) -> bool:
         """Whether a write that has just come wants what others wait for; it is kept here then, or refused."""
-        if not self._waiting or not self._wanted.stand_against(wanted := machine.wanted(call.kind, call.request)):
+        if not (self._waiting or machine.leasing.overdue):
+            return False
+        wanted = machine.wanted(call.kind, call.request)
+        if not (self._wanted.stand_against(wanted) or _keeps_a_lease(call, wanted, machine)):
             return False
         if _gives_way(call):
             call.answer(refusals.claimed("others wait for what it names"))
@@ -75,12 +79,16 @@ class ClaimWaits:
         for number, (call, wanted) in sorted(self._waiting.items(), key=_since):
             if call.is_answered:
                 self._let_go(number)
-            elif machine.staging.claims.stand_against(wanted) or ahead.stand_against(wanted):
+            elif (
+                machine.staging.claims.stand_against(wanted)
+                or ahead.stand_against(wanted)
+                or _keeps_a_lease(call, wanted, machine)
+            ):
                 ahead.add(number, wanted)
             else:
                 ready.append(call)
                 self._let_go(number)
-                if not call.is_read:
+                if call.kind == "stage":  # other writes leave no claims: they keep their order in the log
                     ahead.add(number, wanted)
         return ready
 
@@ -120,6 +128,10 @@ class ClaimWaits:
 def _since(waiting: tuple[bytes, _Waiting]) -> float:
     """Who was released and has met another claim keeps its place."""
     return waiting[1].call.taken_at
+
+
+def _keeps_a_lease(call: Call, wanted: Sequence[Span], machine: Machine) -> bool:
+    return call.kind == "stage" and machine.leasing.overdue.stand_against(wanted)
 
 
 def _gives_way(call: Call) -> bool:

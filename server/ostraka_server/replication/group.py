@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterable, Sequence
 from math import inf
 
 from ostraka.clock import WallClock
-from ostraka.v1.common_pb2 import CLAIMED, WRONG_SHARD
+from ostraka.v1.common_pb2 import CLAIMED
 from ostraka_server.calls import refusals
 from ostraka_server.calls.call import LEASING_READS, Call
-from ostraka_server.calls.responses import Answers
+from ostraka_server.calls.responses import Answers, needs_other_shards
 from ostraka_server.machine import Machine, Refused, Result
 from ostraka_server.paxos import Ready, Replica
 from ostraka_server.paxos.messages import Message, Send
@@ -356,13 +356,10 @@ class Group:
         for call, result in zip(calls, results, strict=True):
             if call.is_answered:
                 continue
-            if type(result) is Refused:
-                if result.reason == WRONG_SHARD:
-                    self._host.reroute(call)
-                    continue
-                if result.reason == CLAIMED and self._claimed.add(call, self.machine):
-                    continue
-            call.answer(self._answers.to_write(call, result, self.machine, ballot_round))
+            if needs_other_shards(call, result):
+                self._host.reroute(call)
+            elif not (type(result) is Refused and result.reason == CLAIMED and self._claimed.add(call, self.machine)):
+                call.answer(self._answers.to_write(call, result, self.machine, ballot_round))
 
     def _has_split(self) -> None:
         self._host.has_split()

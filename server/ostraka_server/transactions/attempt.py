@@ -23,7 +23,7 @@ from ostraka.v1.transaction_pb2 import (
 )
 from ostraka_server.calls import refusals
 from ostraka_server.calls.call import Call
-from ostraka_server.machine.reach import reach_of_part
+from ostraka_server.machine.reach import Reach, reach_of_part
 from ostraka_server.machine.transaction import TXN_RESPONSE_BYTES_MAX
 from ostraka_server.transactions.asking import Asking
 from ostraka_server.transactions.plan import Keys, Plan
@@ -52,6 +52,8 @@ class Try:
         self._attempt = attempt
         self._waits = waits
         self._answers: dict[int, StageResponse] = {}
+        self._refusal: Reply | None = None
+        """Of an operation: the answer, if the guesses hold that have led to it."""
         self.staged: dict[int, Staged] = {}
         """What may be staged, by the number of its shard in the plan."""
         self.commits = False
@@ -85,7 +87,8 @@ class Try:
             for each in await asyncio.gather(*map(self._stage, shards)):
                 if each is not None:
                     return each
-        return await self._commit()
+        self._plan.decide({shard: response.held for shard, response in self._answers.items()})
+        return await (self._commit() if self._refusal is None else self._confirm(self._refusal))
 
     async def _stage(self, shard: int) -> Reply | Again | None:
         """None once it is staged."""
@@ -100,7 +103,12 @@ class Try:
         if not reply.HasField("stage"):
             if reply.error.detail.surely_not_done:
                 del self.staged[shard]
-            return _after(reply)
+            ended = _after(reply)
+            if isinstance(ended, Again) or not (part.operations and self._plan.is_guessed):
+                return ended
+            self._refusal = self._refusal or ended
+            del part.operations[:]
+            return await self._stage(shard) if shard in self._plan.involved else None
         response = reply.stage
         if not response.slot:
             del self.staged[shard]
@@ -109,26 +117,37 @@ class Try:
         self._answers[shard] = response
         return None
 
+    async def _confirm(self, refusal: Reply) -> Reply | Again:
+        """The refusal, unless the anchor's compares show that its operation was not to be done. Nothing is done."""
+        del self._plan.parts[0].operations[:]
+        reply = await self._asking.ask("commit", self._of_anchor(), self._call.deadline)
+        if reply.HasField("stage"):
+            return self._guess_again(reply.stage, self._plan.expected(0))
+        return refusal if reply.HasField("commit") else _after(reply)
+
+    def _of_anchor(self) -> CommitRequest:
+        key, part = self._attempt.anchor, self._plan.parts[0]
+        anchor = Reach(key, key + b"\0")
+        end = anchor.with_(reach_of_part(part) or anchor).end or b""
+        return CommitRequest(attempt=self._attempt, part=part, waits=self._waits, start=key, end=end)
+
     async def _commit(self) -> Reply | Again:
         if self._call.is_answered:  # nobody wants it any more
             return Again.MOVED
         plan, call = self._plan, self._call
-        plan.decide({shard: response.held for shard, response in self._answers.items()})
-        others = self._put_down()
-        key, about = self._attempt.anchor, reach_of_part(plan.parts[0])
-        end = key + b"\0" if about is None else about.end or b""  # it begins with the anchor's key
-        request = CommitRequest(
-            attempt=self._attempt, part=plan.parts[0], waits=self._waits, others=others, start=key, end=end
-        )
+        request, others = self._of_anchor(), self._put_down()
         if others.ByteSize() > TXN_RESPONSE_BYTES_MAX:
             return refusals.too_large(
                 f"the answer to the transaction is over {TXN_RESPONSE_BYTES_MAX} bytes: read less in one transaction"
             )
-        if not call.is_read:
+        if not call.is_read:  # else it is carried out anew when it comes again
             request.staged.extend(self.staged.values())
+            request.others.CopyFrom(others)
         self.commits = True
-        reply = await self._asking.ask("commit", request, call.deadline, call.parsed)
+        reply = await self._asking.ask("commit", request, call.deadline, None if call.is_read else call.parsed)
         if reply.HasField("commit"):
+            if call.is_read:
+                reply.commit.others.CopyFrom(others)
             self.committed = not call.is_read and reply.commit.attempt == self._attempt
             return await self._answer(reply.commit)
         if reply.HasField("stage"):

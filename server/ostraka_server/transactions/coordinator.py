@@ -70,9 +70,12 @@ class Coordinator:
         oldest = next(iter(self.unfinished()), None)
         return 0.0 if oldest is None else self._clock.now() - oldest.since
 
-    def is_at_work(self, attempt: Attempt) -> bool:
-        """Whether it may yet be committed from here."""
-        return name_of(attempt) in self._active
+    def may_commit(self, attempt: Attempt, anchor: Group) -> bool:
+        """Whether it is at work here, or is a later leader's: an entry of one who is deposed may still be decided, and
+        does not end that leader's attempts (rule X4)."""
+        ballot = anchor.replica.ballot
+        is_later = attempt.group == anchor.id and (attempt.round, attempt.replica) > (ballot.round, ballot.replica)
+        return is_later or name_of(attempt) in self._active
 
     def begin(self, call: Call) -> None:
         """Carry out a call about several shards, of which this node leads the first, or did a moment ago."""

@@ -55,7 +55,8 @@ class Plan:
 
     def __init__(self, request: TxnRequest, guesses: Sequence[bool], shards: Sequence[Keys]) -> None:
         """`shards`: all that it is about, the anchor's first. Guesses that are left out are that compares hold."""
-        self.shards = shards
+        self.shards = shards = [*shards[:-1], shards[-1]._replace(end=b"")]
+        """The last one also takes an empty range at its end."""
         self.guesses: list[bool] = []
         self._request = request
         self._questions: list[_Question] = []
@@ -79,6 +80,11 @@ class Plan:
             for number, part in enumerate(self.parts[1:], 1)
             if part.operations or any(check.compares or check.partial for check in part.checks[:asked])
         ]
+
+    @property
+    def is_guessed(self) -> bool:
+        """Whether what is done depends on any compare."""
+        return any(question.compares for question in self._questions)
 
     def corrected(self, held: Sequence[bool], expected: Sequence[int]) -> Sequence[bool]:
         """Better guesses, after a shard's checks turned out otherwise."""
@@ -200,8 +206,8 @@ def _is_spread(piece: Any, shards: Sequence[Keys]) -> bool:
 def _holds_of_nothing(compare: Compare) -> bool:
     """Whether it holds of a key that is absent."""
     target = compare.WhichOneof("target") or ""
-    if target == "value":
-        return False
+    if target in ("value", "unchanged_since"):
+        return target == "unchanged_since"
     wanted: int = getattr(compare, target)
     return {
         Compare.EQUAL: wanted == 0,

@@ -1,0 +1,172 @@
+"""Transactions over several shards where they meet splits, leases and limits: callers see what one shard would show."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest.mock import patch
+
+import pytest
+
+from ostraka.errors import Fenced, FutureRevision, NoSuchLease, TooLarge
+from ostraka.txn import Get, Put, Range, absent, exists
+from ostraka_server.gateway.layout import SYSTEM_GROUP
+from ostraka_server.transactions.asking import Asking
+from ostraka_server.transactions.attempt import Try
+from tests.simulation.stack.cluster import Cluster, run
+from tests.simulation.stack.test_spread_transactions import nothing_is_left, three_shards
+
+pytestmark = pytest.mark.simulation
+
+
+def test_a_leader_that_has_not_come_to_the_split_yet_answers_a_repeated_transaction_truly() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client, committed = cluster.client(timeout=60.0), []
+        await client.txn(then=[Put("a", "0"), Put("i", "0")])
+        await cluster.sleep(4.0)
+        behind, other = sorted(cluster.followers, key=lambda node: node.up.replicas.groups[SYSTEM_GROUP].leads)
+        other.up.group.replica.may_lead = False
+        behind.disk.slowness["store"] = 5000.0
+        for key in "tph":
+            await client.split(key)
+        answer = Try._answer
+
+        async def first_never(this, commit):
+            committed.append(commit)
+            if len(committed) == 1:
+                await asyncio.Event().wait()
+            return await answer(this, commit)
+
+        async def add(tx):
+            for key in "ai":
+                tx.put(key, str(int((await tx.get(key)).value) + 1))
+
+        with patch.object(Try, "_answer", first_never):
+            adding = asyncio.ensure_future(client.transact(add))
+            await cluster.until(lambda: committed, 30.0)
+            cluster.must_lead.kill()
+            await cluster.until(lambda: behind.up.group.leads, 10.0)
+            await cluster.sleep(3.0)
+            behind.disk.slowness["store"] = 1.0
+            await adding
+        assert [kv.value async for kv in client.range()] == [b"1", b"1"]
+
+    run(scenario)
+
+
+def test_what_cannot_be_done_is_no_matter_in_the_list_that_is_not_taken() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = await three_shards(cluster)
+        for error, operation in ((NoSuchLease, Put("z", "", lease=7)), (FutureRevision, Get("z", revision=999))):
+            for key in ("a", "i", "y"):
+                done = await client.txn([exists(key)], then=[Put("b", "then"), operation], otherwise=[Put("b", key)])
+                assert not done.succeeded
+                with pytest.raises(error):
+                    await client.txn([absent(key)], then=[Put("b", "then"), Put("j", "then"), operation])
+                assert [kv.value async for kv in client.range()] == [key.encode()]
+        with pytest.raises(Fenced):
+            await client.put("z", "", lease=7, fence=("a lock", 5))
+        await nothing_is_left(cluster)
+
+    run(scenario)
+
+
+def test_a_commit_is_about_its_anchor_also_where_it_does_nothing_there() -> None:
+    """Else a shard that has just split off the anchor would take it, and the new one would call it dead."""
+
+    async def scenario(cluster: Cluster) -> None:
+        client, ask, ranges = await three_shards(cluster), Asking.ask, []
+
+        def noting(asking, kind, request, *more):
+            if kind == "commit":
+                ranges.append((request.start, request.end))
+            return ask(asking, kind, request, *more)
+
+        with patch.object(Asking, "ask", noting):
+            assert not (await client.txn([exists("i", "zz")], then=[Put("c", "")], otherwise=[Put("z", "")])).succeeded
+        assert ranges == [(b"c", b"c\0")] * 2
+
+    run(scenario)
+
+
+def test_an_empty_range_where_a_shard_begins_has_no_keys() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = await three_shards(cluster)
+        await client.put("p", "")
+        assert not (await client.txn([exists("p", "p")], then=[Put("a", ""), Put("i", "")])).succeeded
+        done = await client.txn(then=[Put("b", ""), Put("j", ""), Range("p", "p")])
+        assert not done.results[2].kvs
+        assert [kv.key async for kv in client.range()] == [b"b", b"j", b"p"]
+        await nothing_is_left(cluster)
+
+    run(scenario)
+
+
+def test_a_range_without_keys_is_not_changed_by_a_split() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client()
+        await client.put("0", "")
+        async with client.transaction() as tx:
+            await tx.range("a", "z")
+            await client.split("m")
+            tx.put("0", "done")
+        assert (await client.get("0")).value == b"done"
+
+    run(scenario)
+
+
+def test_large_answers_are_read_and_refused_by_name_where_the_log_would_have_to_hold_them() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = await three_shards(cluster)
+        for number in range(100):
+            await client.put(f"r{number}", bytes(16_000))
+        assert len((await client.txn(then=[Get("a"), Range("r", "s")])).results[1].kvs) == 100
+        with pytest.raises(TooLarge, match=r"paxos\.window_bytes"):
+            await client.txn(then=[Put("a", ""), Range("r", "s")])
+        assert await client.get("a") is None
+        await nothing_is_left(cluster)
+
+    run(scenario)
+
+
+def test_a_key_expires_in_time_though_transactions_read_it_all_the_while() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = await three_shards(cluster)
+        await cluster.sleep(3.0)
+        await client.put("z", "", ttl=0.5)
+        began = cluster.now
+
+        async def read_until_it_is_gone(number):
+            reader = cluster.client()
+            await cluster.sleep(number * 0.0013)
+            while (await reader.txn(then=[Get("a"), Get("z")])).results[1] is not None:
+                assert cluster.now < began + 1.0
+
+        await asyncio.gather(*map(read_until_it_is_gone, range(8)))
+        await nothing_is_left(cluster)
+
+    run(scenario)
+
+
+def test_writers_of_a_key_are_as_quick_after_a_transaction_as_before() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client, written = await three_shards(cluster), []
+        await cluster.sleep(3.0)
+
+        async def write():
+            while True:
+                written.append(await client.put("z", "", prev=True))
+
+        async def writes_in(seconds):
+            await cluster.sleep(0.1)
+            written.clear()
+            await cluster.sleep(seconds)
+            return len(written)
+
+        writers = [client.process.start(write()) for _ in range(30)]
+        before = await writes_in(0.1)
+        await cluster.client().txn(then=[Put("a", ""), Put("z", "")])
+        assert await writes_in(0.1) > before / 2
+        for writer in writers:
+            writer.cancel()
+
+    run(scenario)
