@@ -1,7 +1,6 @@
 """Renews the leases that a client holds, all that are due in one command, and knows when one is lost.
 
-Rule 1. A lease is believed until its last successful renewal was *sent* plus its time to live, less a margin for clocks
-that run apart. So it is reported lost before the servers can give to another what hung on it.
+Rule 1. A lease is lost once it is not believed any more (`_held.py`), or a shard that had it does not know it.
 Rule 2. A renewal without an answer has not happened, as far as this side knows. It is tried again until rule 1 ends it.
 Rule 3. What nobody holds any more is not renewed: a lease of a task or thread ends with it.
 Rule 4. A lease that has keys in several shards is renewed in each of them, and lost with any.
@@ -15,102 +14,29 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from heapq import heapify, heappop, heappush
 from math import inf
 from typing import Final
 
 from ostraka._caller import Caller
 from ostraka._codec import SMALLEST_KEY
+from ostraka._held import RENEWED_AT, Held, Name
 from ostraka.clock import Clock
 from ostraka.errors import ClientClosed, OstrakaError
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.lease_pb2 import RenewResponse, RevokeResponse
 
-RENEWED_AT: Final = 1 / 3
-"""Of a lease's time to live: two more tries fit in before it runs out."""
+__all__ = ["Held", "LeaseKeeper"]
+
 TOGETHER: Final = 0.5
-"""Leases are renewed with others when so much of that is over, unless there are `MANY` of these."""
+"""Leases are renewed with others when so much of their `RENEWED_AT` is over, unless there are `MANY` of these."""
 MANY: Final = 100
-DRIFT: Final = 0.01
-"""Of the time to live: so much faster than this process's clock may a node's run."""
 AGAIN_S: Final = 0.05
 """Between two tries to renew."""
 RENEWED_TOGETHER_MAX: Final = 1000
 """More in one command would hold up the nodes for too long."""
 STALE_MAX: Final = 1000
-
-
-class Held:
-    """A lease as its holder knows it."""
-
-    __slots__ = (
-        "believed_until",
-        "guesses",
-        "id",
-        "in_use",
-        "is_lost",
-        "is_sure",
-        "key",
-        "on_lost",
-        "parts",
-        "renewed_at",
-        "shards",
-        "ttl",
-        "whole",
-    )
-
-    def __init__(
-        self, lease: int, key: bytes, ttl: float, on_lost: Callable[[], object], whole: Held | None = None
-    ) -> None:
-        """`whole`: where this stands for what another shard has of a lease."""
-        self.whole = whole
-        self.parts: list[Held] = []
-        """What other shards have of it."""
-        self.shards: tuple[int, frozenset[int]] | None = None
-        """Of this and its parts, as of so many changes of the layout."""
-        self.guesses: dict[Held, None] = {}
-        """What may come to be parts (rule 6), while it is kept."""
-        self.id = lease
-        self.key = key
-        """Of the shard that has it."""
-        self.ttl = ttl
-        self.on_lost = on_lost
-        self.in_use: Callable[[], bool] = lambda: True
-        self.is_lost = False
-        self.is_sure = whole is None
-        """Whether its shard has ever known it."""
-        self.renewed_at = self.believed_until = 0.0
-
-    @property
-    def name(self) -> _Name:
-        """What it is known by here."""
-        return self.id, self.key
-
-    @property
-    def is_guess(self) -> bool:
-        """Whether it is one of the guesses of its whole."""
-        return self.whole is not None and self in self.whole.guesses
-
-    @property
-    def due_at(self) -> float:
-        """When it is to be renewed."""
-        return self.renewed_at + self.ttl * RENEWED_AT
-
-    def is_believed(self, now: float) -> bool:
-        """Whether it lives, as far as this side can tell."""
-        if self.parts and min(part.believed_until for part in self.parts) <= now:
-            return False
-        return not self.is_lost and self.believed_until > now
-
-    def renewed(self, sent_at: float, left: float) -> None:
-        """The servers said, to what was sent then, that so many seconds were left."""
-        self.is_sure, self.renewed_at = True, sent_at
-        self.believed_until = sent_at + left * (1 - DRIFT)
-
-
-_Name = tuple[int, bytes]
-"""A lease, and the key that says in which shard."""
 
 
 class LeaseKeeper:
@@ -119,8 +45,8 @@ class LeaseKeeper:
     def __init__(self, caller: Caller, clock: Clock) -> None:
         self._caller = caller
         self._clock = clock
-        self._held: dict[_Name, Held] = {}
-        self._order: list[tuple[float, _Name]] = []
+        self._held: dict[Name, Held] = {}
+        self._order: list[tuple[float, Name]] = []
         """A heap of when leases are due, and their names. Some are of leases that were dropped, or renewed since."""
         self._task: asyncio.Task[None] | None = None
         self._renewals: set[asyncio.Task[None]] = set()

@@ -19,7 +19,8 @@ from typing import TypeVar
 from ostraka._batcher import Batcher
 from ostraka._caller import Caller
 from ostraka._codec import SMALLEST_KEY, ms_of
-from ostraka._lease_keeper import Held, LeaseKeeper
+from ostraka._held import Held
+from ostraka._lease_keeper import LeaseKeeper
 from ostraka.clock import Clock
 from ostraka.errors import DeadlineExceeded, NoSuchLease, OutcomeUnknown
 from ostraka.v1.exchange_pb2 import Command, Reply

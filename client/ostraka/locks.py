@@ -21,7 +21,7 @@ from types import TracebackType
 from typing import Final, Self
 
 from ostraka._codec import as_bytes, ms_of, ttl_of
-from ostraka._lease_keeper import Held
+from ostraka._held import Held
 from ostraka._leasing import DEFAULT_TTL_S, WAIT_S, Leasing, Lost, describe
 from ostraka._loop_thread import caller
 from ostraka.errors import (
