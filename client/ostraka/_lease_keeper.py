@@ -13,6 +13,7 @@ the shards that came out of a newly named one are guessed to have copies, and as
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from heapq import heapify, heappop, heappush
@@ -37,6 +38,8 @@ AGAIN_S: Final = 0.05
 RENEWED_TOGETHER_MAX: Final = 1000
 """More in one command would hold up the nodes for too long."""
 STALE_MAX: Final = 1000
+
+_logger: Final = logging.getLogger("ostraka")
 
 
 class LeaseKeeper:
@@ -269,4 +272,7 @@ class LeaseKeeper:
         self.drop(whole)
         if not whole.is_lost:
             whole.is_lost = True
-            whole.on_lost()
+            try:
+                whole.on_lost()
+            except (Exception, asyncio.CancelledError):  # the user's: other leases are still to be renewed
+                _logger.exception("on_lost of lease %d has failed", whole.id)
