@@ -4,8 +4,8 @@ Rule 1. A lease is lost once it is not believed any more (`_held.py`), or a shar
 Rule 2. A renewal without an answer has not happened, as far as this side knows. It is tried again until rule 1 ends it.
 Rule 3. What nobody holds any more is not renewed: a lease of a task or thread ends with it.
 Rule 4. A lease that has keys in several shards is renewed in each of them, and lost with any.
-Rule 5. Leases that were renewed together may be in several shards by now. That one is unknown counts only where the
-renewal went by its own key; that it lives, only once the shards that the answer names are known.
+Rule 5. Leases that were renewed together may be in several shards by now. That one is unknown counts only where its own
+shard has answered; that it lives, only once the shards that the answer names are known.
 Rule 6. After a run of splits each copy names the next only, and to follow them one by one would outlast the lease. So
 the shards that came out of a newly named one are guessed to have copies, and asked at once. No guess loses a lease.
 """
@@ -232,7 +232,7 @@ class LeaseKeeper:
 
     async def _renew(self, due: list[Held], now: float) -> bool:
         """Whether the servers gave an answer that is of use. What it does not settle stays due (rule 5)."""
-        command, key = Command(), due[0].key
+        command, key = Command(), max(held.key for held in due)
         command.renew.key = key
         command.renew.leases.extend([held.id for held in due])
         timeout = max(AGAIN_S, min(held.believed_until for held in due) - now)
@@ -253,9 +253,14 @@ class LeaseKeeper:
                 for new in self.name_shards(held, others):
                     self._guess(held, self._caller.split_off(new))
                 held.renewed(now, left_ms / 1000)
-            elif held.key == key and self._is_kept(held):  # else it was given back meanwhile
+            elif self._is_answered_for(held, key, reply.renew) and self._is_kept(held):  # else it was given back
                 self._end(held)
         return bool(reply.renew.remaining_ms)
+
+    def _is_answered_for(self, held: Held, highest: bytes, answer: RenewResponse) -> bool:
+        """Whether its own shard has answered a renewal that went by the `highest` key. A split never moves the start of
+        a shard: one that has that key has all from its start up to it, however old the layout is here."""
+        return held.key == highest or self._caller.shard_of(held.key) == answer.header.shard
 
     def _end(self, held: Held) -> None:
         """A shard does not know it. Where it was only thought to, nothing is lost."""
