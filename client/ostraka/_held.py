@@ -20,6 +20,7 @@ class Held:
 
     __slots__ = (
         "believed_until",
+        "due_at",
         "guesses",
         "id",
         "in_use",
@@ -55,6 +56,8 @@ class Held:
         self.is_sure = whole is None
         """Whether its shard has ever known it."""
         self.renewed_at = self.believed_until = 0.0
+        self.due_at = 0.0
+        """When it is to be renewed."""
 
     @property
     def name(self) -> Name:
@@ -66,21 +69,19 @@ class Held:
         """Whether it is one of the guesses of its whole."""
         return self.whole is not None and self in self.whole.guesses
 
-    @property
-    def due_at(self) -> float:
-        """When it is to be renewed."""
-        return self.renewed_at + self.ttl * RENEWED_AT
-
     def is_believed(self, now: float) -> bool:
         """Whether it lives, as far as this side can tell."""
         if self.parts and min(part.believed_until for part in self.parts) <= now:
             return False
         return not self.is_lost and self.believed_until > now
 
-    def renewed(self, sent_at: float, left: float) -> None:
-        """The servers said, to what was sent then, that so many seconds were left."""
+    def renewed(self, sent_at: float, left: float, *, added: bool = False) -> None:
+        """The servers said, to what was sent then, that so many seconds were left. Time that was `added` may be
+        little, so it does not put off the next renewal."""
         self.is_sure, self.renewed_at = True, sent_at
         self.believed_until = sent_at + left * (1 - DRIFT)
+        due_at = sent_at + min(self.ttl, left) * RENEWED_AT
+        self.due_at = min(self.due_at, due_at) if added else due_at
 
 
 Name = tuple[int, bytes]

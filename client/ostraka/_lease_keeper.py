@@ -137,7 +137,7 @@ class LeaseKeeper:
         """One that is due now, and believed for as long as `held`."""
         whole = held.whole or held
         part = Held(whole.id, key, whole.ttl, whole.on_lost, whole)
-        part.believed_until, part.renewed_at = held.believed_until, self._clock.now() - whole.ttl * RENEWED_AT
+        part.believed_until, part.due_at = held.believed_until, self._clock.now()
         return part
 
     def _is_kept(self, held: Held) -> bool:

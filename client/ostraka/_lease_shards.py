@@ -145,8 +145,10 @@ class LeaseCall:
             self._keeper.forget(held)
             return None
         held.ttl = held.ttl if add else ttl_ms / 1000 or held.ttl  # by which it is renewed from now on
-        held.renewed(sent_at, left)
-        self._keeper.renewed(held)
+        due_at = held.due_at
+        held.renewed(sent_at, left, added=add)
+        if held.due_at != due_at:
+            self._keeper.renewed(held)
         return left
 
     async def _revoke(self, held: Held) -> bool:

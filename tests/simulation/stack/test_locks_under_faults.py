@@ -73,3 +73,15 @@ def test_no_lock_is_taken_for_lost_because_a_split_has_moved_it():
             assert all(locks)
 
     run(scenario)
+
+
+def test_a_lock_that_is_often_extended_by_a_little_is_still_renewed():
+    async def scenario(cluster):
+        lock = cluster.client().lock("door", timeout=10)
+        await lock.acquire()
+        for _ in range(20):
+            await cluster.sleep(2)
+            assert lock
+            await lock.extend(1)
+
+    run(scenario)
