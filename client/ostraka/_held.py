@@ -2,17 +2,30 @@
 
 Rule 1. A lease is believed until its last successful renewal was *sent* plus its time to live, less a margin for clocks
 that run apart. So it is reported lost before the servers can give to another what hung on it.
+Rule 2. A new time to live may be shorter, and may take effect at any moment from when it is sent. So no more than that
+is believed, of any renewal, until its call is answered; or, where that was given up, a later write about the lease.
+Rule 3. The answer to a renewal that was sent before that moment tells nothing, unless the lease has ended.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from math import inf
 from typing import Final
 
 RENEWED_AT: Final = 1 / 3
 """Of a lease's time to live: two more tries fit in before it runs out."""
 DRIFT: Final = 0.01
 """Of the time to live: so much faster than this process's clock may a node's run."""
+
+
+@dataclass(slots=True, eq=False)
+class NewTtl:
+    """A time to live that was asked for, and may yet take effect."""
+
+    seconds: float
+    is_given_up: bool = False
 
 
 class Held:
@@ -27,9 +40,11 @@ class Held:
         "is_lost",
         "is_sure",
         "key",
+        "new_ttls",
         "on_lost",
         "parts",
         "renewed_at",
+        "settled_at",
         "shards",
         "ttl",
         "whole",
@@ -58,6 +73,9 @@ class Held:
         self.renewed_at = self.believed_until = 0.0
         self.due_at = 0.0
         """When it is to be renewed."""
+        self.new_ttls: tuple[NewTtl, ...] = ()
+        self.settled_at = -inf
+        """When one of those was last known to be over."""
 
     @property
     def name(self) -> Name:
@@ -78,10 +96,27 @@ class Held:
     def renewed(self, sent_at: float, left: float, *, added: bool = False) -> None:
         """The servers said, to what was sent then, that so many seconds were left. Time that was `added` may be
         little, so it does not put off the next renewal."""
+        if left and sent_at < self.settled_at:
+            return
+        for new in self.new_ttls:
+            left = min(left, new.seconds)
         self.is_sure, self.renewed_at = True, sent_at
         self.believed_until = sent_at + left * (1 - DRIFT)
         due_at = sent_at + min(self.ttl, left) * RENEWED_AT
         self.due_at = min(self.due_at, due_at) if added else due_at
+
+    def expect(self, new: NewTtl, now: float) -> None:
+        """A new time to live is about to be sent (rule 2)."""
+        self.new_ttls += (new,)
+        self.believed_until = min(self.believed_until, now + new.seconds * (1 - DRIFT))
+        self.due_at = min(self.due_at, now + new.seconds * RENEWED_AT)
+
+    def answered(self, sent_at: float, left: float, over: Collection[NewTtl], now: float, *, added: bool) -> None:
+        """As `renewed`, of a write after which those that are `over` cannot take effect any more."""
+        self.new_ttls = tuple(new for new in self.new_ttls if new not in over)
+        self.renewed(sent_at, left, added=added)
+        if over:
+            self.settled_at = now
 
 
 Name = tuple[int, bytes]

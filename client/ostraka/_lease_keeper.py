@@ -15,7 +15,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from heapq import heapify, heappop, heappush
 from math import inf
 from typing import Final
@@ -71,9 +72,12 @@ class LeaseKeeper:
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._run())
 
-    def renewed(self, held: Held) -> None:
-        """Somebody else has renewed it: if it is kept, it is due at another time."""
-        if self._is_kept(held):
+    @contextmanager
+    def rescheduling(self, held: Held) -> Iterator[None]:
+        """Around what may change when a lease is due."""
+        due_at = held.due_at
+        yield
+        if held.due_at != due_at and self._is_kept(held):
             self.keep(held)
 
     def drop(self, held: Held) -> None:

@@ -14,17 +14,20 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from math import floor
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from ostraka._batcher import Batcher
 from ostraka._caller import Caller
 from ostraka._codec import SMALLEST_KEY, ms_of
-from ostraka._held import Held
+from ostraka._held import Held, NewTtl
 from ostraka._lease_keeper import LeaseKeeper
 from ostraka.clock import Clock
 from ostraka.errors import DeadlineExceeded, NoSuchLease, OutcomeUnknown
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.lease_pb2 import GrantRequest, LeasesRequest, RenewRequest, RenewResponse, RevokeRequest, RevokeResponse
+
+SHORTEST_TTL_MS: Final = 100
+"""The servers refuse a shorter one: that cannot take effect."""
 
 Result = TypeVar("Result")
 
@@ -139,16 +142,24 @@ class LeaseCall:
     async def _renew(self, held: Held, ttl_ms: int, *, add: bool) -> float | None:
         """In one shard. None where that was only thought to have it."""
         request, sent_at = RenewRequest(key=held.key, leases=[held.id], ttl_ms=ttl_ms, add=add), self._clock.now()
-        answer = (await self._write(Command(renew=request), held.key)).renew
-        await self._learn_shards(held, answer)
+        over = [new for new in held.new_ttls if new.is_given_up]  # none takes effect after a later write
+        new = NewTtl(ttl_ms / 1000)
+        if not add and ttl_ms >= SHORTEST_TTL_MS:
+            over.append(new)
+            with self._keeper.rescheduling(held):
+                held.expect(new, sent_at)
+        try:
+            answer = (await self._write(Command(renew=request), held.key)).renew
+            await self._learn_shards(held, answer)
+        except BaseException:
+            new.is_given_up = True
+            raise
         if not (left := answer.remaining_ms[0] / 1000) and not held.is_sure:
             self._keeper.forget(held)
             return None
         held.ttl = held.ttl if add else ttl_ms / 1000 or held.ttl  # by which it is renewed from now on
-        due_at = held.due_at
-        held.renewed(sent_at, left, added=add)
-        if held.due_at != due_at:
-            self._keeper.renewed(held)
+        with self._keeper.rescheduling(held):
+            held.answered(sent_at, left, over, self._clock.now(), added=add)
         return left
 
     async def _revoke(self, held: Held) -> bool:

@@ -7,6 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from ostraka._caller import Caller
+from ostraka.errors import InvalidRequest
 from ostraka.v1.exchange_pb2 import Command
 from tests.simulation.stack.cluster import run
 
@@ -83,5 +84,110 @@ def test_a_lock_that_is_often_extended_by_a_little_is_still_renewed():
             await cluster.sleep(2)
             assert lock
             await lock.extend(1)
+
+    run(scenario)
+
+
+@contextmanager
+def first_renewal_delayed(cluster, *, request_s=0.0, answer_s=0.0):
+    """Gives an event that is set once that renewal is on its way."""
+    call, begun = Caller.call, asyncio.Event()
+
+    async def delayed(caller, data, *arguments, **options):
+        if begun.is_set() or not Command.FromString(data).renew.leases:
+            return await call(caller, data, *arguments, **options)
+        begun.set()
+        await cluster.sleep(request_s)
+        reply = await call(caller, data, *arguments, **options)
+        await cluster.sleep(answer_s)
+        return reply
+
+    with patch.object(Caller, "call", delayed):
+        yield begun
+
+
+async def cancel_once_applied(cluster, call):
+    """Of a call that shortens the only lease."""
+    (lease,) = cluster.must_lead.up.group.machine.leasing.leases.after(0)
+    before, task = lease.deadline_ms, asyncio.create_task(call)
+    while lease.deadline_ms >= before:
+        await cluster.sleep(0.00002)
+    assert task.cancel()
+
+
+def test_a_lock_is_renewed_in_time_after_a_cancelled_call_has_shortened_it():
+    async def scenario(cluster):
+        lock = cluster.client().lock("door", timeout=60)
+        await lock.acquire()
+        await cancel_once_applied(cluster, lock.extend(2, replace_ttl=True))
+        await cluster.sleep(5)
+        assert not await cluster.client().lock("door").acquire(blocking=False)
+        assert lock
+
+    run(scenario)
+
+
+def test_without_renewal_it_is_not_believed_beyond_what_a_cancelled_call_has_left():
+    async def scenario(cluster):
+        lock = cluster.client().lock("door", timeout=3, renew=False)
+        await lock.acquire()
+        await lock.extend(100)
+        await cancel_once_applied(cluster, lock.reacquire())
+        async with cluster.client().lock("door"):
+            assert not lock
+
+    run(scenario)
+
+
+def test_it_can_be_extended_again_after_a_cancelled_call_has_shortened_it():
+    async def scenario(cluster):
+        lock = cluster.client().lock("door", timeout=60, renew=False)
+        await lock.acquire()
+        await cancel_once_applied(cluster, lock.extend(2, replace_ttl=True))
+        await cluster.sleep(1)
+        await lock.extend(100)
+        await cluster.sleep(30)
+        assert lock and await lock.owned()
+
+    run(scenario)
+
+
+def test_the_late_answer_to_an_earlier_renewal_does_not_undo_a_shortening():
+    async def scenario(cluster):
+        client = cluster.client()
+        lock = client.lock("door", timeout=60)
+        await lock.acquire()
+        with first_renewal_delayed(cluster, answer_s=0.3) as begun:
+            await begun.wait()
+            await cluster.sleep(0.1)
+            await lock.extend(2, replace_ttl=True)
+            cluster.wires.isolate([client.number], [node.number for node in cluster.nodes], 60)
+            async with cluster.client().lock("door"):
+                assert not lock
+
+    run(scenario)
+
+
+def test_a_renewal_that_overtakes_a_shortening_is_not_believed_beyond_that():
+    async def scenario(cluster):
+        lock = cluster.client().lock("door", timeout=60)
+        await lock.acquire()
+        with first_renewal_delayed(cluster, request_s=1.0):
+            await cancel_once_applied(cluster, lock.extend(2, replace_ttl=True))
+        await cluster.sleep(5)
+        assert not await cluster.client().lock("door").acquire(blocking=False)
+        assert lock
+
+    run(scenario)
+
+
+def test_a_time_that_is_refused_as_too_short_costs_no_lock():
+    async def scenario(cluster):
+        lock = cluster.client().lock("door")
+        await lock.acquire()
+        with pytest.raises(InvalidRequest):
+            await lock.extend(0, replace_ttl=True)
+        await cluster.sleep(1)
+        assert lock
 
     run(scenario)
