@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from ostraka._caller import Caller
-from ostraka.errors import InvalidRequest
+from ostraka.errors import InvalidRequest, OutcomeUnknown
 from ostraka.v1.exchange_pb2 import Command
 from tests.simulation.stack.cluster import run
 
@@ -188,6 +188,41 @@ def test_a_time_that_is_refused_as_too_short_costs_no_lock():
         with pytest.raises(InvalidRequest):
             await lock.extend(0, replace_ttl=True)
         await cluster.sleep(1)
+        assert lock
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("after_s", [0.5, 2.5, 3.0, 3.2])
+@pytest.mark.parametrize("fault", ["cut off", "paused"])
+def test_a_holder_outlives_a_leader_that_hangs(fault, after_s):
+    async def scenario(cluster):
+        lock = cluster.client().lock("door")
+        await lock.acquire()
+        await cluster.sleep(after_s)
+        if fault == "paused":
+            cluster.must_lead.process.pause()
+        else:
+            cluster.cut_off([cluster.must_lead], 60)
+        await cluster.sleep(20)
+        assert lock
+
+    run(scenario)
+
+
+def test_a_holder_outlives_a_cluster_that_takes_nearly_half_the_time_to_live_for_each_answer():
+    async def scenario(cluster):
+        call, lock = Caller.call, cluster.client().lock("door", timeout=10)
+
+        async def slowly(caller, *arguments, timeout, **options):
+            await cluster.sleep(min(timeout, 4.5))
+            if timeout <= 4.5:
+                raise OutcomeUnknown("no answer in time")
+            return await call(caller, *arguments, timeout=timeout - 4.5, **options)
+
+        await lock.acquire()
+        with patch.object(Caller, "call", slowly):
+            await cluster.sleep(40)
         assert lock
 
     run(scenario)
