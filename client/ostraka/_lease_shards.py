@@ -6,6 +6,7 @@ that the holder does not find, and none of a lease that had ended before.
 Rule 3. A new copy has the whole time to live, so the others are renewed with it: keys go together.
 Rule 4. A lease is brought only to a shard that has just refused a write for the lack of it. One that is out of reach is
 not named, or the lease would be lost with it.
+Rule 5. An error says "no effect" only where no shard may have ended the lease or changed its time to live.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from ostraka._codec import SMALLEST_KEY, ms_of
 from ostraka._held import Held, NewTtl
 from ostraka._lease_keeper import LeaseKeeper
 from ostraka.clock import Clock
-from ostraka.errors import DeadlineExceeded, NoSuchLease, OutcomeUnknown
+from ostraka.errors import DeadlineExceeded, NoSuchLease, OstrakaError, OutcomeUnknown, Permanent, Retryable
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.lease_pb2 import GrantRequest, LeasesRequest, RenewRequest, RenewResponse, RevokeRequest, RevokeResponse
 
@@ -52,24 +53,22 @@ class LeaseCall:
 
     async def renew(self, held: Held, ttl_ms: int = 0, *, add: bool = False) -> float:
         """As RenewRequest says; the seconds left, 0 where it has ended."""
-        lefts, asked = list[float | None](), set[bytes]()
-        while left := [each for each in (held, *held.parts) if each.key not in asked]:
-            asked.update(each.key for each in left)
-            lefts += await _at_once([self._renew(each, ttl_ms, add=add) for each in left])
+        lefts, errors = await _in_each_shard(held, lambda each: self._renew(each, ttl_ms, add=add))
+        if errors and lefts and ttl_ms:
+            why = f"the time of lease {held.id} was changed in some shards, and in another: {errors[0]}"
+            raise OutcomeUnknown(why) from errors[0]
+        if errors:
+            raise _gravest(errors)
         return min(each for each in lefts if each is not None)
 
     async def revoke(self, held: Held) -> bool:
         """End a lease; whether there was one."""
-        ended, failed, asked = list[bool](), list[BaseException](), set[bytes]()
-        while left := [each for each in (held, *held.parts) if each.key not in asked]:
-            asked.update(each.key for each in left)
-            for each in await asyncio.gather(*map(self._revoke, left), return_exceptions=True):
-                failed.append(each) if isinstance(each, BaseException) else ended.append(each)
-        if failed and ended:
-            why = f"lease {held.id} has ended in some shards, and in another: {failed[0]}"
-            raise OutcomeUnknown(why) from failed[0]
-        if failed:
-            raise failed[0]
+        ended, errors = await _in_each_shard(held, self._revoke)
+        if errors and ended:
+            why = f"lease {held.id} has ended in some shards, and in another: {errors[0]}"
+            raise OutcomeUnknown(why) from errors[0]
+        if errors:
+            raise _gravest(errors)
         return any(ended)
 
     async def find(self, lease: int, on_lost: Callable[[], object] = lambda: None) -> Held | None:
@@ -196,13 +195,34 @@ class LeaseCall:
         return floor(left * 10) / 10 or left
 
 
-async def _at_once(steps: Sequence[Awaitable[Result]]) -> list[Result]:
-    """Their results. Where some fail, the first error is raised once all have ended."""
-    if len(steps) == 1:
-        return [await steps[0]]
-    results = []
-    for each in await asyncio.gather(*steps, return_exceptions=True):
-        if isinstance(each, BaseException):
-            raise each
-        results.append(each)
-    return results
+async def _in_each_shard(
+    held: Held, step: Callable[[Held], Awaitable[Result]]
+) -> tuple[list[Result], list[BaseException]]:
+    """Results and errors of a step in all shards of a lease, also in those that the answers name (rule 1)."""
+    results, errors, asked = list[Result](), list[BaseException](), set[bytes]()
+    while left := [each for each in (held, *held.parts) if each.key not in asked]:
+        asked.update(each.key for each in left)
+        for each in await _outcomes([step(each) for each in left]):
+            errors.append(each) if isinstance(each, BaseException) else results.append(each)
+    return results, errors
+
+
+async def _at_once(steps: Sequence[Awaitable[object]]) -> None:
+    """Where some fail, the gravest error is raised once all have ended."""
+    if errors := [each for each in await _outcomes(steps) if isinstance(each, BaseException)]:
+        raise _gravest(errors)
+
+
+async def _outcomes(steps: Sequence[Awaitable[Result]]) -> Sequence[Result | BaseException]:
+    """The result or error of each. A lone one needs no task."""
+    if len(steps) > 1:
+        return await asyncio.gather(*steps, return_exceptions=True)
+    try:
+        return [await step for step in steps]
+    except OstrakaError as error:
+        return [error]
+
+
+def _gravest(errors: Sequence[BaseException]) -> BaseException:
+    """The one to raise for all: it says "no effect" only where each of them does (rule 5)."""
+    return next((error for error in errors if not isinstance(error, Retryable | Permanent)), errors[0])

@@ -10,6 +10,7 @@ from ostraka._caller import Caller
 from ostraka.errors import InvalidRequest, OutcomeUnknown
 from ostraka.v1.exchange_pb2 import Command
 from tests.simulation.stack.cluster import run
+from tests.simulation.stack.leaderless import without_a_leader
 
 pytestmark = pytest.mark.simulation
 
@@ -224,5 +225,45 @@ def test_a_holder_outlives_a_cluster_that_takes_nearly_half_the_time_to_live_for
         with patch.object(Caller, "call", slowly):
             await cluster.sleep(40)
         assert lock
+
+    run(scenario)
+
+
+def leader_of(cluster, shard):
+    return next(node for node in cluster.nodes if node.up.replicas.groups[shard].replica.serving)
+
+
+def test_a_revoke_is_in_doubt_where_one_shard_refuses_it_and_the_answer_of_another_is_lost():
+    async def scenario(cluster):
+        client, other = cluster.client(), cluster.client()
+        await other.split("m")
+        await cluster.sleep(2)
+        if leader_of(cluster, 1) is leader_of(cluster, 2):
+            await other.transfer_leader(2, cluster.followers[0].name)
+        lease = client.lease(ttl=600)
+        await lease.grant()
+        for key in "az":
+            await client.put(key, "", lease=lease)
+        with without_a_leader(1):
+            await cluster.sleep(5)
+            cluster.wires.cut([(leader_of(cluster, 2).number, client.number)], 30)
+            with pytest.raises(OutcomeUnknown):
+                await lease.revoke()
+            assert await other.get("z") is None
+
+    run(scenario)
+
+
+def test_a_new_time_to_live_that_only_one_shard_has_taken_is_in_doubt():
+    async def scenario(cluster):
+        client = cluster.client()
+        await client.split("m")
+        lease = client.lease(ttl=600)
+        await lease.grant()
+        await client.put("z", "", lease=lease)
+        with without_a_leader(1):
+            await cluster.sleep(5)
+            with pytest.raises(OutcomeUnknown):
+                await client._leasing.call().renew(lease._held, 60_000)
 
     run(scenario)
