@@ -10,6 +10,8 @@ Rule 5. Leases that were renewed together may be in several shards by now. That 
 shard has answered; that it lives, only once the shards that the answer names are known.
 Rule 6. After a run of splits each copy names the next only, and to follow them one by one would outlast the lease. So
 the shards that came out of a newly named one are guessed to have copies, and asked at once. No guess loses a lease.
+Rule 7. An answer does not tell for which of its leases it names a shard. Where there are several, that shard is a guess
+for each, and they stay due: they are asked for in ever smaller groups, until the guess is confirmed or they are alone.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from heapq import heapify, heappop, heappush
-from math import inf
+from math import ceil, inf
 from typing import Final
 
 from ostraka._caller import Caller
@@ -36,6 +38,8 @@ __all__ = ["Held", "LeaseKeeper"]
 TOGETHER: Final = 0.5
 """Leases are renewed with others when so much of their `RENEWED_AT` is over, unless there are `MANY` of these."""
 MANY: Final = 100
+GROUPS: Final = 10
+"""Into so many a group is cut by rule 7."""
 AGAIN_S: Final = 0.05
 """Between two tries to renew."""
 PATIENCE: Final = 1 / 8
@@ -231,12 +235,12 @@ class LeaseKeeper:
         return due
 
     def _by_shards(self, due: Iterable[Held]) -> Iterable[list[Held]]:
-        """Those of one shard that have the same other shards: an answer does not tell of which lease it names one."""
-        together: defaultdict[tuple[int, frozenset[int]], list[Held]] = defaultdict(list)
+        """Those of one shard that have the same other shards, in groups that are renewed with one command."""
+        together: defaultdict[tuple[int, frozenset[int], int], list[Held]] = defaultdict(list)
         for held in due:
-            together[self._caller.shard_of(held.key), self._shards_of(held.whole or held)].append(held)
-        most = RENEWED_TOGETHER_MAX
-        return [each[first : first + most] for each in together.values() for first in range(0, len(each), most)]
+            size = held.group_size or RENEWED_TOGETHER_MAX
+            together[self._caller.shard_of(held.key), self._shards_of(held.whole or held), size].append(held)
+        return [each[at : at + size] for (*_, size), each in together.items() for at in range(0, len(each), size)]
 
     async def _renew(self, due: list[Held], now: float) -> bool:
         """Whether the servers gave an answer that is of use. What it does not settle stays due (rule 5)."""
@@ -254,16 +258,31 @@ class LeaseKeeper:
         if not self.knows_shards(reply.renew):
             return False
         shard, others = self._caller.shard_of(key), list(reply.renew.shards)
+        living = sum(map(bool, reply.renew.remaining_ms))
         for held, left_ms in zip(due, reply.renew.remaining_ms, strict=False):
             if left_ms and self._caller.shard_of(held.key) == shard:
+                held.is_sure = True
                 if held.is_guess:
                     self._add(held, held.key)
-                for new in self.name_shards(held, others):
-                    self._guess(held, self._caller.split_off(new))
-                held.renewed(sent_at, left_ms / 1000)
+                if self._follow(held, others, is_alone=living == 1):
+                    held.group_size = 0
+                    held.renewed(sent_at, left_ms / 1000)
+                else:
+                    held.group_size = ceil(len(due) / GROUPS)
             elif self._is_answered_for(held, key, reply.renew) and self._is_kept(held):  # else it was given back
                 self._end(held)
         return bool(reply.renew.remaining_ms)
+
+    def _follow(self, held: Held, shards: Sequence[int], *, is_alone: bool) -> bool:
+        """Go on in the shards that an answer names (rules 6 and 7); whether all of its own are among its parts."""
+        if is_alone:
+            for new in self.name_shards(held, shards):
+                self._guess(held, self._caller.split_off(new))
+            return True
+        unknown = [shard for shard in shards if shard not in self._shards_of(held.whole or held)]
+        for new in unknown:
+            self._guess(held, [self._caller.key_in(new) or SMALLEST_KEY, *self._caller.split_off(new)])
+        return not unknown
 
     async def _ask(self, command: bytes, key: bytes, timeout: float) -> tuple[float, Reply]:
         """When the try was sent that is answered first, and its answer (rule 2). Raises what the first try does."""

@@ -267,3 +267,35 @@ def test_a_new_time_to_live_that_only_one_shard_has_taken_is_in_doubt():
                 await client._leasing.call().renew(lease._held, 60_000)
 
     run(scenario)
+
+
+@pytest.mark.parametrize("named_by", ["a put", "a split"])
+def test_what_is_renewed_with_a_lease_is_not_lost_with_a_shard_of_that_lease(named_by):
+    async def scenario(cluster):
+        client, other, lost = cluster.client(), cluster.client(), []
+        if named_by == "a put":
+            await other.split("m")
+        lease = client.lease(on_lost=lost.append)
+        await lease.grant()
+        locks = await many_locks(client, 120, on_lost=lost.append)
+        await (other.put("z", "", lease=lease.id) if named_by == "a put" else other.split("m"))
+        with without_a_leader(2):
+            await cluster.sleep(15)
+            assert lost == [lease]
+            assert all(locks)
+
+    run(scenario)
+
+
+def test_leases_that_a_split_has_copied_are_not_renewed_one_by_one():
+    async def scenario(cluster):
+        client = cluster.client()
+        leases = [client.lease() for _ in range(300)]
+        await asyncio.gather(*(lease.grant() for lease in leases))
+        await cluster.client().split("m")
+        with renewals() as requests:
+            await cluster.sleep(12)
+        assert not any(lease.lost for lease in leases)
+        assert len(requests) < len(leases) / 5
+
+    run(scenario)
