@@ -16,6 +16,7 @@ import logging
 import math
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from types import TracebackType
 from typing import Final, Self
@@ -38,6 +39,8 @@ AGAIN_S: Final = 0.05
 """Between two tries to wait, where no node can be asked."""
 SLACK_S: Final = 0.25
 """More than a wait takes, for its answer to come."""
+CONFIRMED_BELOW: Final = 0.5
+"""Of the time to live: a grant of which less is sure to be left is confirmed by a renewal."""
 
 _inherited: contextvars.ContextVar[tuple[_Hold, ...]] = contextvars.ContextVar("ostraka_holds", default=())
 """What a task held, and those that started it, goes along into the tasks that it starts."""
@@ -237,14 +240,15 @@ class Lock:
                     sent_at = leasing.clock.now()
                     answer = await self._wait(owner, min(WAIT_S, deadline - sent_at), answer)
                     left = (answer.waited_ms + answer.remaining_ms) / 1000
+                held = await self._granted(owner, sent_at, left) if answer.token else None
             except BaseException as error:
                 if isinstance(error, asyncio.CancelledError | OutcomeUnknown | Retryable):
                     leasing.begin(self._release(owner))
                 raise
             finally:
                 del leasing.waiting[owner]
-            if answer.token:
-                if self._begin(me, owner, answer.token, sent_at, left):
+            if held is not None:
+                if self._begin(me, held, answer.token):
                     return True
                 await leasing.to_its_end(self._release(owner))  # the answer came when it may have been lost again
                 continue
@@ -277,17 +281,25 @@ class Lock:
             return before
         return reply.acquire
 
-    def _begin(self, me: object, owner: int, token: int, sent_at: float, left: float) -> bool:
-        """The lock was granted: hold it, unless its time is over already."""
+    async def _granted(self, owner: int, sent_at: float, left: float) -> Held:
+        """The lease of a grant. An answer may prove little of its time: it counts the wait at the last leader only,
+        and the margin for clocks grows with the wait. Then a renewal tells what is left."""
         held = Held(owner, self._name, self._ttl, partial(self._on_lost, self) if self._on_lost else _nothing)
         held.renewed(sent_at, left)
+        if not held.is_believed(self._leasing.clock.now() + self._ttl * CONFIRMED_BELOW):
+            with suppress(OutcomeUnknown, Retryable):  # what the answer proves still holds
+                await self._leasing.call(min(self._ttl, self._leasing.timeout)).renew(held)
+        return held
+
+    def _begin(self, me: object, held: Held, token: int) -> bool:
+        """The lock was granted: hold it, unless its time is over already."""
         held.in_use = _life_of(me, self)
         hold = _Hold(me, held, token)
         if not self._is_believed(hold):
             return False
         self._holds[me] = hold
         if isinstance(me, asyncio.Task):
-            _inherited.set((*(each for each in _inherited.get() if each.held.is_believed(sent_at)), hold))
+            _inherited.set((*(each for each in _inherited.get() if each.held.is_believed(held.renewed_at)), hold))
         if self._renew:
             self._leasing.keeper.keep(held)
         return True

@@ -299,3 +299,49 @@ def test_leases_that_a_split_has_copied_are_not_renewed_one_by_one():
         assert len(requests) < len(leases) / 5
 
     run(scenario)
+
+
+@pytest.mark.parametrize("change", ["transfer", "kill"])
+def test_a_waiter_keeps_its_place_when_the_leader_changes(change):
+    async def scenario(cluster):
+        holder, served = cluster.client().lock("door"), []
+
+        async def wait(name):
+            async with cluster.client().lock("door"):
+                served.append(name)
+
+        await holder.acquire()
+        first = asyncio.create_task(wait("first"))
+        await cluster.sleep(12)
+        if change == "kill":
+            cluster.must_lead.kill()
+        else:
+            await cluster.client().transfer_leader(1, cluster.followers[0].name)
+        await cluster.sleep(3)
+        second = asyncio.create_task(wait("second"))
+        await cluster.sleep(0.5)
+        await holder.release()
+        await asyncio.gather(first, second)
+        assert served == ["first", "second"]
+
+    run(scenario)
+
+
+def test_a_waiter_keeps_its_place_however_short_its_timeout_is_beside_its_wait():
+    async def scenario(cluster):
+        holder, served = cluster.client().lock("door"), []
+
+        async def wait(name, timeout):
+            async with cluster.client().lock("door", timeout):
+                served.append(name)
+
+        await holder.acquire()
+        first = asyncio.create_task(wait("first", 0.15))
+        await cluster.sleep(17)
+        second = asyncio.create_task(wait("second", 10))
+        await cluster.sleep(0.5)
+        await holder.release()
+        await asyncio.gather(first, second)
+        assert served == ["first", "second"]
+
+    run(scenario)
