@@ -64,6 +64,8 @@ class LeaseKeeper:
         self._renewals: set[asyncio.Task[None]] = set()
         self._news = asyncio.Event()
         self._wakes_at = inf
+        self.bringing: dict[tuple[Held | int, int, int], asyncio.Future[bool]] = {}
+        """By lease, shard and changes of the layout: whether the call that is bringing it there succeeds."""
 
     @property
     def held(self) -> list[Held]:

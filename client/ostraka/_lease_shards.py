@@ -7,6 +7,7 @@ Rule 3. A new copy has the whole time to live, so the others are renewed with it
 Rule 4. A lease is brought only to a shard that has just refused a write for the lack of it. One that is out of reach is
 not named, or the lease would be lost with it.
 Rule 5. An error says "no effect" only where no shard may have ended the lease or changed its time to live.
+Rule 6. One call at a time brings a lease to a shard. Others wait for that, and do it themselves if it fails.
 """
 
 from __future__ import annotations
@@ -100,8 +101,7 @@ class LeaseCall:
                     raise
             starts = self._starts()
             for lease, keys in self._one_a_shard(leased).items():
-                if held := lease if isinstance(lease, Held) else await self.find(lease):
-                    await self._bring(held, keys)
+                await self._bring_once(lease, keys)
 
     def _one_a_shard(self, leased: Iterable[tuple[bytes, Held | int]]) -> Mapping[Held | int, Mapping[int, bytes]]:
         """By lease and shard, one of its keys."""
@@ -110,17 +110,40 @@ class LeaseCall:
             keys[lease][self._caller.shard_of(key)] = key
         return keys
 
-    async def _bring(self, held: Held, keys: Mapping[int, bytes]) -> None:
-        """Have the shards of these keys know a lease, unless that has ended."""
+    async def _bring_once(self, lease: Held | int, keys: Mapping[int, bytes]) -> None:
+        """As `_bring`, but for the shards to which other calls are bringing it and succeed (rule 6)."""
+        bringing, layout = self._keeper.bringing, self._caller.layout_changes
+        others = {shard: other for shard in keys if (other := bringing.get((lease, shard, layout))) is not None}
+        mine = {shard: key for shard, key in keys.items() if shard not in others}
+        brought: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        bringing.update({(lease, shard, layout): brought for shard in mine})
+        is_brought = False
+        try:
+            is_brought = await self._bring(lease, mine)
+        finally:
+            brought.set_result(is_brought)
+            for shard in mine:
+                del bringing[lease, shard, layout]
+        for other in others.values():
+            await self._caller.pause(self._deadline, other)
+        failed = [shard for shard, other in others.items() if not (other.done() and other.result())]
+        await self._bring(lease, {shard: keys[shard] for shard in failed})
+
+    async def _bring(self, lease: Held | int, keys: Mapping[int, bytes]) -> bool:
+        """Have the shards of these keys know a lease. False where that has ended, or there are no keys."""
+        if not keys or not (held := lease if isinstance(lease, Held) else await self.find(lease)):
+            return False
         keys = {shard: key for shard, key in keys.items() if shard != self._caller.shard_of(held.key)}
         if not keys:
-            return
+            return True
         first = await self._name_shards(held, held.key, keys)
         if not first.remaining_ms[0]:
-            return
+            return False
         await _at_once([self._copy(held, key, shard, first.header.shard) for shard, key in keys.items()])
-        if not await self.renew(held):
-            await _at_once([self.revoke(Held(held.id, key, held.ttl, held.on_lost)) for key in keys.values()])
+        if await self.renew(held):
+            return True
+        await _at_once([self.revoke(Held(held.id, key, held.ttl, held.on_lost)) for key in keys.values()])
+        return False
 
     async def _copy(self, held: Held, key: bytes, shard: int, first: int) -> None:
         """Into the shard of this key, which the `first` one names already."""

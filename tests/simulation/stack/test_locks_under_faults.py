@@ -1,11 +1,13 @@
 """What holders and waiters can count on while nodes hang, leaders change, and calls are given up."""
 
 import asyncio
+from collections import Counter
 from contextlib import contextmanager
 from unittest.mock import patch
 
 import pytest
 
+from ostraka._batcher import Batcher
 from ostraka._caller import Caller
 from ostraka.errors import InvalidRequest, OutcomeUnknown
 from ostraka.v1.exchange_pb2 import Command
@@ -343,5 +345,44 @@ def test_a_waiter_keeps_its_place_however_short_its_timeout_is_beside_its_wait()
         await holder.release()
         await asyncio.gather(first, second)
         assert served == ["first", "second"]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("by_id", [False, True])
+def test_concurrent_puts_bring_their_lease_to_each_shard_once(by_id):
+    async def scenario(cluster):
+        client, write, kinds = cluster.client(), Batcher.write, Counter()
+
+        async def counted(batcher, command, *arguments, **options):
+            kinds[command.WhichOneof("request")] += 1
+            return await write(batcher, command, *arguments, **options)
+
+        for key in "bcd":
+            await client.split(key)
+        async with client.lease(ttl=60) as lease:
+            named, keys = lease.id if by_id else lease, [f"{key}{number}" for key in "abcd" for number in range(50)]
+            with patch.object(Batcher, "write", counted):
+                await asyncio.gather(*(client.put(key, "", lease=named) for key in keys))
+            assert await client.count() == len(keys)
+        assert kinds["grant"] == 3
+        assert await client.count() == 0
+
+    run(scenario)
+
+
+def test_a_put_brings_its_lease_itself_where_the_one_that_it_waited_for_is_cancelled():
+    async def scenario(cluster):
+        client = cluster.client()
+        await client.split("m")
+        async with client.lease(ttl=60) as lease:
+            with first_renewal_delayed(cluster, answer_s=1.0) as begun:
+                first = asyncio.create_task(client.put("y", "", lease=lease))
+                await begun.wait()
+                second = asyncio.create_task(client.put("z", "", lease=lease))
+                await cluster.sleep(0.5)
+                first.cancel()
+                await second
+            assert (await client.read("z")).lease == lease.id
 
     run(scenario)
