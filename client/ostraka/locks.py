@@ -311,7 +311,8 @@ class Lock:
         return (await self._leasing.write(command, self._name, timeout)).release.released
 
     async def _prolong(self, ttl_ms: int, *, add: bool) -> bool:
-        if not await self._leasing.call().renew(self._hold().held, ttl_ms, add=add):
+        held = self._hold().held  # once it was reported lost nothing renews it, though the cluster may still have it
+        if held.is_lost or not await self._leasing.call().renew(held, ttl_ms, add=add) or held.is_lost:
             raise LockNotOwnedError(f"lock {self.name!r} was lost: it cannot be extended")
         return True
 

@@ -6,10 +6,11 @@ from random import Random
 
 import pytest
 
-from ostraka.errors import ClientClosed, Fenced, OstrakaError
+from ostraka.errors import ClientClosed, Fenced, LockNotOwnedError, OstrakaError
 from ostraka_server.config import Store
 from ostraka_server.replication.lock_waits import ABSENT_S
 from tests.simulation.stack.cluster import run
+from tests.simulation.stack.leaderless import without_a_leader
 
 pytestmark = pytest.mark.simulation
 
@@ -260,3 +261,21 @@ def test_leases_and_locks_survive_a_restart_of_all_nodes():
         assert await client.get("k") is None
 
     run(scenario, store=Store(flush_interval_ms=200))
+
+
+def test_a_lock_that_was_reported_lost_cannot_be_extended():
+    async def scenario(cluster):
+        lost = []
+        lock = cluster.client().lock("door", on_lost=lost.append)
+        await lock.acquire()
+        with without_a_leader(1):  # the time of the shard stands still: it keeps the lock
+            await cluster.until(lambda: lost, 15)
+        await cluster.sleep(3)
+        assert await lock.owned()
+        with pytest.raises(LockNotOwnedError):
+            await lock.extend(60)
+        with pytest.raises(LockNotOwnedError):
+            await lock.reacquire()
+        assert (await lock.info()).holder.remaining_ms < 10_000
+
+    run(scenario)
