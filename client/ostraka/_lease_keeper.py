@@ -33,8 +33,6 @@ from ostraka.errors import ClientClosed, OstrakaError
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.lease_pb2 import RenewResponse, RevokeResponse
 
-__all__ = ["Held", "LeaseKeeper"]
-
 TOGETHER: Final = 0.5
 """Leases are renewed with others when so much of their `RENEWED_AT` is over, unless there are `MANY` of these."""
 MANY: Final = 100

@@ -13,7 +13,8 @@ from typing import Any, Final, Self, TypeVar
 from ostraka._batcher import Batcher
 from ostraka._caller import Caller
 from ostraka._codec import ms_of, ttl_of
-from ostraka._lease_keeper import Held, LeaseKeeper
+from ostraka._held import Held
+from ostraka._lease_keeper import LeaseKeeper
 from ostraka._lease_shards import LeaseCall
 from ostraka.clock import Clock
 from ostraka.errors import ClientClosed, DeadlineExceeded
