@@ -7,8 +7,12 @@ import json
 from http import HTTPStatus
 
 from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.gateway.layout import SYSTEM_GROUP
+from ostraka_server.gateway.layout_publisher import LayoutPublisher
 from ostraka_server.http.pages import pages
 from ostraka_server.http.server import Page
+from tests.client.virtual_time import VirtualClock, virtual_time
+from tests.gateway.lone_node import LoneNode
 from tests.rpc.cluster import Cluster
 
 
@@ -59,3 +63,14 @@ def test_a_node_that_answers_is_alive_even_if_it_is_not_ready() -> None:
 def test_metrics_say_which_format_they_are() -> None:
     answer = page(Cluster().gateway("n1"), "/metrics")
     assert answer == Page(HTTPStatus.OK, "text/plain; version=0.0.4; charset=utf-8", b"up 1\n")
+
+
+@virtual_time
+async def test_a_node_is_not_ready_while_it_lacks_a_shard_that_was_published(clock: VirtualClock) -> None:
+    node = LoneNode(clock)
+    node.split(b"m")
+    assert node.gateway.router is not None
+    LayoutPublisher(node.groups[SYSTEM_GROUP], node.gateway.router, clock).look()
+    assert missing(node.gateway) == []
+    del node.groups[2]
+    assert missing(node.gateway) == ["shard 2: this node has not come to the split yet that made it"]

@@ -160,6 +160,14 @@ async def test_a_shard_is_not_begun_by_a_parent_that_has_lost_its_state(clock):
 
 
 @virtual_time
+async def test_a_store_that_was_closed_is_not_asked_for_its_size(clock):
+    node = await has_split(clock)
+    await node.kill()
+    await node.replicas.close()
+    assert node.parent.store_bytes == 0
+
+
+@virtual_time
 async def test_a_copy_that_fails_is_made_again_and_the_shard_served_meanwhile(clock):
     node = await has_split(clock, copied=False)
     node.copying.failures = [OSError(EIO, "input/output error")] * 3

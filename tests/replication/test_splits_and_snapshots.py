@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from ostraka_server.store import complete, take
+from ostraka_server.store import DamagedStore, complete, take
 from tests.client.virtual_time import virtual_time
 from tests.replication.asking import get, put
 from tests.replication.one_node import OneNode
@@ -76,4 +76,22 @@ async def test_a_snapshot_from_before_the_split_waits_for_nobody(clock):
     await node.until(lambda: node.parent.group.replica.serving)
     await node.split()
     assert (await node.call(get(b"z"))).get.kv.value == b"1"
+    await node.kill()
+
+
+@virtual_time
+async def test_a_new_shard_whose_copy_met_damage_has_a_store_once_it_has_taken_a_snapshot(clock):
+    other = await OneNode.started(clock)
+    await other.split()
+    await other.until(lambda: other.child.is_settled)
+    image, slot = received(other.child)
+    await other.kill()
+    node = await OneNode.started(clock)
+    node.copying.gate.clear()
+    await node.split()
+    node.copying.failures = [DamagedStore("group 1", "a page is not what it was")]
+    node.copying.gate.set()
+    await node.until(lambda: node.child.group.lost and not node.child.group.leads)
+    assert await node.child._install(image, slot)
+    assert node.child.is_settled, "or no snapshot of its parent would ever be installed"
     await node.kill()

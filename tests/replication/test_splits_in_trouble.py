@@ -18,7 +18,7 @@ from ostraka_server.values import EMPTY_STATE
 from tests.client.virtual_time import turns, virtual_time
 from tests.machine.bases import DictBase
 from tests.machine.commands import puts
-from tests.replication.asking import put
+from tests.replication.asking import get, put
 from tests.replication.one_node import CONFIG, FORMED, NEW, Disk, GatedRunner, OneNode
 from tests.replication.test_pulses import AtRest
 from tests.replication.test_splits_and_snapshots import lose, received
@@ -76,6 +76,25 @@ def test_a_snapshot_that_is_on_its_way_does_not_spoil_the_copy(tmp_path):
         copying.set()
         await clock.sleep(3.0)
         assert not node.parent.group.lost and not child.group.lost
+        await node.kill()
+
+    check()
+
+
+def test_a_node_that_is_stopped_before_the_copy_is_done_has_all_keys_when_it_comes_back(tmp_path):
+    @virtual_time
+    async def check(clock):
+        disk = Files(tmp_path)
+        open_log(CONFIG, cluster_id(FORMED.members), disk, must_exist=False).close()
+        node = await OneNode.started(clock, disk)
+        await node.call(put(b"y", b"before"))
+        node.copying.gate.clear()
+        await node.split()
+        await node.call(put(b"z", b"after"))
+        await node.kill()
+        await node.replicas.close()
+        node = await OneNode.started(clock, disk)
+        assert [(await node.call(get(key))).get.kv.value for key in (b"y", b"z")] == [b"before", b"after"]
         await node.kill()
 
     check()

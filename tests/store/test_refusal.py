@@ -53,7 +53,10 @@ def test_another_owners(path: Path, owner: Owner, says: str) -> None:
     ("change", "says"),
     [
         ("UPDATE meta SET value = '2' WHERE name = 'format'", "store format 2; .* 4 to 9: install one"),
-        ("UPDATE meta SET value = '99' WHERE name = 'format'", "store format 99; .* install one that knows it. The data"),
+        (
+            "UPDATE meta SET value = '99' WHERE name = 'format'",
+            "store format 99; .* install one that knows it. The data",
+        ),
         ("DELETE FROM meta", "store format None"),
         ("DROP TABLE meta", "no Ostraka store"),
     ],

@@ -169,3 +169,14 @@ def test_records_are_read_from_an_image_without_changing_it(factories):
     assert records_in(image) == {b"domain": b"x"}
     assert image.read(0, image.size) == before
     parent.close()
+
+
+def test_the_room_of_rows_that_were_anothers_is_given_back_to_the_disk(tmp_path: Path):
+    factory = FileFactory(tmp_path / "parent.db")
+    store = filled(factory, [b"a", *(b"z%04d" % number + bytes(200) for number in range(2000))])
+    before = factory.size
+    delete_all_outside(store, b"", b"m", rows_max=500)
+    assert factory.size < before / 10
+    write(store, 6, [b"b"])
+    assert keys_in(store) == [b"a", b"b"]
+    store.close()

@@ -6,11 +6,13 @@ each shard finds its own in what this node has applied of the system group.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import Compare
 from ostraka_server.calls.call import Call
-from ostraka_server.gateway.layout import FIRST_LAYOUT, LAYOUT_KEY, Layout, allot
+from ostraka_server.gateway.layout import FIRST_LAYOUT, LAYOUT_KEY, Layout, Shard, allot
 from ostraka_server.gateway.router import Router
 from ostraka_server.levels import Level
 from ostraka_server.replication.group import Group
@@ -53,13 +55,7 @@ class LayoutPublisher:
 
     def next_number(self, group: int) -> int:
         """Of the shard that is split off next from this group's; 0 while none is allotted here."""
-        if self._system.lost:
-            return 0
-        try:
-            row = self._system.applier.get(LAYOUT_KEY)
-        except DamagedStore:
-            return 0
-        shards = () if row is None else Layout.decode(row.value).shards
+        shards = published_shards(self._system)
         taken = {each.group for each in self._router.layout.shards}
         return next((each.next for each in shards if each.group == group and each.next not in taken), 0)
 
@@ -82,3 +78,12 @@ class LayoutPublisher:
         self._busy = False
         if not reply.HasField("error"):
             self.look()
+
+
+def published_shards(system: Group) -> Sequence[Shard]:
+    """As far as the system group's replica here has applied; none where it has no state."""
+    try:
+        row = None if system.lost else system.applier.get(LAYOUT_KEY)
+    except DamagedStore:
+        return ()
+    return () if row is None else Layout.decode(row.value).shards

@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping
 from http import HTTPStatus
 
 from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.gateway.readiness import lacking
 from ostraka_server.http.server import Page
-from ostraka_server.replication.readiness import missing
 
 PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -31,12 +31,12 @@ def readiness(gateway: Gateway) -> Page:
     """OK once calls to every group of this node would be carried out; else why not."""
     router = gateway.router
     if gateway.refusal is not None:
-        lacking = [gateway.refusal.error.message]
+        missing = [gateway.refusal.error.message]
     else:
         assert router is not None, "only a gateway with a router refuses nothing"
-        lacking = [f"shard {group.shard}: {why}" for group in router.groups.values() if (why := missing(group))]
-    status = HTTPStatus.SERVICE_UNAVAILABLE if lacking else HTTPStatus.OK
-    return _json(status, {"ready": not lacking, "missing": lacking})
+        missing = lacking(router.groups)
+    status = HTTPStatus.SERVICE_UNAVAILABLE if missing else HTTPStatus.OK
+    return _json(status, {"ready": not missing, "missing": missing})
 
 
 def _json(status: HTTPStatus, document: Mapping[str, object]) -> Page:

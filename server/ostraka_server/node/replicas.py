@@ -219,6 +219,8 @@ class Replicas:
         """After `run` has ended: checkpoint what was applied, and let go of the files."""
         for hosted in self.hosted.values():
             await hosted.flusher.flush()
+        for group in self.groups.values():
+            group.applier.lose()  # who still asks for the node's status is not to touch the stores
         await self._log_runner.run(self.log.close)
         for runner in (self._log_runner, self._parts.store_runner, self._parts.snapshot_runner):
             runner.close()

@@ -117,7 +117,7 @@ class Splitter:
         if at is not None and len(at) > (most := self._config.limits.key_bytes_max):
             return refusals.too_large(f"a key of {len(at)} bytes is over key_bytes_max, {most}")
         if len(self._hosted) > SHARDS_MAX:  # one of them is the system group
-            return refusals.too_large(f"there are SHARDS_MAX shards already, {SHARDS_MAX}")
+            return refusals.too_large(f"there are SHARDS_MAX shards already, {SHARDS_MAX}: no setting raises that")
         if not hosted.has_room_to_split:
             return refusals.too_large(
                 f"a new shard begins with a copy of the store of shard {group.shard}, {hosted.store_bytes} bytes, and "

@@ -9,11 +9,11 @@ from importlib.metadata import version
 from ostraka.clock import Clock
 from ostraka.v1.cluster_pb2 import CallSample
 from ostraka_server.config import Config
+from ostraka_server.gateway.readiness import lacking
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.handshake import Handshake
 from ostraka_server.replication.group import Group
 from ostraka_server.replication.hosted_group import HostedGroup
-from ostraka_server.replication.readiness import missing
 from ostraka_server.storage.data_directory import cluster_id
 from ostraka_server.transactions.listing import Unfinished
 
@@ -72,7 +72,7 @@ class NodeStatus:
     @property
     def ready(self) -> bool:
         """Whether every group can serve here; what is missing where it cannot, /readyz says."""
-        return bool(self.groups) and all(missing(group) is None for group in self.groups.values())
+        return bool(self.groups) and not lacking(self.groups)
 
     @property
     def awaited(self) -> list[str]:

@@ -144,6 +144,9 @@ class Applier:
         self.unflushed = unflushed
         self.store_stays = False
         """Whether the store is kept as it is for a while: how many entries it lacks is no matter then."""
+        self.borrows = False
+        """Whether the machine is over another shard's store. Then nothing is flushed: its own would get the changes
+        alone, and pass for the whole."""
         self._on_applied = on_applied
         self._on_progress = on_progress
         self._on_lost = on_lost
@@ -223,7 +226,7 @@ class Applier:
     def go_on_with(self, machine: Machine) -> None:
         """Another machine, whose store holds a snapshot."""
         self.machine = machine
-        self.lost = self.stands = False
+        self.lost = self.stands = self.borrows = False
         self.decided_through = max(machine.applied_slot, self.decided_through)
         self._backlog.restart(machine.applied_slot)
         self._wake()  # what is decided behind it is read from the log in a turn

@@ -3,7 +3,8 @@
 Rule 1. The log knows where the new group's entries begin before its replica promises anything.
 Rule 2. A replica without state is like one whose store is lost: it votes, and does not lead. It is no empty shard.
 Rule 3. The state after the split is that of the parent's replica here, whose store holds it until the new shard has a
-store of its own, durably. Until then the new shard is served over the parent's: nobody waits for the copy.
+store of its own, durably. Until then the new shard is served over the parent's: nobody waits for the copy. Nothing
+of it is flushed before, not even by a node that stops.
 Rule 4. A snapshot of the parent from the split on is installed only once the new shard has its store here. It would
 replace what the shard could still be made of, and others may have lost that.
 Rule 5. A replica that has a store of its own is left as it is, however often the split is applied.

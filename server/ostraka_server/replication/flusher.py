@@ -170,7 +170,7 @@ class Flusher:
         """Write all that was applied until now. Cancelled on the way, the next call begins with the same write again:
         whether the first one was completed, nobody knows, and twice makes no difference."""
         async with self.busy:
-            if not self._applier.store_stays:
+            if not (self._applier.store_stays or self._applier.borrows):
                 await self._catch_up()
 
     @asynccontextmanager

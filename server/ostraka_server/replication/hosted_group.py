@@ -147,7 +147,6 @@ class HostedGroup:
         )
         self.reclaimer = Reclaimer(self.group.applier, self.flusher, node.store_runner, clock)
         self._compactor = Compactor(self.group, config.history, clock, node.wall) if compacts else None
-        self._is_settled = True
         self.load, self._measured = Load(clock.now()), (self.group.machine, self.group.machine.domain.range)
         driver.add(self)
 
@@ -189,7 +188,7 @@ class HostedGroup:
     @property
     def store_bytes(self) -> int:
         """What the store holds, history included; 0 while it is being replaced."""
-        return 0 if self.group.lost or not self._is_settled else self.store.used_bytes
+        return self.store.used_bytes if self.is_settled else 0
 
     @property
     def present_bytes(self) -> int:
@@ -207,8 +206,8 @@ class HostedGroup:
     def begin(self, parent: HostedGroup) -> None:
         """Serve over the store of the shard that this one was split off from. It stays as it is until `settle` is
         done."""
-        self._is_settled = False
         self.group.install(self._machine_over(parent.store), self._node.clock.now())
+        self.group.applier.borrows = True
 
     async def settle(self, parent: HostedGroup) -> None:
         """Have a store of its own. Raises StoreError, OSError."""
@@ -217,12 +216,12 @@ class HostedGroup:
         number, image = parent.group.id, self._factory.begin()
         await self._node.snapshot_runner.run(lambda: begin_with(parent._factory, number, image, self._owner))
         await self._installer.settle(image)
-        self._is_settled = True
+        self.group.applier.borrows = False
 
     @property
     def is_settled(self) -> bool:
         """Whether it has state, in a store of its own."""
-        return self._is_settled and not self.group.lost
+        return not (self.group.applier.borrows or self.group.lost)
 
     async def _install(self, image: Image, slot: int) -> bool:
         """As `Installer.install`, once that loses nothing (`births.py`)."""

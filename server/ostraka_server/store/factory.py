@@ -49,6 +49,9 @@ class ConnectionFactory(Protocol):
         """Have all that was committed survive a power loss, without waiting for readers. False where one is in the way.
         Raises sqlite3.Error."""
 
+    def shrink(self, writer: sqlite3.Connection) -> None:
+        """Have the files take no more than the store holds, unless a reader is in the way. Raises sqlite3.Error."""
+
     def copy(self) -> Image:
         """The last checkpoint, in an image of its own, in place of the last copy. Raises sqlite3.Error, OSError."""
 
@@ -113,7 +116,7 @@ class FileFactory:
             self.save(writer)
 
     def _wal_is_long(self) -> bool:
-        """Whether the WAL has `_WAL_PAGES`. The file never gets shorter: a frame counts while it has the salt of the
+        """Whether the WAL has `_WAL_PAGES`. The file is reused as it is: a frame counts while it has the salt of the
         header (sqlite.org/fileformat2.html, section 4.1).
 
         The WAL index would tell at once, but to close it drops SQLite's locks on it; on the WAL there are none."""
@@ -128,6 +131,10 @@ class FileFactory:
         # Passive: it copies what no reader still needs, and syncs the file if that was everything.
         busy, frames, copied = writer.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         return not busy and bool(frames == copied)
+
+    def shrink(self, writer: sqlite3.Connection) -> None:
+        if self.save(writer):  # so no reader is behind, and those that are under way end soon
+            writer.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
 
     def copy(self) -> FileImage:
         path = self._beside("copy")
@@ -233,6 +240,9 @@ class MemoryFactory:
     def save(self, writer: sqlite3.Connection) -> bool:
         self._saved(writer.serialize())
         return True
+
+    def shrink(self, writer: sqlite3.Connection) -> None:
+        """There are no files."""
 
     def copy(self) -> MemoryImage:
         return MemoryImage(self.serialize(), name=self.name)

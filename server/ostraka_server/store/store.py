@@ -56,6 +56,7 @@ class Store:
         """Present ones, and those of the past, in the last checkpoint."""
         self.level = 0
         """The feature level of the last checkpoint."""
+        self._has_shed = False  # rows of other shards, whose room is not given back yet
 
     @classmethod
     def open(cls, factory: ConnectionFactory, owner: Owner, *, verified: bool = False) -> Self:
@@ -189,11 +190,16 @@ class Store:
 
     def delete_outside(self, start: bytes, end: bytes, rows_max: int) -> bool:
         """One step of removing the rows of other shards, whose keys are not in [start, end): so many at most, and a few
-        free pages are given back. Whether there is more to do."""
+        free pages are given back; with the last step, to the file system. Whether there is more to do."""
+        rows = self.rows
         with naming(self._name):
             more = delete_outside(self._writer, start, end, rows_max, self._name)
             more = past.give_back(self._writer) or more
             self._count_rows(read_state(self._writer, self._name)[1])
+            self._has_shed |= self.rows != rows
+            if self._has_shed and not more:
+                self._factory.shrink(self._writer)
+                self._has_shed = False
         self._committed()
         return more
 

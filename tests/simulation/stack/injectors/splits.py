@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from functools import partial
 from random import Random
 
 from ostraka_server.gateway.layout import FIRST_GROUP
 from tests.simulation.faults import Fault
+from tests.simulation.stack.host import Host
 from tests.simulation.stack.injectors.scene import Scene
 
 SHARDS_MAX = 16
+STOPPED = 0.1
+"""Of the splits, in runs with other faults: a node is stopped as by SIGTERM while it copies the store."""
 
 
 class SplitInjectors:
@@ -16,6 +20,8 @@ class SplitInjectors:
 
     def __init__(self, scene: Scene) -> None:
         self._scene = scene
+        self._has_faults = any(each.fault is not Fault.SPLIT for each in scene.plan.injections)
+        self._ends_at = scene.cluster.now + scene.plan.duration_s - 1.0
 
     def strike(self, random: Random) -> None:
         """Mostly at a key that is written to, or between two; sometimes in the middle."""
@@ -35,7 +41,17 @@ class SplitInjectors:
             key = None if random.random() < 0.1 and not has_others else at
             splitting = host.up.node.splitter.split(group.id, key, host.process.clock.now() + random.choice((0.5, 5.0)))
             host.process.start(splitting)
+            if self._has_faults and random.random() < STOPPED:
+                stopped = random.choice(self._scene.hosts)
+                stopped.disk.slowness["snapshot"] = 1000.0
+                self._scene.timeline.after(random.uniform(0.05, 0.3), partial(self._stop, stopped))
             return
+
+    def _stop(self, host: Host) -> None:
+        host.disk.slowness["snapshot"] = 1.0
+        if host.serves and self._scene.may_end(host) and self._scene.cluster.now < self._ends_at:
+            self._scene.cluster.trace.count("stopped in a split")
+            host.up.node.stop()
 
 
 def split_off(scene: Scene) -> int:
