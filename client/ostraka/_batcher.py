@@ -117,7 +117,7 @@ class Batcher:
         command = Command()
         command.puts.keys.extend(keys)
         command.puts.values.extend(values)
-        last = (await self._writer.write(command, min(keys), timeout)).put.header.revision
+        last = (await self._writer.write(command, min(keys), timeout, keys)).put.header.revision
         return [PutResult(revision) for revision in range(last - len(rows) + 1, last + 1)]
 
     async def _send_writes(self, writes: Sequence[tuple[bytes, Command]], timeout: float) -> Sequence[Reply]:
@@ -126,7 +126,7 @@ class Batcher:
             return [await self._writer.write(command, key, timeout)]
         batch = Command()
         batch.batch.commands.extend([command for _, command in writes])
-        response = (await self._writer.write(batch, key, timeout)).batch
+        response = (await self._writer.write(batch, key, timeout, [key for key, _ in writes])).batch
         for reply in response.replies:
             if (result := reply.WhichOneof("result")) not in (None, "error"):
                 getattr(reply, result).header.shard = response.header.shard

@@ -16,10 +16,9 @@ Of a write, by what its tries so far have told:
    write begins anew under another one.
 6. Some try may have had an effect, it is in doubt: only its answer, or that it is lost (`AnswerLost`), ends the doubt.
    Whatever else later tries are told, is said of them and not of that one: OutcomeUnknown.
-7. A write whose caller was cancelled, and has ended, never takes effect after one made later in its shard. Its number
-   is over, and the later write tells the servers so; it waits until lower numbers are over, too. Where another session
-   takes over, as after a split, the former is closed in that shard first. Only where the write is part of a batch does
-   its command go on: later writes wait.
+7. A write that was given up, cancelled or in doubt, never takes effect after one made later of the same key. Its number
+   is over, and the later write tells the servers so, or has that told first (`_given_up.py`). Only where a cancelled
+   write is part of a batch does its command go on: later writes wait.
 """
 
 from __future__ import annotations
@@ -27,9 +26,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from ostraka._caller import Caller
+from ostraka._given_up import GivenUp, Numbered
 from ostraka._retries import backoff
 from ostraka.clock import Clock
 from ostraka.errors import (
@@ -41,7 +42,9 @@ from ostraka.errors import (
     Retryable,
     SessionExpired,
 )
+from ostraka.v1.common_pb2 import EXPIRED
 from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.kv_pb2 import Compare
 
 SPAN_MAX: Final = 10_000
 """Below what the servers take (`machine/sessions.py`)."""
@@ -53,8 +56,8 @@ REGISTER_AGAIN_S: Final = 0.2
 """More than what a call's tries may leave unused of its time."""
 REGISTER_ENDS_WITHIN_S: Final = 0.05
 """Of its deadline, on a busy machine."""
-CANCELLED_POLL_S: Final = 0.005
-"""Between two looks whether the numbers below that of a cancelled write are over."""
+GIVEN_UP_POLL_S: Final = 0.01
+"""Between two looks whether the numbers below that of a write that was given up are over."""
 CLOSE_TIMEOUT_S: Final = 0.5
 """Closing a session is a courtesy: the servers evict an idle one in time."""
 
@@ -70,34 +73,33 @@ class Writer:
         self._rng = rng
         self._sessions = Sessions(caller, clock, rng)
         self._abandoned: set[asyncio.Task[None]] = set()
+        self._given_up = GivenUp[Session]()
 
-    async def write(self, command: Command, key: bytes, timeout: float) -> Reply:
-        """The reply, never an error, to a write about `key`, which is given its number here.
+    async def write(self, command: Command, key: bytes, timeout: float, keys: Sequence[bytes] = ()) -> Reply:
+        """The reply, never an error, to a write about `key`, which is given its number here. `keys`: all of a batch.
         Raises OstrakaError, within `timeout` seconds."""
-        sessions, deadline = self._sessions, self._clock.now() + timeout
+        sessions, deadline, keys = self._sessions, self._clock.now() + timeout, keys or (key,)
         if self._abandoned:
             await self._until_abandoned_end(deadline)
-        was_evicted = False
+        was_evicted, before = False, self._given_up.of(keys)
         while True:
             session = sessions.current(key) or await sessions.registered(key, deadline - self._clock.now())
-            if session.hides_cancelled:
-                await self._pause_behind_cancelled(deadline)
-                continue
+            if before:
+                await self._leave_behind(before, session, deadline)
             sequence = session.number(command)
-            data = command.SerializeToString()
             try:
-                try:
-                    return await self._caller.call(data, key, write=True, timeout=deadline - self._clock.now())
-                except OutcomeUnknown as doubt:
-                    return await self._repeat(data, key, doubt, deadline)
+                reply = await self._send(command.SerializeToString(), key, deadline)
             except SessionExpired:
                 sessions.discard(session)
                 if was_evicted:  # the shard that it was registered with has the key no more
                     await self._caller.refresh(deadline)
                 was_evicted = True
-            except asyncio.CancelledError:
-                sessions.cancel(session, sequence, key)
+            except (asyncio.CancelledError, OutcomeUnknown):
+                self._given_up.add(keys, Numbered(session, sequence))
                 raise
+            else:
+                self._given_up.forget(before)
+                return reply
             finally:
                 session.end(sequence)
             if self._clock.now() >= deadline:
@@ -118,10 +120,30 @@ class Writer:
         if self._clock.now() >= deadline:
             raise DeadlineExceeded(_BEHIND)
 
-    async def _pause_behind_cancelled(self, deadline: float) -> None:
-        await self._clock.sleep(min(CANCELLED_POLL_S, max(0.0, deadline - self._clock.now())))
-        if self._clock.now() >= deadline:
-            raise DeadlineExceeded(_BEHIND)
+    async def _leave_behind(self, writes: Mapping[bytes, Numbered[Session]], present: Session, deadline: float) -> None:
+        """Return once a write of the `present` session comes after all that these may yet do (rule 7)."""
+        while not all(session.has_passed(sequence) for session, sequence in writes.values()):
+            if self._clock.now() + GIVEN_UP_POLL_S >= deadline:
+                raise DeadlineExceeded(_BEHIND)
+            await self._clock.sleep(GIVEN_UP_POLL_S)
+        for session, key in {session: key for key, (session, _) in writes.items() if session is not present}.items():
+            command = _doing_nothing(key)
+            sequence = session.number(command)
+            try:
+                await self._send(command.SerializeToString(), key, deadline)
+            except SessionExpired:  # then so are its writes
+                pass
+            except OutcomeUnknown as doubt:  # of this one: the caller's was not sent
+                if doubt.detail.reason != EXPIRED:
+                    raise DeadlineExceeded(f"{_BEHIND}: {doubt.why}") from None
+            finally:
+                session.end(sequence)
+
+    async def _send(self, data: bytes, key: bytes, deadline: float) -> Reply:
+        try:
+            return await self._caller.call(data, key, write=True, timeout=deadline - self._clock.now())
+        except OutcomeUnknown as doubt:
+            return await self._repeat(data, key, doubt, deadline)
 
     async def _repeat(self, data: bytes, key: bytes, doubt: OutcomeUnknown, deadline: float) -> Reply:
         """Send a write that is in doubt until that ends."""
@@ -148,14 +170,12 @@ class Writer:
 class Session:
     """A registered client id, and the numbers of its writes. `key` is one of its shard's."""
 
-    __slots__ = ("_ended", "_lowest", "_next", "cancelled", "client", "key", "shard")
+    __slots__ = ("_ended", "_lowest", "_next", "client", "key", "shard")
 
     def __init__(self, client: int, shard: int, key: bytes) -> None:
         self.client = client
         self.shard = shard
         self.key = key
-        self.cancelled = 0
-        """The highest number whose caller was."""
         self._next = self._lowest = 1
         self._ended: set[int] = set()  # above the lowest, which is not
 
@@ -169,10 +189,9 @@ class Session:
         """Whether no number is in use."""
         return self._next == self._lowest
 
-    @property
-    def hides_cancelled(self) -> bool:
-        """Whether a write could not tell the servers yet that a cancelled one is over."""
-        return self._lowest <= self.cancelled
+    def has_passed(self, sequence: int) -> bool:
+        """Whether the next write tells the servers that this number is over."""
+        return sequence < self._lowest
 
     def number(self, command: Command) -> int:
         """Give a write its number, to be ended when nobody wants its answer any more."""
@@ -224,7 +243,6 @@ class Sessions:
         self._rng = rng
         self._current: dict[int, Session] = {}  # by shard
         self._registrations: dict[int, _Registration] = {}  # by shard, the latest
-        self._with_cancelled: dict[Session, None] = {}  # whose writes may yet turn up, until it is closed in its shard
         self._closed = False
 
     def current(self, key: bytes) -> Session | None:
@@ -257,14 +275,6 @@ class Sessions:
             registration = self._registrations[shard] = _Registration(task, deadline)
         return registration
 
-    def cancel(self, session: Session, sequence: int, key: bytes) -> None:
-        """The caller of a write was cancelled (rule 7)."""
-        session.cancelled = max(sequence, session.cancelled)
-        self._with_cancelled[session] = None
-        shard = self._caller.shard_of(key)
-        if self._current.get(shard) is not session:  # the next one closes it there
-            self._current.pop(shard, None)
-
     def discard(self, session: Session) -> None:
         """The servers do not know this session any more."""
         self._current = {shard: each for shard, each in self._current.items() if each is not session}
@@ -288,7 +298,6 @@ class Sessions:
             command.register.client = client
             try:
                 reply = await self._caller.call(command.SerializeToString(), key, write=True, timeout=left)
-                await self._close_former(reply.register.header.shard, key, deadline)
             except OutcomeUnknown as unknown:  # rule 1
                 why = unknown.why
                 again_at = self._clock.now() + REGISTER_PAUSE_S
@@ -305,26 +314,20 @@ class Sessions:
                 return None
         return DeadlineExceeded(f"the client could not be registered: {why or 'no time was left'}")
 
-    async def _close_former(self, shard: int, key: bytes, deadline: float) -> None:
-        """Sessions with cancelled writes that this shard may have: its own, and those of the shards that it came out
-        of, which have lower numbers (rule 7). Raises OstrakaError."""
-        closed: set[Session] = set()
-        while former := [each for each in self._with_cancelled if each.shard <= shard and each not in closed]:
-            for session in former:
-                await self._caller.call(_closing(session, shard), key, write=True, timeout=deadline - self._clock.now())
-                if session.shard == shard:
-                    self._with_cancelled.pop(session, None)
-            closed.update(former)
-
     async def _close(self, session: Session) -> None:
+        command = Command()
+        command.close.shard = session.shard
+        command.close.client = session.client
         with contextlib.suppress(OstrakaError):
-            await self._caller.call(_closing(session, session.shard), session.key, write=True, timeout=CLOSE_TIMEOUT_S)
+            await self._caller.call(command.SerializeToString(), session.key, write=True, timeout=CLOSE_TIMEOUT_S)
 
 
-def _closing(session: Session, shard: int) -> bytes:
+def _doing_nothing(key: bytes) -> Command:
+    """A write in the shard of this key: no version is below 0."""
     command = Command()
-    command.close.shard, command.close.client = shard, session.client
-    return command.SerializeToString()
+    command.txn.compares.add(key=key, operator=Compare.LESS, version=0)
+    command.txn.then.add().delete.key = key
+    return command
 
 
 def _times(number: int) -> str:

@@ -264,10 +264,9 @@ class Client(Administration, Named):
         request.key, request.range_end = key_or_range(key, end, prefix)
         command = fenced(fence, delete=request)
         named: bytes = request.key
-        write, key = self._writer.write, lowest(named, command)
-        if not (prev or request.range_end) and self._caller.shard_of(key) == self._caller.shard_of(named):
-            write = self._batcher.write
-        return delete_result((await write(command, key, seconds)).delete)
+        key = lowest(named, command)
+        is_small = not (prev or request.range_end) and self._caller.shard_of(key) == self._caller.shard_of(named)
+        return delete_result((await (self._batcher if is_small else self._writer).write(command, key, seconds)).delete)
 
     def range(
         self,

@@ -34,9 +34,9 @@ KEPT: Mapping[str, Set[str]] = {
     "_batcher.Batcher": set(),
     "_batcher._Queue": {"_took"},
     "_batcher._GetQueue": {"_took", "_mixes"},
-    "_writer.Sessions": {"_with_cancelled", "_current", "_registrations"},
+    "_writer.Sessions": {"_current", "_registrations"},
     "_writer.Writer": set(),
-    "_writer.Session": {"cancelled", "client", "shard", "key", "_next", "_lowest"},
+    "_writer.Session": {"client", "shard", "key", "_next", "_lowest"},
     "connection.Connection": {"address", "_expiry_at", "_retiring"},
     "_leasing.Leasing": {"timeout"},
 }

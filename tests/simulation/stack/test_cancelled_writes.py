@@ -1,4 +1,4 @@
-"""A cancelled write that turns up late does not overwrite a later one."""
+"""A write that was given up and turns up late does not overwrite a later one."""
 
 from __future__ import annotations
 
@@ -56,16 +56,17 @@ def test_also_where_its_key_was_split_off_meanwhile(monkeypatch, is_cancelled_fi
     run(scenario)
 
 
-def test_also_where_an_earlier_write_is_still_under_way(monkeypatch) -> None:
+def test_also_where_an_earlier_write_is_still_under_way_for_which_other_keys_do_not_wait(monkeypatch) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, delays = cluster.client(), Delays(monkeypatch)
         earlier, putting = [await delays.put(cluster, client, key) for key in "yz"]
         putting.cancel()
         await cluster.until(putting.done, 1.0)
-        later = client.process.start(client.put("z", "later"))
+        await client.put("x", "another key")
+        later = [client.process.start(client.put(key, "later")) for key in "wz"]  # in one batch
         await cluster.sleep(0.5)
         earlier.cancel()
-        await later
+        await asyncio.gather(*later)
         await delays.arrive()
         assert (await client.get("z")).value == b"later"
 
