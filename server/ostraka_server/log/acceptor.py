@@ -158,8 +158,9 @@ class AcceptorLog:
             raise ValueError(f"payload of {len(payload)} bytes, over {self._config.max_payload_bytes}")
         self._check_repair(group, slot, payload)
         record = Pending(pack_name(group, slot, ballot), payload)
-        self._raise_promise(group, self._state(group), ballot)
-        self._records.append(record)
+        self._raise_promise(group, state := self._state(group), ballot)
+        if slot > state.base:  # else a snapshot has just covered it
+            self._records.append(record)
 
     def decided(self, group: int, through: int) -> None:
         """Every slot up to `through` is decided. Goes with the next flush that has other reasons, or with `close`."""
@@ -224,6 +225,7 @@ class AcceptorLog:
             self._reader.drop(group, base)
             self._records = [*self._rescued(), *self._records]  # of a slot the last record wins
             self._append_all()
+            self._reader.drop(group, base)  # of what was pending
             oldest = min(self._reader.segments(), default=self._last.segment)
             if oldest > self._oldest:
                 self._delete_before(oldest)
