@@ -37,6 +37,7 @@ from ostraka_server.machine import (
     Result,
     read,
 )
+from ostraka_server.machine.leasing import KINDS
 from ostraka_server.machine.range_scan import MESSAGE_BYTES
 from ostraka_server.machine.result_codec import fill_range, fill_response, fill_row
 from ostraka_server.machine.results import (
@@ -82,6 +83,8 @@ class Answers:
             header = getattr(reply, call.kind or "").header
         elif isinstance(result, AnswerLost):
             return refusals.answer_lost()
+        elif not _can_answer(call, result):
+            return refusals.invalid("the sequence was used for another request: give each write a number of its own")
         elif isinstance(result, NumbersResult):
             header = fill_numbers(reply, call.kind or "", call.request, result.numbers)
         elif isinstance(result, BatchResult):
@@ -210,6 +213,18 @@ def _get(request: GetRequest, response: GetResponse, machine: Machine) -> Refuse
 def _fill_responses(responses: Any, results: Sequence[OperationResult]) -> None:
     for result in results:
         fill_response(responses.add(), result)
+
+
+def _can_answer(call: Call, result: Result) -> bool:
+    """A session gives what a number got first, whatever comes with it now."""
+    if isinstance(result, BatchResult):
+        if call.kind != "batch" or len(call.parts) != len(result.results):
+            return False
+        pairs = zip(call.parts, result.results, strict=True)
+        return all(kind in KINDS for (kind, _), each in pairs if isinstance(each, NumbersResult))
+    if isinstance(result, NumbersResult):
+        return call.kind in KINDS
+    return call.kind == "commit" or not isinstance(result, CommitResult)
 
 
 def _fill_batch(response: BatchResponse, call: Call, batch: BatchResult) -> None:

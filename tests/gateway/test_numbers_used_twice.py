@@ -1,0 +1,52 @@
+"""A client that uses a number of its session for another request is refused, and harms nobody."""
+
+from __future__ import annotations
+
+import pytest
+
+from ostraka.v1.common_pb2 import INVALID
+from ostraka.v1.exchange_pb2 import Command
+from tests.client.virtual_time import turns, virtual_time
+from tests.gateway.lone_node import LoneNode
+from tests.machine.commands import batch, numbered, put, register, txn
+
+GRANT = Command(grant={"key": b"a", "lease": 3, "ttl_ms": 5000})
+REVOKE = Command(revoke={"key": b"a", "lease": 3})
+ACQUIRE = Command(acquire={"name": b"a", "owner": 4, "ttl_ms": 5000})
+RELEASE = Command(release={"name": b"a", "owner": 4})
+RENEW = Command(renew={"key": b"a", "leases": [3]})
+PUT = put(b"a")
+SPREAD = txn(then=[put(b"a"), put(b"z")])
+ALL = [GRANT, REVOKE, ACQUIRE, RELEASE, RENEW, PUT, SPREAD, batch(PUT), batch(GRANT), batch(PUT, ACQUIRE)]
+
+
+async def answer_to_the_second(clock, first, second):
+    node = LoneNode(clock)
+    node.ask(register(7))
+    node.split(b"m")
+    for command in (first, second):
+        replies = node.ask(numbered(command, 7, 1))
+        await turns(30)
+    (reply,) = replies
+    return reply
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [(GRANT, PUT), (batch(PUT, PUT), PUT), (batch(PUT), batch(PUT, PUT)), (batch(GRANT), batch(PUT)), (SPREAD, PUT)],
+)
+def test_an_answer_that_cannot_be_one_to_it_is_not_given(first, second):
+    @virtual_time
+    async def check(clock):
+        error = (await answer_to_the_second(clock, first, second)).error
+        assert error.detail.reason == INVALID
+        assert "another request" in error.message
+
+    check()
+
+
+@virtual_time
+async def test_every_pair_is_answered(clock):
+    for first in ALL:
+        for second in ALL:
+            assert (await answer_to_the_second(clock, first, second)).WhichOneof("result")
