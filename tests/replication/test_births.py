@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from errno import EIO
+from itertools import count
+from unittest.mock import Mock
 
 from ostraka_server.machine import Birth
 from ostraka_server.replication.births import AGAIN_S, LOOK_S, STAND_S, STANDS, Births
 from ostraka_server.store import DamagedStore
+from ostraka_server.wire.entry_pb2 import Split
 from tests.client.virtual_time import turns, virtual_time
 from tests.replication.asking import get, put
 from tests.replication.one_node import NEW, OneNode
@@ -28,6 +31,13 @@ async def has_split(clock, *, copied=True):
     if copied:
         await node.until(lambda: node.child.is_settled)
     return node
+
+
+async def ends_with_a_split(node):
+    """No entry follows it in the parent's log; the new shard has its store."""
+    node.parent.group.own.propose(node.clock.now(), 0, (), split=Split(group=NEW, at=b"m"))
+    node.parent.wake()
+    await node.until(lambda: NEW in node.replicas.hosted and node.child.is_settled)
 
 
 def applied(hosted):
@@ -133,7 +143,8 @@ async def test_a_birth_that_comes_again_leaves_the_shard_as_it_is(clock):
 @virtual_time
 async def test_a_shard_whose_log_begins_later_is_not_begun_with_an_older_state(clock):
     """Its store is lost, and what followed on the split is truncated: it needs a snapshot."""
-    node = await has_split(clock)
+    node = await OneNode.started(clock)
+    await ends_with_a_split(node)
     (birth,) = node.parent.group.machine.domain.births
     applier = node.child.group.applier
     applier.lose()
@@ -143,6 +154,56 @@ async def test_a_shard_whose_log_begins_later_is_not_begun_with_an_older_state(c
     applier.base = birth.slot
     await node.replicas._births.begin(node.parent)
     assert not node.child.group.lost
+    await node.kill()
+
+
+@virtual_time
+async def test_a_shard_is_not_begun_from_a_store_that_is_not_at_the_split(clock):
+    node = await has_split(clock)
+    node.child.group.applier.lose()
+    await node.replicas._births.begin(node.parent)
+    assert node.child.group.lost
+    await node.kill()
+
+
+@virtual_time
+async def test_a_store_keeps_the_new_shards_rows_for_as_long_as_that_may_be_begun_from_it_again(clock):
+    node = await OneNode.started(clock)
+    await node.call(put(b"z", b"1"))
+    await ends_with_a_split(node)
+    await clock.sleep(5.0)
+    assert node.parent.store.get(b"z") is not None
+    await node.call(put(b"a", b"1"))
+    await node.until(lambda: node.parent.store.get(b"z") is None)
+    await node.kill()
+
+
+@virtual_time
+async def test_damage_that_is_met_as_a_shard_begins_does_not_end_the_node(clock):
+    node = await OneNode.started(clock)
+    node.parent.store.records = Mock(side_effect=DamagedStore("group 1", "a record is not what it was"))
+    node.parent.group.own.split(NEW, b"m")
+    await node.until(lambda: node.parent.group.lost)
+    await clock.sleep(1.0)
+    assert node.child.group.lost and not node.running.done()
+    await node.kill()
+
+
+@virtual_time
+async def test_a_flusher_that_may_not_flush_lets_others_run(clock):
+    """So it is where a failure in a split is about to end the node."""
+    node = await OneNode.started(clock)
+    flusher, flushes = node.parent.flusher, count()
+    node.parent.group.applier.store_stays, flusher._urgent_entries, flush = True, 1, flusher.flush
+
+    async def counted():
+        assert next(flushes) < 1000, "it spins"
+        await flush()
+
+    flusher.flush = counted
+    await node.call(put(b"a", b"1"))
+    await clock.sleep(1.0)
+    assert not node.running.done()
     await node.kill()
 
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from math import inf
 
 from ostraka_server.logging_setup import fields
-from ostraka_server.machine import Change, LockChange, Machine, Result
+from ostraka_server.machine import Birth, Change, LockChange, Machine, Result
 from ostraka_server.metrics.histogram import Histogram, quadrupling, seconds
 from ostraka_server.replication.proposals import ENTRY_COMMANDS_MAX
 from ostraka_server.replication.unflushed import Unflushed
@@ -168,6 +168,12 @@ class Applier:
     def unread(self) -> tuple[int, int] | None:
         """First and last slot of the decided entries that are to be read from the log for `refill`."""
         return None if self.lost else self._backlog.unread(self.decided_through)
+
+    @property
+    def stored_split(self) -> Birth | None:
+        """The split whose state the store holds: its new shard may be begun from that."""
+        slot = self.machine.applied_slot - self.machine.unflushed_entries
+        return next((birth for birth in self.machine.domain.births if birth.slot == slot), None)
 
     @property
     def lags(self) -> bool:

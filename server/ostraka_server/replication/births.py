@@ -8,6 +8,8 @@ of it is flushed before, not even by a node that stops.
 Rule 4. A snapshot of the parent from the split on is installed only once the new shard has its store here. It would
 replace what the shard could still be made of, and others may have lost that.
 Rule 5. A replica that has a store of its own is left as it is, however often the split is applied.
+Rule 6. The parent's store keeps the new shard's rows until it has gone beyond the split. After a restart there, the
+shard is begun from it again if its own store is lost.
 
 Left out, each of them loses or repeats writes in some order of events: `tests/simulation/mutants` has them as bugs.
 """
@@ -48,13 +50,19 @@ class Births:
     async def begin(self, parent: HostedGroup) -> None:
         """The parent's replica stands behind a split."""
         birth = parent.group.machine.domain.births[-1]
-        async with parent.flusher.standing() as is_there:
+        async with parent.flusher.standing() as is_whole:
+            is_there = is_whole and parent.group.applier.stored_split == birth  # a snapshot may have replaced it
             child = await self._host(birth)
             async with child.flusher.idle():  # by then a snapshot may have been installed
                 if is_there and child.group.lost and child.group.applier.base <= birth.slot:
-                    child.begin(parent)
-                    log.info("shard begins", extra=fields(group=birth.group, parent=parent.group.id))
-                    await self._settle(parent, child)
+                    try:
+                        child.begin(parent)
+                        log.info("shard begins", extra=fields(group=birth.group, parent=parent.group.id))
+                        await self._settle(parent, child)
+                    except DamagedStore as damage:
+                        for hosted in (parent, child):
+                            hosted.group.applier.damaged(damage)
+        parent.flusher.hurry()  # then the new shard's rows may go (rule 6)
 
     async def stand(self, parent: HostedGroup, birth: Birth) -> None:
         """Have the new shard led from here, at once, where this node leads the parent."""
@@ -74,14 +82,12 @@ class Births:
                 await self._clock.sleep(LOOK_S)
 
     async def _settle(self, parent: HostedGroup, child: HostedGroup) -> None:
-        """Copy the parent's store, however long it takes."""
+        """Copy the parent's store, however long it takes. Raises DamagedStore."""
         while True:
             try:
                 return await child.settle(parent)
-            except DamagedStore as damage:
-                for hosted in (parent, child):
-                    hosted.group.applier.damaged(damage)
-                return None
+            except DamagedStore:
+                raise
             except (StoreError, OSError) as error:
                 log.warning("no store yet", extra=fields(group=child.group.id, why=str(error)))
             await self._clock.sleep(AGAIN_S)

@@ -163,6 +163,8 @@ class Flusher:
             self._work.clear()
             self._urgent.clear()
             await self.flush()
+            if self._is_barred:  # the node is about to end, if the loop gets to that
+                await self._clock.sleep(self._interval_s)
             await self._shorten_log()
             self.notice()
 
@@ -170,8 +172,12 @@ class Flusher:
         """Write all that was applied until now. Cancelled on the way, the next call begins with the same write again:
         whether the first one was completed, nobody knows, and twice makes no difference."""
         async with self.busy:
-            if not (self._applier.store_stays or self._applier.borrows):
+            if not self._is_barred:
                 await self._catch_up()
+
+    @property
+    def _is_barred(self) -> bool:
+        return self._applier.store_stays or self._applier.borrows
 
     @asynccontextmanager
     async def standing(self) -> AsyncIterator[bool]:

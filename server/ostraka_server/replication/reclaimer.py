@@ -55,9 +55,10 @@ class Reclaimer:
     async def _batch(self) -> bool:
         """Whether there is more to do."""
         async with self._flusher.busy:
-            if self._applier.lost or self._applier.stands or self._applier.store_stays:
+            applier = self._applier
+            if applier.lost or applier.stands or applier.store_stays or applier.stored_split is not None:
                 return False
-            store, machine = self._flusher.store, self._applier.machine
+            store, machine = self._flusher.store, applier.machine
             revision, (start, end) = machine.reclaimable_revision, machine.flushed_range
             done = (store, revision, (start, end))
             if (revision == 0 and not (start or end)) or self._done == done:
