@@ -49,8 +49,9 @@ class ConnectionFactory(Protocol):
         """Have all that was committed survive a power loss, without waiting for readers. False where one is in the way.
         Raises sqlite3.Error."""
 
-    def shrink(self, writer: sqlite3.Connection) -> None:
-        """Have the files take no more than the store holds, unless a reader is in the way. Raises sqlite3.Error."""
+    def shrink(self, writer: sqlite3.Connection) -> bool:
+        """Have the files take no more than the store holds, without waiting for readers. False where one is in the way.
+        Raises sqlite3.Error."""
 
     def copy(self) -> Image:
         """The last checkpoint, in an image of its own, in place of the last copy. Raises sqlite3.Error, OSError."""
@@ -132,9 +133,14 @@ class FileFactory:
         busy, frames, copied = writer.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         return not busy and bool(frames == copied)
 
-    def shrink(self, writer: sqlite3.Connection) -> None:
-        if self.save(writer):  # so no reader is behind, and those that are under way end soon
-            writer.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+    def shrink(self, writer: sqlite3.Connection) -> bool:
+        (patience_ms,) = writer.execute("PRAGMA busy_timeout").fetchone()
+        writer.execute("PRAGMA busy_timeout = 0")
+        try:
+            busy, _, _ = writer.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+        finally:
+            writer.execute(f"PRAGMA busy_timeout = {patience_ms}")
+        return not busy
 
     def copy(self) -> FileImage:
         path = self._beside("copy")
@@ -241,8 +247,9 @@ class MemoryFactory:
         self._saved(writer.serialize())
         return True
 
-    def shrink(self, writer: sqlite3.Connection) -> None:
+    def shrink(self, writer: sqlite3.Connection) -> bool:
         """There are no files."""
+        return True
 
     def copy(self) -> MemoryImage:
         return MemoryImage(self.serialize(), name=self.name)

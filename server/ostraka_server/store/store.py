@@ -198,8 +198,7 @@ class Store:
             self._count_rows(read_state(self._writer, self._name)[1])
             self._has_shed |= self.rows != rows
             if self._has_shed and not more:
-                self._factory.shrink(self._writer)
-                self._has_shed = False
+                more = self._has_shed = not self._factory.shrink(self._writer)
         self._committed()
         return more
 
