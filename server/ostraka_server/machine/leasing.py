@@ -42,7 +42,7 @@ class Leasing:
     def __init__(self, layers: Layers, domain: Domain, claims: Claims, level: Callable[[], int]) -> None:
         """What `claims` are about goes on until they are given up. `level`: the shard's feature level."""
         self.leases = Leases(self._is_claimed)
-        self.overdue = Overdue(self.leases)
+        self.overdue = Overdue(self.leases, _goes_with)
         self.locks = Locks(self.leases)
         self.expired = 0
         """Leases that ran out, since this machine was made."""
@@ -81,14 +81,14 @@ class Leasing:
             if size + lease.size > DELETE_BYTES_MAX and (ended or self._level() < Level.CLAIMED_LEASES):
                 break
             ended, size = ended + 1, size + lease.size
-            if self._claims and self._claims.stand_against(goes_with := list(_goes_with(lease))):
+            if self._claims and self._claims.stand_against(_goes_with(lease)):
                 leases.renew(lease, POSTPONED_MS, add=True)
-                self.overdue.add(lease, goes_with)
+                self.overdue.add(lease)
                 continue
             self.expired += 1
             revision = self._end(lease, revision, digest, lost=True)
         if self.overdue:
-            self.overdue.look()
+            self.overdue.prune()
         return revision
 
     def _is_claimed(self, lease: int) -> bool:

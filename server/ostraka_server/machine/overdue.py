@@ -6,7 +6,7 @@ them: or claims that overlap would keep a lease for ever.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from ostraka_server.machine.claims import Claims, Span
 from ostraka_server.machine.leases import Lease, Leases
@@ -15,33 +15,39 @@ from ostraka_server.machine.leases import Lease, Leases
 class Overdue:
     """One shard's."""
 
-    def __init__(self, leases: Leases) -> None:
+    def __init__(self, leases: Leases, goes_with: Callable[[Lease], Iterable[Span]]) -> None:
+        """`goes_with`: all that ends with a lease."""
         self._leases = leases
+        self._goes_with = goes_with
+        self._until: dict[int, int] = {}
+        """By lease, the deadline that it was given."""
         self._claims = Claims()
-        self._postponed: dict[int, tuple[int, Sequence[Span]]] = {}
-        """By lease: until when, and what ends with it."""
+        self._claimed: dict[int, Sequence[Span]] = {}
+        """Both are made when first asked for, and then kept: a lease may have 20,000 keys."""
 
-    def add(self, lease: Lease, goes_with: Sequence[Span]) -> None:
+    def __bool__(self) -> bool:
+        return bool(self._until)
+
+    def add(self, lease: Lease) -> None:
         """Its end was just postponed."""
-        self._forget(lease.id)
-        self._postponed[lease.id] = lease.deadline_ms, goes_with
-        self._claims.add(lease.id.to_bytes(8), goes_with)
+        self._until[lease.id] = lease.deadline_ms
 
-    def look(self) -> None:
-        """Forget those that have ended, or were renewed."""
-        for each, (deadline_ms, _) in list(self._postponed.items()):
+    def prune(self) -> list[Lease]:
+        """Forget those that have ended, or were renewed; the others."""
+        left = []
+        for each, deadline_ms in list(self._until.items()):
             lease = self._leases.get(each)
-            if lease is None or lease.deadline_ms != deadline_ms:
-                self._forget(each)
+            if lease is not None and lease.deadline_ms == deadline_ms:
+                left.append(lease)
+            else:
+                del self._until[each]
+                self._claims.remove(each.to_bytes(8), self._claimed.pop(each, ()))
+        return left
 
     def stand_against(self, wanted: Iterable[Span]) -> bool:
         """Whether claims of these would postpone one of them again."""
-        self.look()
+        for lease in self.prune():
+            if lease.id not in self._claimed:
+                self._claimed[lease.id] = list(self._goes_with(lease))
+                self._claims.add(lease.id.to_bytes(8), self._claimed[lease.id])
         return self._claims.stand_against(wanted)
-
-    def __bool__(self) -> bool:
-        return bool(self._postponed)
-
-    def _forget(self, lease: int) -> None:
-        if lease in self._postponed:
-            self._claims.remove(lease.to_bytes(8), self._postponed.pop(lease)[1])

@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Sequence
 from enum import Enum
 
-from ostraka.v1.common_pb2 import CLAIMED, DEADLINE, NO_LEADER, NOT_LEADER, WRONG_SHARD
+from ostraka.v1.common_pb2 import CLAIMED, DEADLINE, NO_LEADER, NOT_LEADER, TOO_LARGE, WRONG_SHARD
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.kv_pb2 import Compare, TxnResponse
 from ostraka.v1.lock_pb2 import LocksRequest
@@ -119,6 +119,8 @@ class Try:
 
     async def _confirm(self, refusal: Reply) -> Reply | Again:
         """The refusal, unless the anchor's compares show that its operation was not to be done. Nothing is done."""
+        if not self._plan.is_guessed:
+            return refusal
         del self._plan.parts[0].operations[:]
         reply = await self._asking.ask("commit", self._of_anchor(), self._call.deadline)
         if reply.HasField("stage"):
@@ -137,9 +139,8 @@ class Try:
         plan, call = self._plan, self._call
         request, others = self._of_anchor(), self._put_down()
         if others.ByteSize() > TXN_RESPONSE_BYTES_MAX:
-            return refusals.too_large(
-                f"the answer to the transaction is over {TXN_RESPONSE_BYTES_MAX} bytes: read less in one transaction"
-            )
+            why = f"the answer to the transaction is over {TXN_RESPONSE_BYTES_MAX} bytes: read less in one transaction"
+            return await self._confirm(refusals.too_large(why))
         if not call.is_read:  # else it is carried out anew when it comes again
             request.staged.extend(self.staged.values())
             request.others.CopyFrom(others)
@@ -156,6 +157,9 @@ class Try:
             self.in_doubt = not reply.error.detail.surely_not_done
             if self.in_doubt:
                 return reply
+            if reply.error.detail.reason == TOO_LARGE:  # maybe for the log, before any compare was looked at
+                self.commits = False
+                return await self._confirm(reply)
             return _after(reply)
         return reply  # to the same write, from when all its keys were in one shard
 

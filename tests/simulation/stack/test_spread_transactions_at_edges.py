@@ -123,6 +123,11 @@ def test_large_answers_are_read_and_refused_by_name_where_the_log_would_have_to_
         with pytest.raises(TooLarge, match=r"paxos\.window_bytes"):
             await client.txn(then=[Put("a", ""), Range("r", "s")])
         assert await client.get("a") is None
+        for ranges in (1, 2):
+            large = [Put("a", ""), Range("r", "s"), *[Range("i", "j")] * (ranges - 1)]
+            assert not (await client.txn([exists("a")], then=large, otherwise=[Put("b", "")])).succeeded
+            for number in range(100):
+                await client.put(f"i{number}", bytes(16_000))
         await nothing_is_left(cluster)
 
     run(scenario)
