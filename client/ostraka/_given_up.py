@@ -6,7 +6,7 @@ lower number is under way, nor by a write in another session, as after a split. 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Sequence
 from typing import Final, Generic, NamedTuple, TypeVar
 
 KEYS_KEPT: Final = 10_000
@@ -16,8 +16,9 @@ S = TypeVar("S")
 
 
 class Numbered(NamedTuple, Generic[S]):
-    """A write."""
+    """A write, by one of its keys."""
 
+    key: bytes
     session: S
     sequence: int
 
@@ -26,24 +27,27 @@ class GivenUp(Generic[S]):
     """One client's."""
 
     def __init__(self) -> None:
-        self._by_key: dict[bytes, Numbered[S]] = {}
+        self._by_key: dict[bytes, dict[S, int]] = {}
+        """Of each session the highest number."""
 
-    def add(self, keys: Iterable[bytes], write: Numbered[S]) -> None:
-        """Nobody waits for it any more."""
+    def add(self, keys: Iterable[bytes], session: S, sequence: int) -> None:
+        """Nobody waits for this write any more."""
         for key in filter(None, keys):
-            before = self._by_key.pop(key, write)
-            is_later = before.session is write.session and before.sequence > write.sequence
-            self._by_key[key] = before if is_later else write
+            numbers = self._by_key[key] = self._by_key.pop(key, {})
+            numbers[session] = max(sequence, numbers.get(session, 0))
         while len(self._by_key) > KEYS_KEPT:
             del self._by_key[next(iter(self._by_key))]
 
-    def of(self, keys: Iterable[bytes]) -> Mapping[bytes, Numbered[S]]:
+    def of(self, keys: Iterable[bytes]) -> Sequence[Numbered[S]]:
         """Those of these keys."""
         known = self._by_key
-        return {key: known[key] for key in keys if key in known} if known else {}
+        return [Numbered(key, *each) for key in keys if key in known for each in known[key].items()] if known else ()
 
-    def forget(self, writes: Mapping[bytes, Numbered[S]]) -> None:
+    def forget(self, writes: Iterable[Numbered[S]]) -> None:
         """The servers know that these are over."""
-        for key, write in writes.items():
-            if self._by_key.get(key) == write:
-                del self._by_key[key]
+        for key, session, sequence in writes:
+            numbers = self._by_key.get(key, {})
+            if numbers.get(session) == sequence:
+                del numbers[session]
+                if not numbers:
+                    del self._by_key[key]

@@ -26,7 +26,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from ostraka._caller import Caller
@@ -95,7 +95,7 @@ class Writer:
                     await self._caller.refresh(deadline)
                 was_evicted = True
             except (asyncio.CancelledError, OutcomeUnknown):
-                self._given_up.add(keys, Numbered(session, sequence))
+                self._given_up.add(keys, session, sequence)
                 raise
             else:
                 self._given_up.forget(before)
@@ -120,13 +120,13 @@ class Writer:
         if self._clock.now() >= deadline:
             raise DeadlineExceeded(_BEHIND)
 
-    async def _leave_behind(self, writes: Mapping[bytes, Numbered[Session]], present: Session, deadline: float) -> None:
+    async def _leave_behind(self, writes: Sequence[Numbered[Session]], present: Session, deadline: float) -> None:
         """Return once a write of the `present` session comes after all that these may yet do (rule 7)."""
-        while not all(session.has_passed(sequence) for session, sequence in writes.values()):
+        while not all(session.has_passed(sequence) for _, session, sequence in writes):
             if self._clock.now() + GIVEN_UP_POLL_S >= deadline:
                 raise DeadlineExceeded(_BEHIND)
             await self._clock.sleep(GIVEN_UP_POLL_S)
-        for session, key in {session: key for key, (session, _) in writes.items() if session is not present}.items():
+        for session, key in {session: key for key, session, _ in writes if session is not present}.items():
             command = _doing_nothing(key)
             sequence = session.number(command)
             try:

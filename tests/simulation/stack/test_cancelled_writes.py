@@ -71,3 +71,20 @@ def test_also_where_an_earlier_write_is_still_under_way_for_which_other_keys_do_
         assert (await client.get("z")).value == b"later"
 
     run(scenario)
+
+
+def test_also_where_writes_of_the_key_were_given_up_before_a_split_and_after_it(monkeypatch) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client, delays = cluster.client(), Delays(monkeypatch)
+        first = await delays.put(cluster, client, "z")
+        await client.split("m")
+        await client.get("y")
+        await cluster.until(lambda: client._caller.is_divided, 2.0)
+        for putting in (first, await delays.put(cluster, client, "z")):
+            putting.cancel()
+            await cluster.until(putting.done, 1.0)
+        await client.put("z", "later")
+        await delays.arrive()
+        assert (await client.get("z")).value == b"later"
+
+    run(scenario)
