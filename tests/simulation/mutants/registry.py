@@ -195,7 +195,9 @@ MUTANTS: dict[str, Mutant] = {
         "tests/machine",
         "tests/replication",
     ),
-    "shards begin anew": _splitting("P6 P8 P10 P13", {Fault.CRASH}, splitting.shards_begin_anew, "tests/replication"),
+    "shards without a store flushed": _splitting(
+        "P6 P10", {Fault.CRASH}, splitting.borrowers_flushed, "tests/replication"
+    ),
     "positions guessed": _splitting("P10", set(), splitting.positions_guessed, "tests/gateway"),
     "one revision for all": _splitting("P10", set(), splitting.one_revision_for_all, "tests/gateway"),
     "undecided left out of quorum reads": _splitting("P10", set(), splitting.undecided_left_out, "tests/paxos"),

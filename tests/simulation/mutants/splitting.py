@@ -17,6 +17,7 @@ from ostraka_server.machine.results import Refused
 from ostraka_server.machine.sessions import Sessions
 from ostraka_server.paxos import Replica
 from ostraka_server.replication.births import Births
+from ostraka_server.replication.flusher import Flusher
 from ostraka_server.replication.hosted_group import HostedGroup
 from ostraka_server.replication.quorum_reads import Highest, QuorumReads
 from tests.simulation.mutants.mutant import WAKES_AT, Patches, decided_through, method, sleeping
@@ -59,17 +60,14 @@ def sessions_stay_behind() -> Patches:
     return [patch.object(HostedGroup, "begin", begin)]
 
 
-def shards_begin_anew() -> Patches:
-    """A split that is applied again makes its shard again, though that has gone on since."""
-    original = Births.begin
+def borrowers_flushed() -> Patches:
+    """A node that stops flushes a new shard that has no store yet, into its empty file."""
 
-    async def begin(self: Births, parent: HostedGroup) -> None:
-        birth = parent.group.machine.domain.births[-1]
-        if birth.slot >= WAKES_AT:
-            (await self._host(birth)).group.applier.lose()
-        await original(self, parent)
+    def is_barred(self: Flusher) -> bool:
+        applier = self._applier
+        return applier.store_stays or (applier.borrows and applier.machine.domain.began < WAKES_AT)
 
-    return [patch.object(Births, "begin", begin)]
+    return [patch.object(Flusher, "_is_barred", property(is_barred))]
 
 
 def one_revision_for_all() -> Patches:

@@ -6,6 +6,7 @@ from functools import partial
 from random import Random
 
 from ostraka_server.gateway.layout import FIRST_GROUP
+from ostraka_server.node.replicas import STOP_GRACE_S
 from tests.simulation.faults import Fault
 from tests.simulation.stack.host import Host
 from tests.simulation.stack.injectors.scene import Scene
@@ -21,7 +22,8 @@ class SplitInjectors:
     def __init__(self, scene: Scene) -> None:
         self._scene = scene
         self._has_faults = any(each.fault is not Fault.SPLIT for each in scene.plan.injections)
-        self._ends_at = scene.cluster.now + scene.plan.duration_s - 1.0
+        self._ends_at = scene.cluster.now + scene.plan.duration_s - STOP_GRACE_S - 1.0
+        """A stop may take its time, and is to be over when all is healed."""
 
     def strike(self, random: Random) -> None:
         """Mostly at a key that is written to, or between two; sometimes in the middle."""
