@@ -1,4 +1,4 @@
-"""A client that uses a number of its session for another request is refused, and harms nobody."""
+"""A client that uses a number of its session for another request gets the first answer or a refusal: no node ends."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from tests.client.virtual_time import turns, virtual_time
 from tests.gateway.lone_node import LoneNode
 from tests.machine.commands import batch, numbered, put, register, txn
 
-GRANT = Command(grant={"key": b"a", "lease": 3, "ttl_ms": 5000})
-REVOKE = Command(revoke={"key": b"a", "lease": 3})
-ACQUIRE = Command(acquire={"name": b"a", "owner": 4, "ttl_ms": 5000})
-RELEASE = Command(release={"name": b"a", "owner": 4})
-RENEW = Command(renew={"key": b"a", "leases": [3]})
+GRANT = Command(grant={"key": b"a", "lease": 1 << 62, "ttl_ms": 5000})
+REVOKE = Command(revoke={"key": b"a", "lease": 1 << 62})
+ACQUIRE = Command(acquire={"name": b"a", "owner": 1 << 61, "ttl_ms": 5000})
+RELEASE = Command(release={"name": b"a", "owner": 1 << 61})
+RENEW = Command(renew={"key": b"a", "leases": [1 << 62]})
 PUT = put(b"a")
 SPREAD = txn(then=[put(b"a"), put(b"z")])
-ALL = [GRANT, REVOKE, ACQUIRE, RELEASE, RENEW, PUT, SPREAD, batch(PUT), batch(GRANT), batch(PUT, ACQUIRE)]
+ALL = [GRANT, REVOKE, ACQUIRE, RELEASE, RENEW, PUT, SPREAD, batch(PUT), batch(GRANT), batch(RENEW), batch(PUT, ACQUIRE)]
 
 
 async def answer_to_the_second(clock, first, second):

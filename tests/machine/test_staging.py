@@ -23,6 +23,7 @@ from ostraka.v1.transaction_pb2 import (
 )
 from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.machine import Machine, Refused
+from ostraka_server.machine.claims import of_key
 from ostraka_server.machine.results import CommitResult, OutcomeResult, StagedResult
 from ostraka_server.wire.entry_pb2 import Entry
 from tests import audit
@@ -299,3 +300,20 @@ def test_a_part_without_claims_fares_alike_in_a_split_whether_or_not_the_replica
         shard.does(resolve(key=b"b"))
         digests.add(shard.machine.digest)
     assert len(digests) == 1
+
+
+def test_a_lease_that_is_overdue_keeps_claims_off_all_its_keys_until_it_ends():
+    shard = Shard(leased(b"a", 1, ttl_ms=1000))
+    shard.does(stage(compares=[Compare(key=b"a", version=1)]))
+
+    def is_kept_off(key):
+        return shard.machine.leasing.overdue.stand_against([of_key(key, writes=False)])
+
+    assert not is_kept_off(b"a")
+    shard.does(time_ms=1000)
+    assert is_kept_off(b"a") and not is_kept_off(b"b")
+    shard.does(leased(b"b", 1), time_ms=1100)
+    assert is_kept_off(b"b")
+    shard.does(resolve())
+    shard.does(time_ms=1200)
+    assert not is_kept_off(b"a")

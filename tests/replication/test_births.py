@@ -35,6 +35,7 @@ async def has_split(clock, *, copied=True):
 
 async def ends_with_a_split(node):
     """No entry follows it in the parent's log; the new shard has its store."""
+    node.parent.group.own.go_on = Mock()
     node.parent.group.own.propose(node.clock.now(), 0, (), split=Split(group=NEW, at=b"m"))
     node.parent.wake()
     await node.until(lambda: NEW in node.replicas.hosted and node.child.is_settled)
@@ -173,7 +174,7 @@ async def test_a_store_keeps_the_new_shards_rows_for_as_long_as_that_may_be_begu
     await ends_with_a_split(node)
     await clock.sleep(5.0)
     assert node.parent.store.get(b"z") is not None
-    await node.call(put(b"a", b"1"))
+    del node.parent.group.own.go_on  # its leader sees to an entry, though nobody writes
     await node.until(lambda: node.parent.store.get(b"z") is None)
     await node.kill()
 

@@ -33,8 +33,8 @@ def fill_numbers(reply: Reply, kind: str, request: Any, numbers: Sequence[int]) 
         return reply.renew.header
     if kind == "revoke":
         reply.revoke.shards.extend(numbers[2:])
-    response = getattr(reply, kind)
-    for name, number in zip(_NUMBERS[kind], numbers, strict=False):
+    names, response = _NUMBERS[kind], getattr(reply, kind)
+    for name, number in zip(names, numbers, strict=False):
         setattr(response, name, number)
     header: ResponseHeader = response.header
     return header

@@ -37,7 +37,6 @@ from ostraka_server.machine import (
     Result,
     read,
 )
-from ostraka_server.machine.leasing import KINDS
 from ostraka_server.machine.range_scan import MESSAGE_BYTES
 from ostraka_server.machine.result_codec import fill_range, fill_response, fill_row
 from ostraka_server.machine.results import (
@@ -83,18 +82,18 @@ class Answers:
             header = getattr(reply, call.kind or "").header
         elif isinstance(result, AnswerLost):
             return refusals.answer_lost()
-        elif not _can_answer(call, result):
-            return refusals.invalid("the sequence was used for another request: give each write a number of its own")
-        elif isinstance(result, NumbersResult):
-            header = fill_numbers(reply, call.kind or "", call.request, result.numbers)
-        elif isinstance(result, BatchResult):
-            header = reply.batch.header
-            _fill_batch(reply.batch, call, result)
+        elif isinstance(result, NumbersResult | BatchResult):
+            try:
+                header = _fill_by_request(reply, call, result)
+            except (KeyError, ValueError):
+                return _used_before()
         elif isinstance(result, StagedResult):
             header, reply.stage.group, reply.stage.slot = reply.stage.header, result.group, result.slot
             reply.stage.held.extend(result.held)
             _fill_responses(reply.stage.responses, result.results)
         elif isinstance(result, CommitResult):
+            if call.kind != "commit":
+                return _used_before()
             header = reply.commit.header
             reply.commit.attempt.CopyFrom(result.attempt)
             reply.commit.others.CopyFrom(result.others)
@@ -215,16 +214,17 @@ def _fill_responses(responses: Any, results: Sequence[OperationResult]) -> None:
         fill_response(responses.add(), result)
 
 
-def _can_answer(call: Call, result: Result) -> bool:
+def _used_before() -> Reply:
     """A session gives what a number got first, whatever comes with it now."""
-    if isinstance(result, BatchResult):
-        if call.kind != "batch" or len(call.parts) != len(result.results):
-            return False
-        pairs = zip(call.parts, result.results, strict=True)
-        return all(kind in KINDS for (kind, _), each in pairs if isinstance(each, NumbersResult))
+    return refusals.invalid("the sequence was used for another request: give each write a number of its own")
+
+
+def _fill_by_request(reply: Reply, call: Call, result: NumbersResult | BatchResult) -> ResponseHeader:
+    """Results that have a meaning only with their request. Raises KeyError or ValueError where they are another's."""
     if isinstance(result, NumbersResult):
-        return call.kind in KINDS
-    return call.kind == "commit" or not isinstance(result, CommitResult)
+        return fill_numbers(reply, call.kind or "", call.request, result.numbers)
+    _fill_batch(reply.batch, call, result)
+    return reply.batch.header
 
 
 def _fill_batch(response: BatchResponse, call: Call, batch: BatchResult) -> None:

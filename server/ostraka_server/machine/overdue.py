@@ -23,7 +23,8 @@ class Overdue:
         """By lease, the deadline that it was given."""
         self._claims = Claims()
         self._claimed: dict[int, Sequence[Span]] = {}
-        """Both are made when first asked for, and then kept: a lease may have 20,000 keys."""
+        self._sizes: dict[int, int] = {}
+        """These are made when asked for, and again when a lease's size has changed: it may have 20,000 keys."""
 
     def __bool__(self) -> bool:
         return bool(self._until)
@@ -41,13 +42,18 @@ class Overdue:
                 left.append(lease)
             else:
                 del self._until[each]
-                self._claims.remove(each.to_bytes(8), self._claimed.pop(each, ()))
+                self._unclaim(each)
         return left
 
     def stand_against(self, wanted: Iterable[Span]) -> bool:
         """Whether claims of these would postpone one of them again."""
         for lease in self.prune():
-            if lease.id not in self._claimed:
-                self._claimed[lease.id] = list(self._goes_with(lease))
+            if self._sizes.get(lease.id) != lease.size:
+                self._unclaim(lease.id)
+                self._claimed[lease.id], self._sizes[lease.id] = list(self._goes_with(lease)), lease.size
                 self._claims.add(lease.id.to_bytes(8), self._claimed[lease.id])
         return self._claims.stand_against(wanted)
+
+    def _unclaim(self, lease: int) -> None:
+        self._sizes.pop(lease, None)
+        self._claims.remove(lease.to_bytes(8), self._claimed.pop(lease, ()))

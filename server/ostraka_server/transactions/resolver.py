@@ -56,9 +56,7 @@ class Resolver:
                 if group.lost or not group.replica.serving:
                     continue
                 staging = group.machine.staging
-                if group.machine.domain.divided_at == group.machine.applied_slot and (
-                    staging.commits or staging.stages
-                ):
+                if group.machine.domain.divided_at == group.machine.applied_slot:
                     group.own.go_on()
                 for name, commit in list(staging.commits.items()):
                     since[name] = self._since.get(name, now)
