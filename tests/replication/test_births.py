@@ -210,7 +210,8 @@ async def test_a_flusher_that_may_not_flush_lets_others_run(clock):
 
 @virtual_time
 async def test_a_shard_is_not_begun_by_a_parent_that_has_lost_its_state(clock):
-    node = await has_split(clock)
+    node = await OneNode.started(clock)
+    await ends_with_a_split(node)
     node.child.group.applier.lose()
     node.parent.group.applier.lose()
     await node.replicas._births.begin(node.parent)

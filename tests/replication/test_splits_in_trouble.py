@@ -49,15 +49,19 @@ class Files(Disk):
         return self.runners[name]
 
 
+async def started_on_files(clock, directory):
+    disk = Files(directory)
+    open_log(CONFIG, cluster_id(FORMED.members), disk, must_exist=False).close()
+    return await OneNode.started(clock, disk)
+
+
 def test_a_snapshot_that_is_on_its_way_does_not_spoil_the_copy(tmp_path):
     @virtual_time
     async def check(clock):
-        disk = Files(tmp_path)
-        open_log(CONFIG, cluster_id(FORMED.members), disk, must_exist=False).close()
-        node = await OneNode.started(clock, disk)
+        node = await started_on_files(clock, tmp_path)
         for number in range(200):
             await node.call(put(b"z%03d" % number, bytes(200)))
-        storing, copying = disk.runners["store"].gate, disk.runners["snapshot"].gate
+        storing, copying = node.disk.runners["store"].gate, node.copying.gate
         storing.clear()  # the flush of the split takes its time, and the new shard is open without state:
         node.parent.group.own.split(NEW, b"m")
         await node.until(lambda: NEW in node.replicas.hosted)
@@ -84,16 +88,14 @@ def test_a_snapshot_that_is_on_its_way_does_not_spoil_the_copy(tmp_path):
 def test_a_node_that_is_stopped_before_the_copy_is_done_has_all_keys_when_it_comes_back(tmp_path):
     @virtual_time
     async def check(clock):
-        disk = Files(tmp_path)
-        open_log(CONFIG, cluster_id(FORMED.members), disk, must_exist=False).close()
-        node = await OneNode.started(clock, disk)
+        node = await started_on_files(clock, tmp_path)
         await node.call(put(b"y", b"before"))
         node.copying.gate.clear()
         await node.split()
         await node.call(put(b"z", b"after"))
         await node.kill()
         await node.replicas.close()
-        node = await OneNode.started(clock, disk)
+        node = await OneNode.started(clock, node.disk)
         assert [(await node.call(get(key))).get.kv.value for key in (b"y", b"z")] == [b"before", b"after"]
         await node.kill()
 
