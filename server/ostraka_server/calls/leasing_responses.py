@@ -26,7 +26,8 @@ _NUMBERS = {
 
 
 def fill_numbers(reply: Reply, kind: str, request: Any, numbers: Sequence[int]) -> ResponseHeader:
-    """What a command answers, by its kind. Gives the header, which is yet to be filled in."""
+    """What a command answers, by its kind. Gives the header, which is yet to be filled in. Raises KeyError for
+    a kind that answers no numbers."""
     if kind == "renew":
         reply.renew.remaining_ms.extend(numbers[: len(request.leases)])
         reply.renew.shards.extend(numbers[len(request.leases) :])

@@ -11,7 +11,7 @@ Rule 5. A replica that has a store of its own is left as it is, however often th
 Rule 6. The parent's store keeps the new shard's rows until it has gone beyond the split. After a restart there, the
 shard is begun from it again if its own store is lost.
 
-Left out, each of them loses or repeats writes in some order of events: `tests/simulation/mutants` has them as bugs.
+Left out, each of them loses or repeats writes in some order of events: `tests/simulation/mutants` has some as bugs.
 """
 
 from __future__ import annotations
