@@ -319,6 +319,20 @@ async def test_deadlines_of_waiting_calls_are_kept(clock: VirtualClock) -> None:
 
 
 @virtual_time
+async def test_deadlines_are_kept_while_calls_come_and_go_in_another_group(clock):
+    turner = Turner(clock, new_group(number=1), new_group(number=2))
+    await turner.lead()
+    write = Asked(put(), deadline=clock.now() + 0.1)
+    turner.group.submit(write)
+    while clock.now() < write.deadline + 2 * EXPIRY_STEP_S:
+        turner.driver.mind(2)
+        turner.driver.wake(2)
+        await clock.sleep(EXPIRY_STEP_S / 5)
+    assert write.error.detail.reason == Reason.DEADLINE
+    await turner.stop()
+
+
+@virtual_time
 async def test_news_are_told_in_the_turn_that_brought_them(clock: VirtualClock) -> None:
     turner = Turner(clock)
     await turner.lead()

@@ -128,9 +128,10 @@ class Driver:
         """Calls wait in a group, whose deadlines may pass before its next turn."""
         if group in self._schedule.postponed:
             self.wake(group)
+        if not (self._schedule.waiting or self._schedule.awake):  # the node's only calls, and they have just come
+            self._expire_at = self._clock.now() + EXPIRY_STEP_S
         if group not in self._schedule.waiting:
             self._schedule.waiting[group] = None
-            self._expire_at = max(self._expire_at, self._clock.now() + EXPIRY_STEP_S)  # none has just passed
             self._schedule.note_deadlines(self._groups[group])
             self._bell.ring()
 
