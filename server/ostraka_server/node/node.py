@@ -76,6 +76,7 @@ class Node:
         """To the other nodes, as clients reach them."""
         self._surroundings = surroundings
         self._stop = asyncio.Event()
+        self._failed = asyncio.Event()
         self._failure: BaseException | None = None
         addresses = {member.node: str(member.client_address) for member in config.members}
         self.forwarder = Forwarder(clients, addresses, clock)
@@ -166,7 +167,8 @@ class Node:
             await self._until_stopped(asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))
             if not any(task.done() for task in tasks) and self._failure is None:
                 ports.retire()
-                await replicas.retire()
+                tasks += map(asyncio.create_task, (replicas.retire(), self._failed.wait()))
+                await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
             for task in tasks:
                 task.cancel()
@@ -178,6 +180,7 @@ class Node:
 
     def _fail(self, error: Exception) -> None:
         self._failure = self._failure or error
+        self._failed.set()
         self._stop.set()
 
     async def _until_stopped(self, other: Awaitable[object]) -> None:

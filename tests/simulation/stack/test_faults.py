@@ -183,6 +183,27 @@ def test_a_disk_that_fails_ends_its_node_and_loses_nothing() -> None:
     run(scenario, seed=12)
 
 
+@pytest.mark.parametrize("by_its_disk", [False, True])
+def test_a_node_that_fails_while_it_stops_ends_at_once(by_its_disk):
+    async def scenario(cluster):
+        leader = cluster.must_lead
+        for other in cluster.nodes:  # so that nobody takes over
+            if other is not leader:
+                other.kill()
+        node = leader.up.node
+        node.stop()
+        await cluster.sleep(0.01)
+        if by_its_disk:
+            leader.disk.log.fail(1, OSError("I/O error"))
+            leader.up.replicas.driver.truncate(FIRST_SHARD, 1)
+        else:
+            node._fail(OSError("it must not go on"))
+        await cluster.until(lambda: leader.life is None, 0.2)
+        assert leader.ended_by is not None
+
+    run(scenario, seed=12)
+
+
 def test_clients_that_give_up_leave_nothing_behind() -> None:
     async def scenario(cluster: Cluster) -> None:
         for node in cluster.nodes:
