@@ -98,6 +98,11 @@ class Host:
             for number, group in replicas.groups.items()
         )
 
+    @property
+    def repaired(self) -> bool:
+        """Whether it is `whole`, and has lost no entry that is yet to be decided either."""
+        return self.whole and not any(map(self.up.replicas.log.unreadable, self.up.replicas.groups))
+
     def has_seen(self, node: str) -> int:
         """How far it has seen the log of `node`, while it serves."""
         return self.up.node.handshake._rollback_guard.seen.get(node, 0)

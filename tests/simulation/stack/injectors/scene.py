@@ -167,7 +167,7 @@ class Scene:
         """Whether the budget has room for damage to what is durable there."""
         if len(self.hosts) < 3 or self.suspects or self.cluster.watch.doubtful:
             return False
-        return host.serves and (self.damaged is None or self.damaged.whole)
+        return host.serves and (self.damaged is None or self.damaged.repaired)
 
     def doubts(self, host: Host) -> None:
         """The host, which is up, is about to forget something. It ends soon, once the others have seen how far its log
