@@ -49,8 +49,8 @@ class Scan(AsyncIterator[KeyValue]):
         self._undelivered: RangeResponse | None = None  # read, but its caller was cancelled before it was returned
         self._unread: deque[KeyValue] = deque()
         self.revision = 0
-        """The revision that all pages show; 0 before the first page. Where the keys are in several shards, that of one
-        of them: `position` has all."""
+        """The revision that all pages show; 0 before the first page. Where the keys are in several shards, the highest
+        of theirs: `position` has all."""
         self.position: Position | None = None
         """The same of every shard that has keys of the range, to read them as they were again; None before the first
         page."""
@@ -97,8 +97,8 @@ class Scan(AsyncIterator[KeyValue]):
         self._left -= len(answer.kvs)
         if answer.more and not answer.kvs:
             raise ServerFault("a page of a range holds no keys, yet announces more")
-        self.revision = answer.read_revision
         if self.position is None:
+            self.revision = max((part.revision for part in answer.position.parts), default=answer.read_revision)
             if answer.HasField("position"):
                 self.position = Position(answer.position)
                 request.position.CopyFrom(answer.position)

@@ -128,7 +128,7 @@ class Client(Administration, Named):
         named, by_address = with_weights(balancer, weights)
         rng = random.Random() if _random is None else _random
         nodes = Nodes(seeds, policy(named, rng, zone), rng, weights=by_address, zone=zone, stays_in_zone=stay_in_zone)
-        clock = BootClock() if _clock is None else _clock
+        clock = self._clock = BootClock() if _clock is None else _clock
         transport = _grpc(tls_of(endpoints, ca, cert, key)) if _transport is None else _transport
         self._caller = Caller(Router(nodes, rng), transport, clock, hedge=hedge)
         # Not `rng`: in a process that was forked before the first call it would draw the same ids.
@@ -291,8 +291,8 @@ class Client(Administration, Named):
         """The keys of [start, end), or all keys with `prefix`; at most `limit`. The options of `get` apply.
 
         Keys are read in pages of `page_size` while you iterate, each page with its own deadline. All pages show one
-        revision, the scan's `revision`, whatever is written meanwhile. A scan that takes longer than the servers keep
-        history raises Compacted.
+        revision of each shard, the scan's `position`, whatever is written meanwhile. A scan that takes longer than the
+        servers keep history raises Compacted.
 
         `mod_revisions`, `create_revisions`: only keys last put, or created, between these two revisions, inclusive;
         None is no bound. `descending`: last key first. `sort_by` another field: the servers sort the whole range, and
@@ -393,9 +393,10 @@ class Client(Administration, Named):
         was made around then may show in part."""
         request = kv_pb2.RangeRequest(key=SMALLEST_KEY, range_end=END_OF_KEYS, count_only=True, without_count=True)
         ReadOptions(at=at).put_into(request)
-        answer = await self._range(request, self._seconds(timeout))
+        seconds, began = self._seconds(timeout), self._clock.now()
+        answer = await self._range(request, seconds)
         if answer.HasField("position") and at is None:
-            answer = await self._at_one_moment(request, self._seconds(timeout)) or answer
+            answer = await self._at_one_moment(request, began + seconds - self._clock.now()) or answer
         if answer.HasField("position"):
             return Position(answer.position)
         return Position.at(answer.read_revision, SMALLEST_KEY, b"")

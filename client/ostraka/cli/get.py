@@ -45,7 +45,7 @@ def get(
     """Print the value of KEY, as it is or as it was.
 
     The bytes as they are, and a newline. Where there is no such key: silence and exit code 1. With --range-end or
-    --prefix: a table of many keys, as `ostraka range` prints it, all as of one moment. A terminal shows escapes, such
+    --prefix: a table of many keys, as `ostraka range` prints it. A terminal shows escapes, such
     as \\x1b, for characters that it would obey.
 
     \b

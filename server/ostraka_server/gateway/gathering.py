@@ -5,7 +5,8 @@ all shards at one instant.
 Rule 2. The answer tells at which revision each part was read. Who asks for this position reads the same again, page by
 page, from any node.
 Rule 3. Revisions of different shards have nothing to do with each other, but for the past that they share. A request
-that would have to compare them is refused."""
+that would have to compare them is refused.
+Rule 4. Who goes on with an answer's bare `read_revision` reads the same state or is refused (`_revision_of_rest`)."""
 
 from __future__ import annotations
 
@@ -121,6 +122,7 @@ class Gathering:
             await self._look(call, parts, reply.range)
         if not request.count_only:
             await self._read(call, parts, reply.range)
+            reply.range.read_revision = _revision_of_rest(request, parts, reply.range)
         return reply
 
     async def _look(self, call: Call, parts: Sequence[RangeRequest], response: RangeResponse) -> None:
@@ -136,8 +138,7 @@ class Gathering:
             part.at_unix_ms = part.max_staleness_ms = part.min_revision = 0
 
     async def _read(self, call: Call, parts: Sequence[RangeRequest], response: RangeResponse) -> None:
-        """One part after the other, in the order of keys, as far as there is room. `read_revision` is that of the last
-        one: who goes on with it, and names no position, goes on there."""
+        """One part after the other, in the order of keys, as far as there is room."""
         limit, size = call.request.limit, 0
         for part in reversed(parts) if call.request.sort_order == DESCENDING else parts:
             is_full = len(response.kvs) == limit > 0 or size > self._bytes_max // 2
@@ -153,7 +154,7 @@ class Gathering:
                 return
             size += sum(MESSAGE_BYTES + len(kv.key) + len(kv.value) for kv in found.kvs)
             response.kvs.extend(found.kvs)
-            response.more, response.read_revision = found.more, found.read_revision
+            response.more = found.more
             if found.more:
                 return
 
@@ -223,6 +224,16 @@ def names_position(call: Call) -> bool:
     return call.kind == "range" and call.request.HasField("position")
 
 
+def _revision_of_rest(request: RangeRequest, parts: Sequence[RangeRequest], page: RangeResponse) -> int:
+    """The highest of the parts that follow on a page, else of all. Where they differ, it is beyond their common past:
+    a lower one would be taken for that, and give keys as they were before a split."""
+    if page.more and request.sort_order == DESCENDING:
+        parts = [part for part in parts if part.key < page.kvs[-1].key] or parts
+    elif page.more:
+        parts = parts[bisect_right(parts, page.kvs[-1].key + b"\0", key=lambda part: part.key) - 1 :]
+    return max(part.revision for part in parts)
+
+
 def _problem_of(request: RangeRequest, shards: Sequence[Shard]) -> str:
     """Why they cannot answer together."""
     common = min((shard.revision for shard in shards[1:]), default=0)
@@ -247,7 +258,10 @@ def _problem_of(request: RangeRequest, shards: Sequence[Shard]) -> str:
                 "as an earlier answer tells it, or ask each by itself"
             )
     if compares_revisions(request) and not _is_of_one_past(request, common):
-        return "their revisions cannot be compared: neither filter nor sort by them, or ask each by itself"
+        return (
+            "their revisions cannot be compared: neither filter nor sort by them, name a revision or position from "
+            "before they were split, or ask each by itself"
+        )
     return ""
 
 

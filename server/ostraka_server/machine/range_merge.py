@@ -32,7 +32,7 @@ def tell_position(
     """At which revision each part was read, how old that may be, and how many keys they have."""
     whole.header.CopyFrom(found[0].header)
     whole.staleness_ms = max(each.staleness_ms for each in found)
-    whole.read_revision = found[0].read_revision
+    whole.read_revision = max(each.read_revision for each in found)
     whole.count = sum(each.count for each in found)
     whole.position.end = span(request.key, request.range_end)[1] or b""
     for part, each in zip(parts, found, strict=True):

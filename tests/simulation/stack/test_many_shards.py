@@ -12,6 +12,7 @@ import pytest
 from ostraka._caller import Caller
 from ostraka.errors import Compacted, InvalidRequest, OstrakaError, OutcomeUnknown, TooLarge
 from ostraka.txn import Put
+from ostraka.v1.kv_pb2 import DESCENDING, RangeRequest
 from ostraka_server.config import Split
 from tests.simulation.stack import cluster as clusters
 from tests.simulation.stack.cluster import Cluster, run
@@ -253,5 +254,40 @@ def test_a_lease_that_is_revoked_while_its_shards_are_guessed_is_let_go(first_is
             await lease.revoke()
         await cluster.sleep(30)
         assert (lost, await other.count()) == ([], 0)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("descending", [False, True])
+@pytest.mark.parametrize("written", ["a", "m"])
+@pytest.mark.parametrize("limit", [1, 2, 3])
+def test_who_pages_by_the_bare_revision_reads_the_present_or_is_refused(limit, written, descending):
+    """As the SDK of a54daa1 does. One shard is still at the revision of the split."""
+
+    async def scenario(cluster):
+        client, now = cluster.client(), dict.fromkeys((b"a", b"b", b"m", b"n"), b"old")
+        for key, value in now.items():
+            await client.put(key, value)
+        await client.split("m")
+        for key in (written.encode(), bytes([ord(written) + 1])):
+            await client.put(key, b"new")
+            now[key] = b"new"
+        request = RangeRequest(key=b"a", range_end=b"z", limit=limit, sort_order=DESCENDING if descending else 0)
+        first = await client._range(request, 5.0)
+        if descending:
+            request.range_end = first.kvs[-1].key
+        else:
+            request.key = first.kvs[-1].key + b"\0"
+        request.revision, request.limit = first.read_revision, 0
+        if limit > 2 or (descending and limit == 2):  # the rest is in one shard
+            rest = await client._range(request, 5.0)
+            assert {kv.key: kv.value for kv in (*first.kvs, *rest.kvs)} == now
+        else:
+            with pytest.raises(InvalidRequest, match="name a position"):
+                await client._range(request, 5.0)
+        scan = client.range(page_size=limit, descending=descending)
+        await keys_of(scan)
+        with pytest.raises(InvalidRequest, match="name a position"):
+            await keys_of(client.range(revision=scan.revision))
 
     run(scenario)
