@@ -76,3 +76,11 @@ def test_a_write_that_was_proposed_behind_a_split_goes_to_the_new_shard(command)
     script.accept()
     assert own.reply.HasField("put")
     assert (script.rerouted, theirs.replies) == ([theirs], [])
+
+
+def test_a_leader_raises_the_level_again_once_all_know_a_higher_one():
+    script = leading(Level.SHARDS)
+    assert not script.group.own.raise_level(Level.SHARDS)
+    assert script.group.own.raise_level(Level.TRANSACTIONS)
+    script.accept()
+    assert script.group.machine.level == Level.TRANSACTIONS

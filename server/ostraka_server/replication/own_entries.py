@@ -32,7 +32,7 @@ class OwnEntries:
         self._now = now
         self._wall = wall
         self._wake = wake
-        self._raised_in = NO_BALLOT
+        self._raised = NO_BALLOT, 0
 
     def propose(
         self, now: float, time_ms: int, commands: Sequence[Command], level: int = 0, split: Split | None = None
@@ -48,9 +48,9 @@ class OwnEntries:
     def raise_level(self, level: int) -> bool:
         """Propose that the group has this feature level, once a ballot: whoever leads next does it again. Whether that
         was done."""
-        if not self._replica.has_room or self._raised_in == self._replica.ballot:
+        if not self._replica.has_room or self._raised == (self._replica.ballot, level):
             return False
-        self._raised_in = self._replica.ballot
+        self._raised = self._replica.ballot, level
         self.propose(self._now(), 0, (), level)
         self._wake()
         return True
