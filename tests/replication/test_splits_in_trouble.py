@@ -186,3 +186,26 @@ async def test_leaders_at_rest_take_no_turn(clock):
         rest.sent = []
     assert rest.turned == []
     await rest.turner.stop()
+
+
+def test_damage_on_the_way_to_the_middle_costs_the_store_and_not_the_node(tmp_path):
+    @virtual_time
+    async def check(clock):
+        node = await started_on_files(clock, tmp_path)
+        for number in range(300):
+            await node.call(put(b"z%03d" % number, bytes(200)))
+        await node.parent.flusher.flush()
+        node.parent.store.checkpoint()
+        path = tmp_path / f"group-{FIRST_GROUP}.db"
+        with path.open("r+b") as file:
+            file.seek(file.read().find(b"z100") // 4096 * 4096)
+            file.write(b"\xee" * 4096)
+        node.parent.store._reader.execute("PRAGMA shrink_memory")
+        splitter = Splitter(CONFIG, clock)
+        splitter._hosted = node.replicas.hosted
+        refusal = await splitter.split(FIRST_GROUP, None, clock.now() + 5)
+        assert refusal.error.detail.surely_not_done
+        assert node.parent.group.lost
+        await node.kill()
+
+    check()

@@ -9,7 +9,6 @@ import asyncio
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from functools import partial
 
 from ostraka.clock import Clock, next_turn
 from ostraka.v1.exchange_pb2 import Reply
@@ -19,8 +18,10 @@ from ostraka_server.gateway.layout import SHARDS_MAX, SYSTEM_GROUP
 from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import Domain
+from ostraka_server.replication.group import Group
 from ostraka_server.replication.handover import within
 from ostraka_server.replication.hosted_group import HostedGroup
+from ostraka_server.store import DamagedStore
 
 LOOK_S = 2.0
 """A leader looks this often whether one of its shards is to be split."""
@@ -110,6 +111,8 @@ class Splitter:
 
     def _refuse(self, hosted: HostedGroup, at: bytes | None) -> Reply | None:
         group = hosted.group
+        if group.lost:
+            return refusals.no_leader(group.shard)
         if group.machine.level < Level.SHARDS:
             return refusals.needs_upgrade("a split", Level.SHARDS)
         if at is not None and not group.machine.domain.has(at):
@@ -148,18 +151,28 @@ class Splitter:
             await self._clock.sleep(POLL_S)
 
     async def _middle(self, hosted: HostedGroup) -> bytes | None:
-        """A key with about as many keys before it as behind it."""
+        """A key with about as many keys before it as behind it; None also where the store is lost."""
         await self._flushed(hosted)
-        machine, domain = hosted.group.machine, hosted.group.machine.domain
-        milestone = partial(machine.rows.milestone, end=domain.end or None)
-        marks = [domain.start]
-        while (mark := milestone(marks[-1], keys=STRIDE)) is not None:
-            marks.append(mark)
-            await next_turn()
-        if len(marks) > 2:
-            return marks[len(marks) // 2]
-        keys = machine.rows.count(domain.start, domain.end or None)
-        return milestone(domain.start, keys=keys // 2) if keys > 1 else None
+        try:
+            return await _middle_of(hosted.group)
+        except DamagedStore as damage:
+            hosted.group.applier.damaged(damage)
+            return None
+
+
+async def _middle_of(group: Group) -> bytes | None:
+    """Raises DamagedStore. Between two strides the group may get another machine."""
+    start, end = group.machine.domain.start, group.machine.domain.end or None
+    marks = [start]
+    while not group.lost and (mark := group.machine.rows.milestone(marks[-1], end=end, keys=STRIDE)) is not None:
+        marks.append(mark)
+        await next_turn()
+    if group.lost:
+        return None
+    if len(marks) > 2:
+        return marks[len(marks) // 2]
+    keys = group.machine.rows.count(start, end)
+    return group.machine.rows.milestone(start, end=end, keys=keys // 2) if keys > 1 else None
 
 
 def _begins_with(domain: Domain, key: bytes) -> bool:
