@@ -12,6 +12,7 @@ from typing import TypeVar
 from ostraka_server.replication.snapshots.messages import SnapshotMessage
 from ostraka_server.replication.snapshots.sink import Delivery, SnapshotSink
 from ostraka_server.runner import Runner
+from ostraka_server.storage.disk_reserve import DiskReserve
 from ostraka_server.store import FileFactory, Image, Owner
 from ostraka_server.values import ReplicaId
 from tests.client.virtual_time import VirtualClock, turns
@@ -46,21 +47,29 @@ async def _install(image: Image, slot: int) -> bool:
     raise AssertionError("there is nothing to install")
 
 
+def with_room(clock, size):
+    """A disk that has so many bytes to spare."""
+    space = DiskReserve(Path("/data"), 0, InlineRunner(), clock, lambda: size)
+    space.free_bytes = size
+    return space
+
+
 async def answers(
     clock: VirtualClock,
     *messages: Delivery,
     runner: Runner | None = None,
-    has_room: Callable[[int], bool] = lambda size: True,
+    space: DiskReserve | None = None,
 ) -> list[SnapshotMessage]:
     """What the sink of replica 1 says when replica 2 sends it these. Raises what the sink ends with."""
     said: list[SnapshotMessage] = []
+    space = space or with_room(clock, 1 << 62)
     with TemporaryDirectory() as directory:
         store, owner = FileFactory(Path(directory) / "group-1.db"), Owner("c", "n1", 1)
 
         def send(to: ReplicaId, message: SnapshotMessage) -> None:
             said.append(message)
 
-        sink = SnapshotSink(new_group(), store, owner, runner or InlineRunner(), clock, send, _install, has_room)
+        sink = SnapshotSink(new_group(), store, owner, runner or InlineRunner(), clock, send, _install, space)
         running = asyncio.create_task(sink.run())
         for message in messages:
             sink.take(2, message)

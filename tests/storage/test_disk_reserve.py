@@ -114,3 +114,17 @@ async def test_a_node_that_does_not_lead_passes_writes_on(clock: VirtualClock) -
     entrance.refusal = refusals.disk_low("/data", 1, 2)
     assert entrance.submit(put()) == []
     assert len(entrance.forwarder.forwarded) == 1
+
+
+@virtual_time
+async def test_what_is_set_aside_counts_until_a_look_has_seen_it(clock):
+    disk = Disk(2000)
+    reserve = reserve_on(disk, clock)
+    await reserve.check()
+    with reserve.set_aside(600):
+        await reserve.check()
+        assert (reserve.has_room(400), reserve.has_room(401)) == (True, False)
+    assert not reserve.has_room(401)
+    disk.free = 1500
+    await reserve.check()
+    assert (reserve.has_room(500), reserve.has_room(501)) == (True, False)

@@ -160,14 +160,14 @@ class Node:
             self.handshake.run(),
             self.upgrade.run(replicas.groups),
             self.splitter.run(replicas.hosted, replicas.publisher.next_number),
-            self.spreader.run(replicas.groups, lambda: replicas.reserve.refusal is not None),
+            self.spreader.run(replicas.groups, replicas.lacks_space),
         )
-        tasks = [asyncio.create_task(each) for each in work]
+        tasks: list[asyncio.Task[object]] = [asyncio.create_task(each) for each in work]
         try:
             await self._until_stopped(asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))
             if not any(task.done() for task in tasks) and self._failure is None:
                 ports.retire()
-                tasks += map(asyncio.create_task, (replicas.retire(), self._failed.wait()))
+                tasks += asyncio.create_task(replicas.retire()), asyncio.create_task(self._failed.wait())
                 await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
             for task in tasks:

@@ -78,7 +78,7 @@ class Replicas:
             unflushed=Unflushed(
                 lambda: len(self.groups), lambda: [each.machine.unflushed_bytes for each in self.groups.values()]
             ),
-            has_room=self.reserve.has_room,
+            space=self.reserve,
             others=self,
         )
         self.hosted: dict[int, HostedGroup] = {}
@@ -96,6 +96,10 @@ class Replicas:
     def groups(self) -> Mapping[int, Group]:
         """By number."""
         return self.driver.groups
+
+    def lacks_space(self) -> bool:
+        """Whether writes would be refused here, or come to a halt."""
+        return self.reserve.refusal is not None or bool(self._births.uncopied)
 
     async def open(self) -> None:
         """Open every group. Raises StoreError for what the disk holds."""

@@ -4,8 +4,8 @@ Each node decides for itself, from what its replicas know. So that a node which 
 shard down in turn, a shard is handed over once in a while only. The one that was led here for longest goes first: a
 newer one may have been put here by hand.
 
-The other node is asked first. It declines while it would refuse writes, and after a shard was taken from it by hand.
-A node that refuses writes offers all that it leads, however it came by it. With one shard nothing is offered.
+The other node is asked first. It declines while it lacks disk space, and after a shard was taken from it by hand.
+A node that lacks space offers all that it leads, however it came by it. With one shard nothing is offered.
 
 A node that is far behind with its work has others lead all of its groups. No election would do that: its heartbeats are
 late, but none is missing. Where that does not help, as when all nodes are behind, it does so ever less often.
@@ -64,21 +64,21 @@ class Spreader:
         """When each other node did."""
         self._taken_at = -inf
         self._is_drained = False
-        self._refuses_writes: Callable[[], bool] = lambda: False
+        self._lacks_space: Callable[[], bool] = lambda: False
 
     @property
     def declines_shards(self) -> bool:
         """Whether other nodes are to hand this one none of their own accord."""
         until = self._taken_at + (DRAINED_S if self._is_drained else REST_S)
-        return self._refuses_writes() or self._clock.now() < until
+        return self._lacks_space() or self._clock.now() < until
 
     def drain(self) -> None:
         """A shard was taken from this node by hand."""
         self._taken_at, self._is_drained = self._clock.now(), True
 
-    async def run(self, groups: Mapping[int, Group], refuses_writes: Callable[[], bool]) -> None:
+    async def run(self, groups: Mapping[int, Group], lacks_space: Callable[[], bool]) -> None:
         """Hand over what is to be, for ever."""
-        self._refuses_writes = refuses_writes
+        self._lacks_space = lacks_space
         while True:
             due = self._clock.now() + LOOK_S
             await self._clock.sleep(LOOK_S)
@@ -128,7 +128,7 @@ class Spreader:
         led = Counter(group.leader_node for group in shards)
         now = self._clock.now()
         declined = {node for node, at in self._declined.items() if now < at + DECLINED_S}
-        is_full, own = self._refuses_writes(), sorted(self._led_since, key=self._led_since.__getitem__)
+        is_full, own = self._lacks_space(), sorted(self._led_since, key=self._led_since.__getitem__)
         for group in [*own, system] if is_full else own:
             lead = group.replica.leadership
             if lead is None or not lead.serving or (now < self._moved.get(group.id, -inf) + REST_S and not is_full):

@@ -46,6 +46,9 @@ class Births:
         """`host` opens the replica of a shard, if that is not there yet (rule 1)."""
         self._host = host
         self._clock = clock
+        self.uncopied: set[HostedGroup] = set()
+        """New shards whose copy has failed, mostly for want of space. Neither they nor their parents are flushed, so
+        both stop applying sooner or later: this node had better not lead."""
 
     async def begin(self, parent: HostedGroup) -> None:
         """The parent's replica stands behind a split."""
@@ -62,6 +65,7 @@ class Births:
                     except DamagedStore as damage:
                         for hosted in (parent, child):
                             hosted.group.applier.damaged(damage)
+                    self.uncopied.discard(child)
         parent.flusher.hurry()  # then the new shard's rows may go (rule 6)
 
     async def stand(self, parent: HostedGroup, birth: Birth) -> None:
@@ -90,4 +94,5 @@ class Births:
                 raise
             except (StoreError, OSError) as error:
                 log.warning("no store yet", extra=fields(group=child.group.id, why=str(error)))
+                self.uncopied.add(child)
             await self._clock.sleep(AGAIN_S)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from random import Random
 from typing import Protocol
@@ -28,6 +28,7 @@ from ostraka_server.replication.snapshots.installer import Installer
 from ostraka_server.replication.snapshots.messages import Chunk, OfferSnapshot, SnapshotMessage
 from ostraka_server.replication.snapshots.sink import SnapshotSink
 from ostraka_server.replication.snapshots.source import SnapshotSource
+from ostraka_server.replication.space import Space
 from ostraka_server.replication.unflushed import Unflushed
 from ostraka_server.runner import Runner
 from ostraka_server.store import (
@@ -73,8 +74,7 @@ class NodeParts:
     snapshot_runner: Runner
     caches: Caches
     unflushed: Unflushed
-    has_room: Callable[[int], bool]
-    """Whether the disk has so many bytes to spare for a snapshot."""
+    space: Space
     others: Others
 
 
@@ -113,7 +113,7 @@ class HostedGroup:
         self._owner = _owner(descriptor, node)
         self.store = self._open_store()
         self.group = self._open_group(self._machine_over(self.store))
-        self.source = SnapshotSource(self.group.applier, factory, node.snapshot_runner, clock, self.send, node.has_room)
+        self.source = SnapshotSource(self.group.applier, factory, node.snapshot_runner, clock, self.send, node.space)
         retention = Retention(
             descriptor.group,
             node.log,
@@ -143,7 +143,7 @@ class HostedGroup:
             clock,
         )
         self.sink = SnapshotSink(
-            self.group, factory, self._owner, node.snapshot_runner, clock, self.send, self._install, node.has_room
+            self.group, factory, self._owner, node.snapshot_runner, clock, self.send, self._install, node.space
         )
         self.reclaimer = Reclaimer(self.group.applier, self.flusher, node.store_runner, clock)
         self._compactor = Compactor(self.group, config.history, clock, node.wall) if compacts else None
@@ -199,7 +199,7 @@ class HostedGroup:
     @property
     def has_room_to_split(self) -> bool:
         """Whether the disk has room for another store like its own, which a new shard begins with."""
-        return self._node.has_room(self._factory.size)
+        return self._node.space.has_room(self._factory.size)
 
     # For a shard that was just split off
 
@@ -211,10 +211,11 @@ class HostedGroup:
 
     async def settle(self, parent: HostedGroup) -> None:
         """Have a store of its own. Raises StoreError, OSError."""
-        if not self._node.has_room(size := parent._factory.size):
+        if not self._node.space.has_room(size := parent._factory.size):
             raise StoreError(f"its {size} bytes would take of the disk's reserve: give space")
         number, image = parent.group.id, self._factory.begin()
-        await self._node.snapshot_runner.run(lambda: begin_with(parent._factory, number, image, self._owner))
+        with self._node.space.set_aside(size):
+            await self._node.snapshot_runner.run(lambda: begin_with(parent._factory, number, image, self._owner))
         await self._installer.settle(image)
         self.group.applier.borrows = False
 
@@ -225,7 +226,11 @@ class HostedGroup:
 
     async def _install(self, image: Image, slot: int) -> bool:
         """As `Installer.install`, once that loses nothing (`births.py`)."""
-        records = await self._node.snapshot_runner.run(lambda: records_in(image))
+        try:
+            records = await self._node.snapshot_runner.run(lambda: records_in(image))
+        except StoreError as error:
+            log.warning("snapshot not received", extra=fields(group=self.group.id, why=str(error)))
+            return False
         await self._node.others.await_stores(births_in(records, self._descriptor.group))
         installed = await self._installer.install(image, slot)
         self._node.others.refresh()

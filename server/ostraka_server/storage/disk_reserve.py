@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from ostraka.clock import Clock
@@ -46,10 +47,22 @@ class DiskReserve:
         """The answer to writes; None while there is space."""
         self.free_bytes = 0
         """When it was last looked at."""
+        self._writing = self._written = 0
+        """Bytes that are set aside, and those that were since that look."""
 
     def has_room(self, size: int) -> bool:
-        """Whether so many bytes can be written without living off the reserve, when it was last looked at."""
-        return self.free_bytes - size >= self.needed_bytes
+        """Whether so many bytes can be written without living off the reserve, beside all that is set aside."""
+        return self.free_bytes - self._writing - self._written - size >= self.needed_bytes
+
+    @contextmanager
+    def set_aside(self, size: int) -> Iterator[None]:
+        """So many bytes count as taken while this is entered, and until a look at the disk has seen them."""
+        self._writing += size
+        try:
+            yield
+        finally:
+            self._writing -= size
+            self._written += size
 
     async def run(self) -> None:
         """Look at the disk for ever."""
@@ -63,11 +76,13 @@ class DiskReserve:
 
     async def check(self) -> None:
         """Look at the disk now. Where it cannot be asked, what was last known counts."""
+        written = self._written
         try:
             self.free_bytes = await self._runner.run(self._free)
         except OSError as error:
             log.warning("disk not asked", extra=fields(directory=str(self._directory), why=str(error)))
             return
+        self._written -= written
         was_low, is_low = self.refusal is not None, self.free_bytes < self.needed_bytes
         self.refusal = None
         if is_low:

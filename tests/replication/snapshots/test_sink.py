@@ -5,6 +5,7 @@ The rest is seen in the simulated cluster.
 
 from __future__ import annotations
 
+import asyncio
 from hashlib import sha256
 from logging import WARNING
 
@@ -17,11 +18,11 @@ from ostraka_server.replication.snapshots.messages import (
     SnapshotMessage,
     WantSnapshot,
 )
-from ostraka_server.replication.snapshots.sink import ASK_INTERVAL_S, MESSAGES_MAX, SnapshotSink
+from ostraka_server.replication.snapshots.sink import ABANDONED_S, ASK_INTERVAL_S, MESSAGES_MAX, SnapshotSink
 from ostraka_server.store import Image, MemoryFactory, Owner
 from ostraka_server.values import NO_BALLOT, ReplicaId
 from tests.client.virtual_time import VirtualClock, virtual_time
-from tests.replication.receiving import FailingRunner, InlineRunner, answers
+from tests.replication.receiving import FailingRunner, InlineRunner, answers, with_room
 from tests.replication.script import new_group
 
 
@@ -80,7 +81,7 @@ def test_what_would_take_of_the_disks_reserve_is_not_begun_and_told_once(caplog:
     @virtual_time
     async def receive(clock: VirtualClock) -> None:
         small, large = offer(b"small", 999), offer(b"large", 1000)
-        said = await answers(clock, large, large, small, has_room=lambda size: size < 1000)
+        said = await answers(clock, large, large, small, space=with_room(clock, 999))
         assert said == [RequestChunk(NO_BALLOT, small.digest, 0)]
 
     receive()
@@ -99,7 +100,7 @@ async def test_a_replica_without_its_store_goes_on_asking_whatever_else_arrives(
     def send(to: ReplicaId, message: SnapshotMessage) -> None:
         asked.append((to, message))
 
-    sink = SnapshotSink(group, MemoryFactory(), owner, InlineRunner(), clock, send, _never, lambda size: True)
+    sink = SnapshotSink(group, MemoryFactory(), owner, InlineRunner(), clock, send, _never, with_room(clock, 0))
     sink.ask()
     assert asked == [], "its store is sound"
     group.applier.lose()
@@ -112,3 +113,16 @@ async def test_a_replica_without_its_store_goes_on_asking_whatever_else_arrives(
     group.applier.lost = False
     await clock.sleep(2 * ASK_INTERVAL_S)
     assert len(asked) == 3
+
+
+@virtual_time
+async def test_a_transfer_of_which_nothing_is_heard_gives_its_room_back(clock):
+    space, owner = with_room(clock, 1000), Owner("c", "n1", 1)
+    sink = SnapshotSink(new_group(), MemoryFactory(), owner, InlineRunner(), clock, lambda *_: None, _never, space)
+    running = asyncio.gather(sink.run(), space.run())
+    sink.take(2, offer(b"", 600))
+    await clock.sleep(ABANDONED_S - 1)
+    assert not space.has_room(600)
+    await clock.sleep(2)
+    assert space.has_room(1000)
+    running.cancel()

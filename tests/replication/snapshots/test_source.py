@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 from ostraka_server.replication.snapshots.messages import (
     Chunk,
@@ -32,14 +32,17 @@ class Source:
         self.factory, self.spare = MemoryFactory(), spare
         Store.open(self.factory, Owner("c", "n1", 1)).write(some_delta(3))
         self._said: list[SnapshotMessage] = []
-        self.source = SnapshotSource(new_group().applier, self.factory, runner, clock, self._send, self._has_room)
+        self.source = SnapshotSource(new_group().applier, self.factory, runner, clock, self._send, self)
         self._running = asyncio.create_task(self.source.run())
 
     def _send(self, to: ReplicaId, message: SnapshotMessage) -> None:
         self._said.append(message)
 
-    def _has_room(self, size: int) -> bool:
+    def has_room(self, size: int) -> bool:
         return size <= self.spare
+
+    def set_aside(self, size):
+        return nullcontext()
 
     async def answers(self, *orders: Order) -> list[SnapshotMessage]:
         """What it says to these."""

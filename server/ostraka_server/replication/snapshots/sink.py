@@ -5,6 +5,7 @@ answer is an offer. So a lost message needs no timer: an offer that finds nothin
 Rule 2: a transfer belongs to the ballot under which it was asked for. When that has passed nothing more is requested;
 the next offer goes on where it stopped if it is of the same bytes.
 Rule 3: an offer of other bytes is taken only when the transfer under way does not move.
+Rule 4: one of which nothing is heard for `ABANDONED_S` is discarded: other groups may need its room.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from dataclasses import dataclass
 from itertools import cycle
 
@@ -25,12 +27,16 @@ from ostraka_server.replication.snapshots.messages import (
     SnapshotMessage,
     WantSnapshot,
 )
+from ostraka_server.replication.space import Space
 from ostraka_server.runner import Runner
 from ostraka_server.store import ConnectionFactory, Image, Owner, StoreError, complete
 from ostraka_server.values import ReplicaId
 
 ASK_INTERVAL_S = 1.0
 """A replica without its store asks this often."""
+
+ABANDONED_S = 10.0
+"""Its source has let go of the snapshot by then."""
 
 MESSAGES_MAX = 16
 """Messages that wait; more are dropped: the answer to each is asked for again."""
@@ -63,9 +69,9 @@ class SnapshotSink:
         clock: Clock,
         send: Callable[[ReplicaId, SnapshotMessage], None],
         install: Callable[[Image, int], Awaitable[bool]],
-        has_room: Callable[[int], bool],
+        space: Space,
     ) -> None:
-        """`install`: see `transfer.Installer`. `has_room`: whether the disk has so many bytes to spare."""
+        """`install`: see `transfer.Installer`."""
         self._group = group
         self._store = store
         self._owner = owner
@@ -73,9 +79,10 @@ class SnapshotSink:
         self._clock = clock
         self._send = send
         self._install = install
-        self._has_room = has_room
+        self._space = space
+        self._set_aside = ExitStack()  # for the transfer
         self._too_large: bytes | None = None  # the digest of an offer that there was no room for
-        self._inbox: asyncio.Queue[tuple[ReplicaId, Delivery]] = asyncio.Queue(MESSAGES_MAX)
+        self._inbox: asyncio.Queue[tuple[ReplicaId, Delivery] | None] = asyncio.Queue(MESSAGES_MAX)
         self._others = cycle(group.replica.others)
         self._transfer: _Transfer | None = None
         self.installed = 0
@@ -92,11 +99,27 @@ class SnapshotSink:
         """Take in for ever."""
         self.ask()
         while True:
-            sender, message = await self._inbox.get()
-            if isinstance(message, OfferSnapshot):
-                await self._on_offer(sender, message)
+            received = await self._next()
+            if received is None:
+                await self._discard()
+            elif isinstance(received[1], OfferSnapshot):
+                await self._on_offer(received[0], received[1])
             else:
-                await self._on_chunk(sender, message)
+                await self._on_chunk(received[0], received[1])
+
+    async def _next(self) -> tuple[ReplicaId, Delivery] | None:
+        """A message; None where the transfer is abandoned."""
+        if self._transfer is None:
+            return await self._inbox.get()
+        timer = self._clock.call_at(self._clock.now() + ABANDONED_S, self._abandon)
+        try:
+            return await self._inbox.get()
+        finally:
+            timer.cancel()
+
+    def _abandon(self) -> None:
+        if self._inbox.empty():
+            self._inbox.put_nowait(None)
 
     def ask(self) -> None:
         """While the store is lost: want one of whoever leads, else of the others in turn."""
@@ -114,10 +137,11 @@ class SnapshotSink:
             transfer.moved = False
             return
         if transfer is None or transfer.offer.digest != offer.digest:
-            if not self._has_room(offer.size):
-                return self._pass_over(offer)
-            log.info("snapshot begins", extra=fields(group=self._group.id, slot=offer.slot, size=offer.size))
             await self._discard()
+            if not self._space.has_room(offer.size):
+                return self._pass_over(offer)
+            self._set_aside.enter_context(self._space.set_aside(offer.size))
+            log.info("snapshot begins", extra=fields(group=self._group.id, slot=offer.slot, size=offer.size))
             image = await self._runner.run(self._store.receive)
             transfer = self._transfer = _Transfer(sender, offer, image)
         transfer.source, transfer.offer = sender, offer
@@ -147,6 +171,7 @@ class SnapshotSink:
             self._send(transfer.source, RequestChunk(offer.ballot, offer.digest, transfer.received))
             return
         self._transfer = None
+        self._set_aside.close()
         if await self._complete(transfer) and await self._install(transfer.image, offer.slot):
             self.installed += 1
             log.info("snapshot installed", extra=fields(group=self._group.id, slot=offer.slot))
@@ -182,5 +207,6 @@ class SnapshotSink:
 
     async def _discard(self) -> None:
         transfer, self._transfer = self._transfer, None
+        self._set_aside.close()
         if transfer is not None:
             await self._runner.run(transfer.image.remove)

@@ -16,6 +16,7 @@ from ostraka_server.replication.snapshots.messages import (
     SnapshotMessage,
     WantSnapshot,
 )
+from ostraka_server.replication.space import Space
 from ostraka_server.runner import Runner
 from ostraka_server.store import ConnectionFactory, DamagedStore, Snapshot, StoreError, take
 from ostraka_server.values import Ballot, ReplicaId
@@ -44,15 +45,14 @@ class SnapshotSource:
         runner: Runner,
         clock: Clock,
         send: Callable[[ReplicaId, SnapshotMessage], None],
-        has_room: Callable[[int], bool],
+        space: Space,
     ) -> None:
-        """`has_room`: whether the disk has so many bytes to spare."""
         self._applier = applier
         self._store = store
         self._runner = runner
         self._clock = clock
         self._send = send
-        self._has_room = has_room
+        self._space = space
         self._orders: asyncio.Queue[tuple[ReplicaId, Order] | None] = asyncio.Queue(ORDERS_MAX)
         self._snapshot: Snapshot | None = None
         self._is_making = False
@@ -104,11 +104,12 @@ class SnapshotSource:
     async def _renew(self) -> None:
         await self._remove()
         size = self._store.size
-        if not self._has_room(size):
+        if not self._space.has_room(size):
             return self._do_without(f"its {size} bytes would take of the disk's reserve: give space")
         self._is_making = True
         try:
-            self._snapshot = await self._runner.run(lambda: take(self._store))
+            with self._space.set_aside(size):
+                self._snapshot = await self._runner.run(lambda: take(self._store))
         except DamagedStore as damage:
             self._applier.damaged(damage)
         except (StoreError, OSError) as error:
