@@ -13,8 +13,8 @@ Rules:
 2. The calls of a batch share what becomes of its command: an error is true of each of them.
 3. A refusal may be meant for one of them only, or for batches: then each call is sent by itself.
 4. A call that is cancelled cannot be taken out of a batch that was sent, since a write in doubt is repeated in the
-   same bytes. The batch goes on for the others, and the writer holds later writes back until it has ended. When all of
-   its calls are cancelled, so is the batch.
+   same bytes. The batch goes on for the others, and the writer holds later writes of the shard back until it has ended.
+   When all of its calls are cancelled, so is the batch.
 5. A batch of writes goes by its lowest key, as it does on the nodes: its shard may have been split, and the session has
    to be one of the part that answers.
 6. Gets of all shards share a batch, since any node can answer it, and wait for no others. Where it is refused, as it is
@@ -200,11 +200,11 @@ class _Queue(Generic[Asked, Answer]):
         clock: Clock,
         *,
         interrupted: type[OstrakaError],
-        abandon: Callable[[Task], None] = lambda _: None,
+        abandon: Callable[[Task, bytes], None] = lambda *_: None,
     ) -> None:
         """`send` asks for a whole batch, within so many seconds, and gives the answers in the same order: at least that
         of the first call; the others are sent again. `interrupted` is raised where somebody cancels a batch's task.
-        `abandon` is told of the task of a batch that goes on with a call whose caller was cancelled."""
+        `abandon` is told of the task of a batch that goes on with a call whose caller was cancelled, and its key."""
         self._send = send
         self._caller = caller
         self._clock = clock
@@ -240,7 +240,7 @@ class _Queue(Generic[Asked, Answer]):
                 return await self._send_alone(batch)
             return await call.answer
         except asyncio.CancelledError:
-            self._leave(call.batch)
+            self._leave(call.batch, key)
             raise
         finally:
             self._unanswered -= 1
@@ -279,10 +279,10 @@ class _Queue(Generic[Asked, Answer]):
         while self._tasks:
             await asyncio.wait(self._tasks)
 
-    def _leave(self, batch: _Batch[Asked, Answer]) -> None:
+    def _leave(self, batch: _Batch[Asked, Answer], key: bytes) -> None:
         """A caller of this batch was cancelled."""
         if batch.task is not None:
-            self._abandon(batch.task)
+            self._abandon(batch.task, key)
             if not batch.waiting:
                 batch.task.cancel()
 

@@ -25,7 +25,7 @@ from ostraka.errors import ClientClosed, DeadlineExceeded, OstrakaError, Retryab
 from ostraka.transport import MEMBERS, Method, Transport, TransportError, process
 from ostraka.transport.connection import ConnectionPool
 from ostraka.v1.cluster_pb2 import MembersRequest
-from ostraka.v1.common_pb2 import DEADLINE, REASON_UNSPECIFIED
+from ostraka.v1.common_pb2 import DEADLINE, NO_LEADER, REASON_UNSPECIFIED
 from ostraka.v1.exchange_pb2 import Error, Reply
 
 REFRESH_POLL_S: Final = 0.01
@@ -249,7 +249,10 @@ class Caller:
         if result is None or result == "error":
             if reply.error.detail.reason == DEADLINE:
                 self._nodes.was_silent(node, now)
-            node.failed()
+            if reply.error.detail.reason == NO_LEADER:  # which has taken its time, and is no silence
+                node.answered(now, now - began)
+            else:
+                node.failed()
             raise TransportError(reply.error)
         (node.answered if is_own else node.outrun)(now, now - began)
         self._router.read(key, getattr(reply, result).header.shard)
@@ -287,6 +290,8 @@ class Caller:
         """Seconds to wait before the next try. Raises OstrakaError where there is none."""
         error, address, attempt = failure.error, failure.address, failure.attempt
         step = self._router.after_failure(error, address, key, write=write, attempt=attempt, now=now)
+        if key is None and error.detail.reason == NO_LEADER and not self._nodes.is_ejected(address):
+            self._discovery.probe(address)
         self._discovery.go_on()
         if self._closed and isinstance(step, float | Retryable):
             raise ClientClosed("close() was called during the call")

@@ -14,15 +14,14 @@ from ostraka.transport import MEMBERS, SHARDS, Transport, TransportError
 from ostraka.transport.connection import ConnectionPool
 from ostraka.v1.cluster_pb2 import MembersRequest, ShardsRequest
 from ostraka.v1.common_pb2 import DEADLINE, OVERLOADED, REASON_UNSPECIFIED
-from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.exchange_pb2 import Command, Error
 from ostraka.v1.kv_pb2 import GetRequest
 
 REFRESH_TIMEOUT_S: Final = 1.0
 REFRESH_PAUSE_S: Final = 0.2
 """Between two refreshes of the layout, however much goes wrong."""
 PROBE_TIMEOUT_S: Final = 1.0
-
-_PROBE: Final = Command(get=GetRequest(key=SMALLEST_KEY)).SerializeToString()
+PROBED_SHARDS: Final = 8
 
 
 class Discovery:
@@ -93,18 +92,24 @@ class Discovery:
             self._looked_for.discard(address)  # until the next refresh
 
     def probe(self, address: str) -> None:
-        """See whether a node that is silent is there: it is ejected if not."""
+        """See whether a node that is silent, or lacks a leader, is of any use: it is ejected if not."""
         if address not in self._probed and not self._closed:
             self._probed.add(address)
             task = self._background.start(self._probe(address))
             task.add_done_callback(lambda _: self._probed.discard(address))
 
     async def _probe(self, address: str) -> None:
-        """Have an ejected node read something, as any replica can."""
-        reply = await self._connections.to(address).call(_PROBE, PROBE_TIMEOUT_S, elsewhere=True)
-        reason = reply.error.detail.reason
-        if reply.HasField("get") or reason == OVERLOADED:
-            self._nodes.reached(address)
-        else:
-            reachable = reason not in (REASON_UNSPECIFIED, DEADLINE)
-            self._nodes.eject(address, self._clock.now(), reply.error.message, reachable=reachable)
+        """Have a node read something, as any replica can. One shard is enough: others may have no leader anywhere."""
+        keys = self._router.keys_of_some(PROBED_SHARDS)
+        errors = await asyncio.gather(*(self._read(address, key or SMALLEST_KEY) for key in keys))
+        if None not in errors and (error := errors[0]) is not None:
+            reachable = error.detail.reason not in (REASON_UNSPECIFIED, DEADLINE)
+            self._nodes.eject(address, self._clock.now(), error.message, reachable=reachable)
+
+    async def _read(self, address: str, key: bytes) -> Error | None:
+        command = Command(get=GetRequest(key=key)).SerializeToString()
+        reply = await self._connections.to(address).call(command, PROBE_TIMEOUT_S, elsewhere=True)
+        if not reply.HasField("get") and reply.error.detail.reason != OVERLOADED:
+            return reply.error
+        self._nodes.reached(address)
+        return None

@@ -4,9 +4,9 @@ Nothing here awaits or reads a clock. `now` is always the client clock's, in sec
 
 1. Members are asked by the addresses that they advertise, once these are known. The addresses that the user gave are
    asked before, and whenever no member can be reached: they may be a proxy's, or a name that stands for several nodes.
-2. An endpoint that cannot be reached is ejected, and so is one that hears of no leader: it may be cut off from the
-   others. It gets no calls until it has answered a probe. Probes come at ever longer intervals, each client's at other
-   times, and only while there are calls.
+2. An endpoint that cannot be reached is ejected, and so is one that hears of no shard's leader: it may be cut off from
+   the others. It gets no calls until it has answered a probe. Probes come at ever longer intervals, each client's at
+   other times, and only while there are calls.
 3. Where every endpoint is ejected, those are asked that answer at least; where none does, all.
 4. One that is silent for `SILENT_S` while others answer is ejected too, but never so that half of the members are.
 """

@@ -8,6 +8,7 @@ costs a forward or a retry, never correctness.
 - What only a leader can do goes to the leader of its key's shard where that is known, unless it is ejected: others may
   reach it, and forward.
 - Reads, and what any node can do, go to the node that the balancer picks (`_nodes.py`).
+- What goes wrong in one of several shards tells nothing of the others at the same node.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import random
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from itertools import takewhile
+from math import ceil
 from typing import Final
 
 from ostraka._nodes import Nodes
@@ -30,9 +32,7 @@ HINTS_AT_ONCE: Final = 3
 SYSTEM_SHARD: Final = 0
 """Holds no keys."""
 
-_LEADER_GONE: Final = frozenset(
-    (pb.NOT_LEADER, pb.NO_LEADER, pb.DEADLINE, pb.SHUTTING_DOWN, pb.NOT_READY, pb.WRONG_SHARD)
-)
+_LEADER_GONE: Final = frozenset((pb.NOT_LEADER, pb.NO_LEADER, pb.DEADLINE, pb.WRONG_SHARD))
 """Reasons not to count on the node that gave them as leader of the shard."""
 _NODE_GONE: Final = frozenset((pb.SHUTTING_DOWN, pb.NOT_READY))
 
@@ -74,6 +74,10 @@ class Router:
     def key_in(self, shard: int) -> bytes | None:
         """The first key of a shard, or any where it has the first of all; None where the shard is not known."""
         return self._starts[self._shards.index(shard)] if shard in self._shards else None
+
+    def keys_of_some(self, most: int) -> Sequence[bytes]:
+        """The first keys of so many shards at most, from all over the layout."""
+        return self._starts[:: ceil(len(self._starts) / most)]
 
     def split_off(self, shard: int) -> Sequence[bytes]:
         """The first keys of the shards that came out of this one, or of those: they follow it, with higher numbers."""
@@ -139,17 +143,23 @@ class Router:
     def _learn(self, error: Error, address: str, key: bytes | None, now: float) -> None:
         detail = error.detail
         unreachable = detail.reason == pb.REASON_UNSPECIFIED and error.code in (Status.UNAVAILABLE, Status.CANCELLED)
+        has_no_leader = key is None and detail.reason == pb.NO_LEADER  # of which shard, a probe of all has to tell
+        is_gone = detail.reason in _NODE_GONE or (has_no_leader and not self.is_divided)
         if unreachable:
             self.nodes.eject(address, now, _last_part(error.message), reachable=False)
-        elif detail.reason in _NODE_GONE or (key is None and detail.reason == pb.NO_LEADER):
+        elif is_gone:
             self.nodes.eject(address, now, error.message, reachable=True)
-        elif detail.reason != pb.DEADLINE:  # which says nothing: it may come from this side
+        elif not has_no_leader and detail.reason != pb.DEADLINE:  # which says nothing: it may come from this side
             self.nodes.reached(address)
-        if unreachable or detail.reason in _LEADER_GONE:
-            self._leaders = {shard: leader for shard, leader in self._leaders.items() if leader != address}
+        if unreachable or is_gone or detail.reason in _LEADER_GONE:
+            lost = self._leaders.keys() if unreachable or is_gone or not self.is_divided else self._shards_of(key)
+            self._leaders = {shard: at for shard, at in self._leaders.items() if at != address or shard not in lost}
             self.stale = True
         if key is not None and detail.leader_address:
             self._leaders[self.shard_of(key)] = detail.leader_address
+
+    def _shards_of(self, key: bytes | None) -> Sequence[int]:
+        return () if key is None else (self.shard_of(key),)
 
 
 def _last_part(message: str) -> str:

@@ -18,7 +18,7 @@ Of a write, by what its tries so far have told:
    Whatever else later tries are told, is said of them and not of that one: OutcomeUnknown.
 7. A write that was given up, cancelled or in doubt, never takes effect after one made later of the same key. Its number
    is over, and the later write tells the servers so, or has that told first (`_given_up.py`). Only where a cancelled
-   write is part of a batch does its command go on: later writes wait.
+   write is part of a batch does its command go on: later writes of its shard wait.
 """
 
 from __future__ import annotations
@@ -72,7 +72,8 @@ class Writer:
         self._clock = clock
         self._rng = rng
         self._sessions = Sessions(caller, clock, rng)
-        self._abandoned: set[asyncio.Task[None]] = set()
+        self._abandoned: dict[asyncio.Task[None], list[bytes]] = {}
+        """With the keys of the calls that were cancelled."""
         self._given_up = GivenUp[Session]()
 
     async def write(self, command: Command, key: bytes, timeout: float, keys: Sequence[bytes] = ()) -> Reply:
@@ -80,7 +81,7 @@ class Writer:
         Raises OstrakaError, within `timeout` seconds."""
         sessions, deadline, keys = self._sessions, self._clock.now() + timeout, keys or (key,)
         if self._abandoned:
-            await self._until_abandoned_end(deadline)
+            await self._until_abandoned_end(keys, deadline)
         was_evicted, before = False, self._given_up.of(keys)
         while True:
             session = sessions.current(key) or await sessions.registered(key, deadline - self._clock.now())
@@ -105,17 +106,20 @@ class Writer:
             if self._clock.now() >= deadline:
                 raise DeadlineExceeded(f"the servers evicted this client's session again and again for {timeout:g} s")
 
-    def abandon(self, task: asyncio.Task[None]) -> None:
-        """A caller was cancelled whose write this task goes on with: later writes wait for its end (rule 7)."""
-        self._abandoned.add(task)
-        task.add_done_callback(self._abandoned.discard)
+    def abandon(self, task: asyncio.Task[None], key: bytes) -> None:
+        """A caller was cancelled whose write about `key` this task goes on with (rule 7)."""
+        if task not in self._abandoned:
+            task.add_done_callback(self._abandoned.pop)
+        self._abandoned.setdefault(task, []).append(key)
 
     async def close(self) -> None:
         """Close the sessions, in bounded time. Never fails. Writes that are under way go on."""
         await self._sessions.close()
 
-    async def _until_abandoned_end(self, deadline: float) -> None:
-        for task in tuple(self._abandoned):
+    async def _until_abandoned_end(self, keys: Sequence[bytes], deadline: float) -> None:
+        shard_of = self._caller.shard_of
+        shards = set(map(shard_of, keys))
+        for task in [task for task, own in self._abandoned.items() if not shards.isdisjoint(map(shard_of, own))]:
             await self._caller.pause(deadline, task)
         if self._clock.now() >= deadline:
             raise DeadlineExceeded(_BEHIND)
@@ -163,7 +167,8 @@ class Writer:
                 if error.detail.never_done:
                     raise
                 why, detail = f"{doubt.why}; then {error.what}: {error.why}", error.detail
-                if not isinstance(error, OutcomeUnknown | Retryable) or isinstance(error, SessionExpired):
+                may_pass = isinstance(error, OutcomeUnknown | Retryable) or detail.retry_after_ms
+                if not may_pass or isinstance(error, SessionExpired):
                     raise OutcomeUnknown(why, detail=detail) from None
 
 

@@ -96,6 +96,15 @@ def no_read_point() -> Reply:
     )
 
 
+def still_claimed() -> Reply:
+    """A read that any node may answer, where this one has waited long enough for the end of a transaction."""
+    return _failure(
+        Status.UNAVAILABLE,
+        "a transaction over several shards holds what it reads, and one of them may have no leader: see `ostraka txns`",
+        ErrorDetail(reason=Reason.NO_LEADER, surely_not_done=True),
+    )
+
+
 def overloaded(what: str) -> Reply:
     """A bounded queue is full."""
     return _failure(
@@ -211,6 +220,14 @@ def must_wait() -> Reply:
     """To a command that several callers share, which would keep them all waiting. Only nodes are told."""
     detail = ErrorDetail(reason=Reason.NO_LEADER, surely_not_done=True)
     return _failure(Status.UNAVAILABLE, "it would have to wait for a leader or a claim: send each by itself", detail)
+
+
+def must_divide() -> Reply:
+    """To a client's batch that has waited for a claim for long. SDKs then send each of its calls by itself. The pause
+    tells that it is said of this try: a batch that is in doubt may come again."""
+    detail = ErrorDetail(reason=Reason.INVALID, surely_not_done=True, retry_after_ms=100)
+    message = "a transaction over several shards holds some of these keys for long: ask for each by itself"
+    return _failure(Status.INVALID_ARGUMENT, message, detail)
 
 
 def deposed(message: str) -> Reply:

@@ -46,6 +46,8 @@ class Admission:
         self.in_flight = 0
         self.in_flight_bytes = 0
         """Of their commands as they came."""
+        self.parked = 0
+        """Of the calls in flight, those that wait for a shard to have a leader: no other call waits for them."""
         self._answered = 0  # in the window that began then
         self._window_began = now
         self._rates = (0.0, 0.0)  # of the last two windows, answers a second
@@ -71,7 +73,7 @@ class Admission:
         fullness = max(
             self.in_flight / limits.calls_in_flight_max, self.in_flight_bytes / limits.calls_in_flight_bytes_max
         )
-        return max(fullness, self.in_flight / max(self._soon, ALWAYS_TAKEN))
+        return max(fullness, self._in_line / max(self._soon, ALWAYS_TAKEN))
 
     def take(self, size: int, calls: int = 1) -> None:
         """A call begins, or so many together, of `size` bytes in all."""
@@ -84,11 +86,15 @@ class Admission:
         self.in_flight_bytes -= size
         self._answered += calls
 
+    @property
+    def _in_line(self) -> int:
+        return self.in_flight - self.parked
+
     def _waits_too_long(self, now: float) -> bool:
         if now - self._window_began >= WINDOW_S:
             self._measure(now)
-        few = self.in_flight < ALWAYS_TAKEN and self.in_flight_bytes < ALWAYS_TAKEN_BYTES
-        if few or self.in_flight < max(self._soon, ALWAYS_TAKEN_OF_ANY_SIZE):
+        few = self._in_line < ALWAYS_TAKEN and self.in_flight_bytes < ALWAYS_TAKEN_BYTES
+        if few or self._in_line < max(self._soon, ALWAYS_TAKEN_OF_ANY_SIZE):
             if now - self._refused_at >= WINDOW_S:  # else the overload goes on, and is not to be let in again
                 self._long_since = inf
             return False
@@ -99,7 +105,7 @@ class Admission:
         return True
 
     def _is_burst(self) -> bool:
-        calls = self.in_flight < BURST * max(self._soon, ALWAYS_TAKEN)
+        calls = self._in_line < BURST * max(self._soon, ALWAYS_TAKEN)
         return calls and self.in_flight_bytes < BURST * ALWAYS_TAKEN_BYTES
 
     def _measure(self, now: float) -> None:

@@ -352,6 +352,7 @@ class Gateway:
         if call.is_shared:
             return call.answer(refusals.must_wait())
         self._parked[group].append(call)
+        self._admission.parked += call.size
         self._arm_retry()
 
     def _arm_retry(self) -> None:
@@ -368,6 +369,7 @@ class Gateway:
         assert self._router is not None
         group = self._router.groups.get(number)
         for call in self._parked.pop(number, []):
+            self._admission.parked -= call.size
             if group is not None and group.leader_node is None:
                 self.reroute(group, call)
                 continue

@@ -5,6 +5,7 @@ those that may be stale, do not.
 Rule 2. A write that was refused for a claim had no effect, and is proposed again.
 Rule 3. Nobody overtakes whom they would keep waiting: calls that want the same go in the order in which they came.
 Rule 4. No part is staged that would keep a lease which has run out: it waits for that to end.
+Rule 5. A batch waits for `BATCH_PATIENCE_S` at most: most of its calls may have nothing to do with the claim.
 """
 
 from __future__ import annotations
@@ -17,6 +18,9 @@ from ostraka_server.calls import refusals
 from ostraka_server.calls.call import READS, Call
 from ostraka_server.machine import Machine
 from ostraka_server.machine.claims import Claims, Span
+
+BATCH_PATIENCE_S = 0.25
+"""A claim lasts some milliseconds, unless a shard of its transaction has no leader."""
 
 _STAGES = frozenset(("stage", "commit"))
 
@@ -105,7 +109,7 @@ class ClaimWaits:
         """Answer the calls whose deadline has passed. Whether others may go on for that."""
         before = len(self._waiting)
         for number, (call, _) in list(self._waiting.items()):
-            call.expire(now)
+            _expire(call, now)
             if call.is_answered:
                 self._let_go(number)
         if len(self._waiting) == before:
@@ -123,6 +127,15 @@ class ClaimWaits:
 
     def _let_go(self, number: bytes) -> None:
         self._wanted.remove(number, self._waiting.pop(number).wanted)
+
+
+def _expire(call: Call, now: float) -> None:
+    if call.deadline <= now:
+        call.expire(now)
+    elif call.size > 1 and call.taken_at + BATCH_PATIENCE_S <= now:
+        call.answer(refusals.must_divide())
+    elif call.waits_until <= now:
+        call.answer(refusals.still_claimed())
 
 
 def _since(waiting: tuple[bytes, _Waiting]) -> float:

@@ -267,6 +267,8 @@ class ClusterService(ClusterServicer):
             data = await self._transport.unary(address, method.path, request.SerializeToString(), timeout_s)
             return method.response.FromString(data)
         except TransportError as failed:
+            if failed.error.code == Status.UNAVAILABLE and not failed.error.detail.reason:  # it broke behind this node
+                await self._refuse(context, refusals.connection_lost(leader, surely_not_done=False))
             await refuse(context, failed.error)
         except DecodeError:
             expected = method.response.DESCRIPTOR.name

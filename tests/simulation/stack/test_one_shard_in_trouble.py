@@ -1,0 +1,144 @@
+"""What is wrong with one shard, or one node, does not harm calls to the others."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+from ostraka.errors import OstrakaError
+from ostraka.txn import Put
+from tests.simulation.stack.cluster import run
+from tests.simulation.stack.leaderless import without_a_leader
+
+pytestmark = pytest.mark.simulation
+
+QUICK_S = 0.4
+ELECTIONS_S = 4.0
+"""By then no node counts on a leader that it does not hear."""
+
+
+async def three_shards(cluster):
+    """A client of shards 1 (with "a"), 2 ("i") and a third ("z"), each led by another node."""
+    client = cluster.client()
+    for key in "hp":
+        await client.split(key)
+    numbers = cluster.group_numbers[1:]
+    await cluster.until(lambda: len({cluster.groups(n)[0].leader_node for n in numbers} - {None}) == 3, 60)
+    for key in "aiz" * 2:  # by then it knows the layout, and has a session in each shard
+        await cluster.sleep(0.3)
+        await client.put(key, "0")
+    return client
+
+
+def leader_of(cluster, number):
+    return next(node for node in cluster.nodes if node.name == cluster.groups(number)[0].leader_node)
+
+
+async def failing(call):
+    with suppress(OstrakaError):
+        await call
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_reads_of_a_silent_leaders_shard_do_not_send_other_writes_to_it(seed):
+    async def scenario(cluster):
+        client, calls = await three_shards(cluster), []
+        cluster.cut_off([leader_of(cluster, 2)], 12, clients_too=True)
+        for number in range(60):
+            calls.append(asyncio.create_task(client.put(f"{'az'[number % 2]}{number}", "", timeout=QUICK_S)))
+            calls.append(asyncio.create_task(failing(client.get("i"))))
+            await cluster.sleep(0.05)
+        await asyncio.gather(*calls)
+
+    run(scenario, seed=seed)
+
+
+@pytest.mark.parametrize(("number", "key"), [(1, "a"), (2, "i")])
+def test_no_node_is_ejected_for_a_shard_that_has_no_leader_anywhere(number, key):
+    async def scenario(cluster):
+        client = await three_shards(cluster)
+        with without_a_leader(number):
+            await cluster.sleep(ELECTIONS_S)
+            await failing(client.get(key))
+            assert [each.ejections for each in client.balancer.snapshot()] == [0, 0, 0]
+
+    run(scenario)
+
+
+def test_a_node_that_hears_no_leader_at_all_is_ejected():
+    async def scenario(cluster):
+        client, alone = await three_shards(cluster), cluster.nodes[0]
+        cluster.cut_off([alone], 30)
+        await cluster.sleep(ELECTIONS_S)
+        for _ in range(30):
+            await client.get("z")
+            await cluster.sleep(0.1)
+        assert [each.node for each in client.balancer.snapshot() if each.state == "ejected"] == [alone.name]
+
+    run(scenario)
+
+
+def test_a_cancelled_put_holds_back_the_writes_of_its_shard_only():
+    async def scenario(cluster):
+        client = await three_shards(cluster)
+        with without_a_leader(2):
+            await cluster.sleep(ELECTIONS_S)
+            cancelled, other = (asyncio.create_task(client.put(key, "", timeout=20)) for key in ("i1", "i2"))
+            await cluster.sleep(0.5)
+            cancelled.cancel()
+            await asyncio.wait((cancelled,))
+            await client.put("z", "", timeout=QUICK_S)
+        await client.put("i1", "later", timeout=20)
+        await other
+        assert (await client.get("i1")).value == b"later"
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("writes", [False, True])
+def test_a_claim_that_lasts_does_not_fail_the_other_keys_of_a_batch(writes):
+    async def scenario(cluster):
+        client, other = await three_shards(cluster), cluster.client()
+        await other.put("y", "0")
+        staged = asyncio.create_task(failing(client.txn(then=[Put("a", "1"), Put("z", "1")])))
+        while not any(group.machine.staging.claims for group in cluster.groups(cluster.group_numbers[-1])):
+            await cluster.sleep(0.0001)
+        with without_a_leader(1):
+            await cluster.sleep(ELECTIONS_S)
+            calls = [other.put(key, "", timeout=2) if writes else other.get(key, timeout=2) for key in "zy"]
+            claimed, free = await asyncio.gather(*calls, return_exceptions=True)
+            assert isinstance(claimed, OstrakaError)
+            assert not isinstance(free, Exception)
+        await staged
+
+    run(scenario)
+
+
+def test_calls_that_wait_for_a_leader_are_no_overload_for_other_shards():
+    async def scenario(cluster):
+        client = await three_shards(cluster)
+        with without_a_leader(2):
+            await cluster.sleep(ELECTIONS_S)
+            parked = asyncio.gather(*(failing(client.put(f"i{number}", "")) for number in range(3000)))
+            for _ in range(20):
+                await cluster.sleep(0.2)
+                assert [node.up.gateway.refuse(1, 100) for node in cluster.nodes] == [None] * 3
+            assert sum(node.up.gateway.in_flight for node in cluster.nodes) == 3000
+            await parked
+
+    run(scenario)
+
+
+def test_a_node_that_passes_a_split_on_to_a_dead_leader_is_not_taken_for_dead():
+    async def scenario(cluster):
+        await three_shards(cluster)
+        leader = leader_of(cluster, 2)
+        asked = next(node for node in cluster.nodes if node is not leader)
+        client = cluster.client(balancer={asked.address: 1e9})
+        await client.get("a")
+        await cluster.sleep(1.0)
+        leader.kill()
+        await client.split("k")
+        assert [each.ejections for each in client.balancer.snapshot() if each.node == asked.name] == [0]
+
+    run(scenario)
