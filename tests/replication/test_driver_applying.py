@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 from ostraka_server.levels import Level
 from ostraka_server.paxos import messages as m
-from ostraka_server.replication import applier
+from ostraka_server.replication import applier, codec
 from ostraka_server.replication.schedule import PAUSE_S, POSTPONED_S, STEP_BYTES
 from ostraka_server.values import Entry
 from ostraka_server.wire.entry_pb2 import Entry as Payload
@@ -191,3 +191,17 @@ async def test_a_step_of_what_was_postponed_is_bounded_like_a_turn(clock):
             await turner.accepted(2, 2)
             await clock.sleep(1.1 * PAUSE_S)
         assert followed.machine.applied_slot == 5
+
+
+@virtual_time
+async def test_groups_with_long_entries_take_turns(clock):
+    turner, applied = Turner(clock, *(new_group(number=number) for number in (1, 2, 3))), []
+    turner.driver._pace.now = lambda: float(len(applied))  # each entry takes a second
+    for group in turner.groups:
+        group.applier._on_applied = lambda *_, number=group.id: applied.append((number, turner.turns))
+    accept = m.Accept(LEADER, (Entry(1, LEADER, b""), Entry(2, LEADER, b"")), 2)
+    turner.driver.receive("n2", [codec.encode(number, 2, 1, accept) for number in (1, 2, 3)])
+    await clock.sleep(0.001)
+    assert [number for number, _ in applied] == [1, 1, 2, 3, 2, 3]
+    assert len({turn for _, turn in applied}) == 6
+    await turner.stop()

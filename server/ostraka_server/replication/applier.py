@@ -15,6 +15,7 @@ from math import inf
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import Birth, Change, LockChange, Machine, Result
 from ostraka_server.metrics.histogram import Histogram, quadrupling, seconds
+from ostraka_server.replication.pace import Pace
 from ostraka_server.replication.proposals import ENTRY_COMMANDS_MAX
 from ostraka_server.replication.unflushed import Unflushed
 from ostraka_server.store import DamagedStore
@@ -142,6 +143,8 @@ class Applier:
         """As the Readies tell it: what goes beyond is not in the log yet."""
         self._unflushed_max = unflushed_max
         self.unflushed = unflushed
+        self.pace = Pace(float)
+        """The node's, once a driver turns the group."""
         self.store_stays = False
         """Whether the store is kept as it is for a while: how many entries it lacks is no matter then."""
         self.borrows = False
@@ -243,11 +246,16 @@ class Applier:
         machine = self.machine
         enough = machine.unflushed_bytes + TURN_BYTES_MAX
         while payload_bytes > 0 and self._may_apply():
-            if machine.unflushed_bytes >= enough:
+            if machine.unflushed_bytes >= enough or self.pace.stops(self._resume):
                 return self._wake()
-            entry = self._backlog.take()
+            entry, began = self._backlog.take(), self.pace.now()
             payload_bytes -= len(entry.payload)
             self._apply(entry)
+            self.pace.spend(began)
+
+    def _resume(self) -> None:
+        self.go_on()
+        self._wake()  # so that the turn sees to what has come of it
 
     def _may_apply(self) -> bool:
         if not self._backlog or self.lost or self.stands:

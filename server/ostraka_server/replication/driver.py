@@ -23,6 +23,7 @@ from ostraka_server.replication.driven import Hosted, Log
 from ostraka_server.replication.errands import ErrandMessage
 from ostraka_server.replication.group import Group
 from ostraka_server.replication.outbox import Outbox, Transport
+from ostraka_server.replication.pace import Pace
 from ostraka_server.replication.quorum_reads import QuorumReadMessage
 from ostraka_server.replication.read_index import ReadPointMessage
 from ostraka_server.replication.schedule import Schedule
@@ -62,6 +63,7 @@ class Driver:
         """Once these are done."""
         self._followers: list[Callable[[Group], object]] = []
         self._schedule = Schedule(self._groups)
+        self._pace = Pace(clock.now)
         self._outbox = Outbox(transport)
         self._post_to = Deferral(self._outbox, clock).put
         self._has_work = False
@@ -87,6 +89,7 @@ class Driver:
         group = hosted.group
         self._hosted[group.id] = hosted
         self._groups[group.id] = group
+        group.applier.pace = self._pace
         self._outbox.gathers = len(self._groups) > BEATS_FROM
         self._schedule.note(group)
         self.wake(group.id)
@@ -205,6 +208,7 @@ class Driver:
 
     async def turn(self) -> bool:
         """One turn of every group that has something to do; whether it synced, while all else went on."""
+        self._pace.begin_turn()
         now = self._clock.now()
         self._expire(now)
         self._beat(now)
