@@ -18,7 +18,7 @@ from ostraka_server.replication.snapshots.messages import (
     SnapshotMessage,
     WantSnapshot,
 )
-from ostraka_server.replication.snapshots.sink import ABANDONED_S, ASK_INTERVAL_S, MESSAGES_MAX, SnapshotSink
+from ostraka_server.replication.snapshots.sink import ASK_INTERVAL_S, CEASED_S, MESSAGES_MAX, SnapshotSink
 from ostraka_server.store import Image, MemoryFactory, Owner
 from ostraka_server.values import NO_BALLOT, ReplicaId
 from tests.client.virtual_time import VirtualClock, virtual_time
@@ -116,13 +116,14 @@ async def test_a_replica_without_its_store_goes_on_asking_whatever_else_arrives(
 
 
 @virtual_time
-async def test_a_transfer_of_which_nothing_is_heard_gives_its_room_back(clock):
+async def test_a_transfer_that_has_ceased_gives_its_room_back_once_it_is_not_needed(clock):
     space, owner = with_room(clock, 1000), Owner("c", "n1", 1)
     sink = SnapshotSink(new_group(), MemoryFactory(), owner, InlineRunner(), clock, lambda *_: None, _never, space)
     running = asyncio.gather(sink.run(), space.run())
     sink.take(2, offer(b"", 600))
-    await clock.sleep(ABANDONED_S - 1)
+    await clock.sleep(10 * CEASED_S)
     assert not space.has_room(600)
-    await clock.sleep(2)
+    sink._group.replica.install(offer(b"", 600).slot, clock.now())
+    await clock.sleep(2 * CEASED_S)
     assert space.has_room(1000)
     running.cancel()

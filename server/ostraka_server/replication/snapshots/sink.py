@@ -5,7 +5,7 @@ answer is an offer. So a lost message needs no timer: an offer that finds nothin
 Rule 2: a transfer belongs to the ballot under which it was asked for. When that has passed nothing more is requested;
 the next offer goes on where it stopped if it is of the same bytes.
 Rule 3: an offer of other bytes is taken only when the transfer under way does not move.
-Rule 4: one of which nothing is heard for `ABANDONED_S` is discarded: other groups may need its room.
+Rule 4: one that has ceased is discarded once the replica needs it no more: other groups may need its room.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ from ostraka_server.values import ReplicaId
 ASK_INTERVAL_S = 1.0
 """A replica without its store asks this often."""
 
-ABANDONED_S = 10.0
-"""Its source has let go of the snapshot by then."""
+CEASED_S = 2.0
+"""Nothing has come for so long."""
 
 MESSAGES_MAX = 16
 """Messages that wait; more are dropped: the answer to each is asked for again."""
@@ -101,23 +101,24 @@ class SnapshotSink:
         while True:
             received = await self._next()
             if received is None:
-                await self._discard()
+                if self._transfer is not None and not self._needs(self._transfer.offer):
+                    await self._discard()
             elif isinstance(received[1], OfferSnapshot):
                 await self._on_offer(received[0], received[1])
             else:
                 await self._on_chunk(received[0], received[1])
 
     async def _next(self) -> tuple[ReplicaId, Delivery] | None:
-        """A message; None where the transfer is abandoned."""
+        """A message; None where the transfer has ceased."""
         if self._transfer is None:
             return await self._inbox.get()
-        timer = self._clock.call_at(self._clock.now() + ABANDONED_S, self._abandon)
+        timer = self._clock.call_at(self._clock.now() + CEASED_S, self._cease)
         try:
             return await self._inbox.get()
         finally:
             timer.cancel()
 
-    def _abandon(self) -> None:
+    def _cease(self) -> None:
         if self._inbox.empty():
             self._inbox.put_nowait(None)
 
@@ -129,9 +130,12 @@ class SnapshotSink:
             self._send(to, WantSnapshot(self._group.replica.ballot, self._group.needs_through))
             self._clock.call_at(self._clock.now() + ASK_INTERVAL_S, self.ask)
 
+    def _needs(self, offer: OfferSnapshot) -> bool:
+        return not self._group.replica.leads and offer.slot >= self._group.needs_through and offer.size > 0
+
     async def _on_offer(self, sender: ReplicaId, offer: OfferSnapshot) -> None:
         transfer = self._transfer
-        if self._group.replica.leads or offer.slot < self._group.needs_through or not offer.size:
+        if not self._needs(offer):
             return
         if transfer is not None and transfer.moved:
             transfer.moved = False
