@@ -68,7 +68,8 @@ class OverShards:
             if not (unknown := wanted.difference(keys.values())):
                 return keys
             if self._clock.now() + AGAIN_S >= deadline:
-                raise DeadlineExceeded(f"no node has told of the position's shard that begins with {min(unknown)!r}")
+                why = f"no node has told of the position's shard that begins with {min(unknown)!r}"
+                raise DeadlineExceeded(f"{why}: it may be the position of another cluster")
             await self._caller.pause(self._clock.now() + AGAIN_S)
 
     async def _compact(self, shard: int, key: bytes, revision: int, deadline: float) -> None:

@@ -38,6 +38,9 @@ def dump(session: Session, file: Path, prefix: str | None) -> None:
     A picture of one moment, however long it takes and whatever others write meanwhile. A dump that takes longer than
     the servers keep history fails with exit code 4.
 
+    Leases and locks are not part of it. A key with a ttl or lease is dumped as any other, and never expires once it is
+    loaded.
+
     \b
     Examples:
       ostraka dump backup.jsonl

@@ -254,9 +254,8 @@ class Gateway:
         if group is None and shard == 0 and call.kind in TO_EACH_SHARD:
             self._gathering.begin(call, router.layout.shards)
         elif group is None and shard == 0:
-            call.answer(
-                refusals.invalid("it is for one shard, and there are several: name one, or a position of them all")
-            )
+            why = "it is for one shard, and there are several: name a position of them all (`ostraka position`)"
+            call.answer(refusals.invalid(f"{why}, or over gRPC one shard"))
         elif group is None and self._clock.now() < call.taken_at + LAYOUT_LAG_S:
             self._park(shard, call)
         elif group is None:

@@ -221,7 +221,7 @@ class ClusterService(ClusterServicer):
         router = await self._router(context)
         timeout = timeout_s(context, SPLIT_TIMEOUT_S)
         if not request.key and not request.shard:
-            await self._refuse(context, refusals.invalid("name the first key of the new shard, or a shard"))
+            await self._refuse(context, refusals.invalid("key is empty: name the new shard's first key, or a shard"))
         shard = router.layout.shard_of(request.key) if request.key else router.shard(request.shard)
         if shard is None:
             await self._refuse(context, refusals.no_such_shard(request.shard))
