@@ -107,12 +107,12 @@ class Caller:
 
         self._check_usable()
         began = self._clock.now()
-        node = self._nodes.pick(began)
+        node = self._router.pick_to_read(key, began)
         try:
             return await self._read(node, command, key, timeout, is_small=is_small)
         except TransportError as failed:
             failure = _Failure(node.address, failed.error)
-        return await self._retry(send, None, failure, write=False, timeout=timeout, began=began)
+        return await self._retry(send, None, failure, write=False, timeout=timeout, began=began, reads=key)
 
     async def call_any(self, method: Method[Response], request: Message, *, write: bool, timeout: float) -> Response:
         """A unary call that any node can serve. Raises OstrakaError, within `timeout` seconds."""
@@ -251,6 +251,7 @@ class Caller:
                 self._nodes.was_silent(node, now)
             if reply.error.detail.reason == NO_LEADER:  # which has taken its time, and is no silence
                 node.answered(now, now - began)
+                self._router.has_no_leader(node, key, now)
             else:
                 node.failed()
             raise TransportError(reply.error)
@@ -269,8 +270,9 @@ class Caller:
         write: bool,
         timeout: float,
         began: float,
+        reads: bytes | None = None,
     ) -> Result:
-        """Go on after a first try that failed."""
+        """Go on after a first try that failed. `reads`: the key, of a read that any replica can answer."""
         deadline = began + timeout
         while True:
             now = self._clock.now()
@@ -278,7 +280,8 @@ class Caller:
             if pause > 0:
                 await self.pause(now + pause)
                 now = self._clock.now()
-            address = self._pick(key, now)
+            self._check_usable()
+            address = self._router.pick(key, now) if reads is None else self._router.pick_to_read(reads, now).address
             try:
                 return await send(address, deadline - now)
             except TransportError as failed:

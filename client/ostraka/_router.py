@@ -22,6 +22,7 @@ from typing import Final
 
 from ostraka._nodes import Nodes
 from ostraka._retries import BACKOFF_MAX_S, BACKOFF_POOR_S, Budget, backoff
+from ostraka.balancing import Endpoint
 from ostraka.errors import DeadlineExceeded, OstrakaError, Retryable, SessionExpired, Status, from_wire
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.cluster_pb2 import Member, Shard
@@ -29,6 +30,8 @@ from ostraka.v1.exchange_pb2 import Error
 
 HINTS_AT_ONCE: Final = 3
 """So many tries of a call follow a hint without delay; then nodes that point at each other must wait like others."""
+AVOIDED_S: Final = 5.0
+"""So long a shard is not read at the node that was last found without its leader."""
 SYSTEM_SHARD: Final = 0
 """Holds no keys."""
 
@@ -53,6 +56,7 @@ class Router:
         self._starts: list[bytes] = [b""]  # of the shards, ascending; before the layout is known, one shard of all keys
         self._shards: list[int] = [SYSTEM_SHARD]  # the shard that begins at each of them
         self._leaders: dict[int, str] = {}  # shard -> address
+        self._avoided: dict[int, tuple[Endpoint, float]] = {}  # shard -> node, until when
 
     def pick(self, key: bytes | None, now: float) -> str:
         """The address to ask about `key`, which is its leader's business; for None, any node's."""
@@ -61,6 +65,21 @@ class Router:
             if leader is not None and not self.nodes.is_ejected(leader):
                 return leader
         return self.nodes.pick(now).address
+
+    def pick_to_read(self, key: bytes, now: float) -> Endpoint:
+        """The node to ask about `key`, which any replica can answer."""
+        node = self.nodes.pick(now)
+        if self._avoided and (avoided := self._avoided.get(shard := self.shard_of(key))) is not None:
+            if avoided[1] <= now:
+                del self._avoided[shard]
+            elif avoided[0] is node:
+                return self.nodes.another((node,)) or node
+        return node
+
+    def has_no_leader(self, node: Endpoint, key: bytes, now: float) -> None:
+        """So the node has answered a read. Where there are several shards, it may well serve the others."""
+        if self.is_divided:
+            self._avoided[self.shard_of(key)] = node, now + AVOIDED_S
 
     def shard_of(self, key: bytes) -> int:
         """The number of the key's shard; `SYSTEM_SHARD` before the layout is known."""

@@ -18,7 +18,7 @@ Of a write, by what its tries so far have told:
    Whatever else later tries are told, is said of them and not of that one: OutcomeUnknown.
 7. A write that was given up, cancelled or in doubt, never takes effect after one made later of the same key. Its number
    is over, and the later write tells the servers so, or has that told first (`_given_up.py`). Only where a cancelled
-   write is part of a batch does its command go on: later writes of its shard wait.
+   write is part of a batch does its command go on: later writes that may be in its shard wait.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class Writer:
         Raises OstrakaError, within `timeout` seconds."""
         sessions, deadline, keys = self._sessions, self._clock.now() + timeout, keys or (key,)
         if self._abandoned:
-            await self._until_abandoned_end(keys, deadline)
+            await self._until_abandoned_end(command, keys, deadline)
         was_evicted, before = False, self._given_up.of(keys)
         while True:
             session = sessions.current(key) or await sessions.registered(key, deadline - self._clock.now())
@@ -116,11 +116,12 @@ class Writer:
         """Close the sessions, in bounded time. Never fails. Writes that are under way go on."""
         await self._sessions.close()
 
-    async def _until_abandoned_end(self, keys: Sequence[bytes], deadline: float) -> None:
+    async def _until_abandoned_end(self, command: Command, keys: Sequence[bytes], deadline: float) -> None:
         shard_of = self._caller.shard_of
-        shards = set(map(shard_of, keys))
-        for task in [task for task, own in self._abandoned.items() if not shards.isdisjoint(map(shard_of, own))]:
-            await self._caller.pause(deadline, task)
+        shards, is_anywhere = set(map(shard_of, keys)), _may_be_spread(command)
+        for task, own in list(self._abandoned.items()):
+            if is_anywhere or not shards.isdisjoint(map(shard_of, own)):
+                await self._caller.pause(deadline, task)
         if self._clock.now() >= deadline:
             raise DeadlineExceeded(_BEHIND)
 
@@ -325,6 +326,11 @@ class Sessions:
         command.close.client = session.client
         with contextlib.suppress(OstrakaError):
             await self._caller.call(command.SerializeToString(), session.key, write=True, timeout=CLOSE_TIMEOUT_S)
+
+
+def _may_be_spread(command: Command) -> bool:
+    """Whether it may change keys of other shards than that of its own key."""
+    return command.WhichOneof("request") in ("txn", "fenced") or bool(command.delete.range_end)
 
 
 def _doing_nothing(key: bytes) -> Command:

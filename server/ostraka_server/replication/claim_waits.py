@@ -5,7 +5,7 @@ those that may be stale, do not.
 Rule 2. A write that was refused for a claim had no effect, and is proposed again.
 Rule 3. Nobody overtakes whom they would keep waiting: calls that want the same go in the order in which they came.
 Rule 4. No part is staged that would keep a lease which has run out: it waits for that to end.
-Rule 5. A batch waits for `BATCH_PATIENCE_S` at most: most of its calls may have nothing to do with the claim.
+Rule 5. A batch waits for about `BATCH_PATIENCE_S`: most of its calls may have nothing to do with the claim.
 """
 
 from __future__ import annotations
@@ -36,6 +36,8 @@ class ClaimWaits:
     def __init__(self) -> None:
         self._waiting: dict[bytes, _Waiting] = {}
         """By a number."""
+        self._divide_at: dict[bytes, float] = {}
+        """Of batches, from when `expire` first saw them."""
         self._wanted = Claims()
         """By all who wait."""
         self._number = 0
@@ -109,7 +111,12 @@ class ClaimWaits:
         """Answer the calls whose deadline has passed. Whether others may go on for that."""
         before = len(self._waiting)
         for number, (call, _) in list(self._waiting.items()):
-            _expire(call, now)
+            if call.deadline <= now:
+                call.expire(now)
+            elif call.size > 1 and self._divide_at.setdefault(number, now + BATCH_PATIENCE_S) <= now:
+                call.answer(refusals.must_divide())
+            elif call.waits_until <= now:
+                call.answer(refusals.still_claimed())
             if call.is_answered:
                 self._let_go(number)
         if len(self._waiting) == before:
@@ -126,16 +133,8 @@ class ClaimWaits:
         self._wanted.add(number, wanted)
 
     def _let_go(self, number: bytes) -> None:
+        self._divide_at.pop(number, None)
         self._wanted.remove(number, self._waiting.pop(number).wanted)
-
-
-def _expire(call: Call, now: float) -> None:
-    if call.deadline <= now:
-        call.expire(now)
-    elif call.size > 1 and call.taken_at + BATCH_PATIENCE_S <= now:
-        call.answer(refusals.must_divide())
-    elif call.waits_until <= now:
-        call.answer(refusals.still_claimed())
 
 
 def _since(waiting: tuple[bytes, _Waiting]) -> float:

@@ -78,6 +78,36 @@ def test_a_node_that_hears_no_leader_at_all_is_ejected():
     run(scenario)
 
 
+def test_a_node_that_does_not_hear_one_leader_is_not_asked_for_that_shard():
+    async def scenario(cluster):
+        await three_shards(cluster)
+        near, far = leader_of(cluster, 1), leader_of(cluster, 2)
+        client = cluster.client(balancer={near.address: 1e9})
+        await client.get("a")
+        cluster.wires.isolate([near.number], [far.number], 60)
+        await cluster.sleep(ELECTIONS_S)
+        await client.get("i", timeout=0.8)
+        for _ in range(10):
+            await client.get("i", timeout=0.1)
+
+    run(scenario)
+
+
+def test_a_cancelled_put_does_not_overwrite_a_later_transaction_that_begins_in_another_shard():
+    async def scenario(cluster):
+        client = await three_shards(cluster)
+        cluster.wires.isolate([leader_of(cluster, 2).number], [client.number], 1.0)
+        cancelled, other = (asyncio.create_task(client.put(key, "", timeout=20)) for key in ("i1", "i2"))
+        await cluster.sleep(0.2)
+        cancelled.cancel()
+        await asyncio.wait((cancelled,))
+        await client.txn(then=[Put("a", ""), Put("i1", "later")], timeout=20)
+        await other
+        assert (await client.get("i1")).value == b"later"
+
+    run(scenario)
+
+
 def test_a_cancelled_put_holds_back_the_writes_of_its_shard_only():
     async def scenario(cluster):
         client = await three_shards(cluster)
