@@ -208,7 +208,6 @@ class Driver:
 
     async def turn(self) -> bool:
         """One turn of every group that has something to do; whether it synced, while all else went on."""
-        self._pace.begin_turn()
         now = self._clock.now()
         self._expire(now)
         self._beat(now)
@@ -229,6 +228,7 @@ class Driver:
             self._post(group, ready.after_sync)
             self._serve(group, ready.serve)
         self._outbox.send()
+        self._pace.go_on()
         self._finish(groups, turned)
         self._read_on()
         if self._truncations:

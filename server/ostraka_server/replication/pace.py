@@ -31,8 +31,8 @@ class Pace:
         self._stopped[go_on] = None
         return True
 
-    def begin_turn(self) -> None:
-        """There is time again."""
+    def go_on(self) -> None:
+        """There is time again: a turn has sent what others wait for."""
         self._spent_s = 0.0
         while self._stopped and self._spent_s < APPLY_S:
             go_on = next(iter(self._stopped))

@@ -15,6 +15,7 @@ from types import ModuleType
 from typing import Any
 from unittest.mock import patch
 
+from ostraka_server.replication.pace import APPLY_S, Pace
 from tests.simulation.coverage import REACHED
 
 LOWERED: Mapping[str, tuple[int, int]] = {
@@ -93,7 +94,14 @@ def lowered(random: Random, reached: Counter[str]) -> Iterator[None]:
                 bound.reached = lambda name=name: reached.update((name + REACHED,))
                 for each in _importers(module, name):
                     stack.enter_context(patch.object(each, name, bound))
+                if name == "TURN_BYTES_MAX":
+                    stack.enter_context(patch.object(Pace, "spend", _spend_half))
         yield
+
+
+def _spend_half(pace: Pace, since: float) -> None:
+    """No simulated time passes within a turn: here a turn has time for two entries."""
+    pace._spent_s += APPLY_S / 2
 
 
 def _importers(module: str, name: str) -> list[ModuleType]:
