@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from contextlib import asynccontextmanager
 from functools import partial
+from itertools import groupby
+from operator import itemgetter
 from unittest.mock import patch
 
 from ostraka_server.levels import Level
@@ -193,15 +195,28 @@ async def test_a_step_of_what_was_postponed_is_bounded_like_a_turn(clock):
         assert followed.machine.applied_slot == 5
 
 
+async def applied_in_turns(clock, *payloads):
+    """Group 1, 2, ... gets two entries with its payload, of a second each. Which group applied in which turn."""
+    turner, applied = Turner(clock, *(new_group(number=1 + each) for each in range(len(payloads)))), []
+    turner.driver._pace.now = lambda: float(len(applied))
+    for group, payload in zip(turner.groups, payloads, strict=True):
+        group.applier._on_applied = lambda *_, number=group.id: applied.append((turner.turns, number))
+        accept = m.Accept(LEADER, (Entry(1, LEADER, payload), Entry(2, LEADER, payload)), 2)
+        turner.driver.receive("n2", [codec.encode(group.id, 2, 1, accept)])
+    await clock.sleep(0.001)
+    await turner.stop()
+    return [[number for _, number in each] for _, each in groupby(applied, key=itemgetter(0))]
+
+
+LONG = entry(commands.delete(b"a", b"z"))
+
+
 @virtual_time
 async def test_groups_with_long_entries_take_turns(clock):
-    turner, applied = Turner(clock, *(new_group(number=number) for number in (1, 2, 3))), []
-    turner.driver._pace.now = lambda: float(len(applied))  # each entry takes a second
-    for group in turner.groups:
-        group.applier._on_applied = lambda *_, number=group.id: applied.append((number, turner.turns))
-    accept = m.Accept(LEADER, (Entry(1, LEADER, b""), Entry(2, LEADER, b"")), 2)
-    turner.driver.receive("n2", [codec.encode(number, 2, 1, accept) for number in (1, 2, 3)])
-    await clock.sleep(0.001)
-    assert [number for number, _ in applied] == [1, 1, 2, 3, 2, 3]
-    assert len({turn for _, turn in applied}) == 6
-    await turner.stop()
+    assert await applied_in_turns(clock, LONG, LONG, LONG) == [[1], [1], [2], [3], [2], [3]]
+
+
+@virtual_time
+async def test_a_put_does_not_queue_behind_the_long_entries_of_other_groups(clock):
+    first, second, *_ = await applied_in_turns(clock, LONG, LONG, entry(commands.put(b"k", b"v")))
+    assert (first, second) == ([1, 3], [1, 3])

@@ -9,8 +9,8 @@ from ostraka.errors import Status
 from ostraka.v1.common_pb2 import LINEARIZABLE
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls import refusals
-from ostraka_server.machine import needs_scan
-from ostraka_server.machine.txn_validation import deletes_ranges, first_key, is_read_only, needs_leases, written_keys
+from ostraka_server.machine import needs_scan, txn_validation
+from ostraka_server.machine.txn_validation import first_key, is_read_only, needs_leases, written_keys
 
 READS = frozenset(("get", "range"))
 
@@ -126,10 +126,7 @@ class Call:
     @property
     def deletes_ranges(self) -> bool:
         """Whether it may delete any number of keys."""
-        kind, request = _unwrapped(self.kind, self.request)
-        if kind in BETWEEN_NODES:
-            return _ends_ranges(kind, request)
-        return bool(request.range_end) if kind == "delete" else kind == "txn" and deletes_ranges(request)
+        return deletes_ranges(self.parsed)
 
     @property
     def written_keys(self) -> Sequence[bytes]:
@@ -180,6 +177,14 @@ def divides(reply: Reply) -> bool:
     return reply.error.detail.surely_not_done and reply.error.code != Status.RESOURCE_EXHAUSTED
 
 
+def deletes_ranges(command: Command) -> bool:
+    """Whether it may delete any number of keys."""
+    kind, request = _unwrapped(*_part(command))
+    if kind in BETWEEN_NODES:
+        return _ends_ranges(kind, request)
+    return bool(request.range_end) if kind == "delete" else kind == "txn" and txn_validation.deletes_ranges(request)
+
+
 def _part(command: Command) -> Part:
     kind = command.WhichOneof("request")
     return kind, getattr(command, kind) if kind else None
@@ -195,8 +200,7 @@ def _ends_ranges(kind: str | None, request: Any) -> bool:
 def _unwrapped(kind: str | None, request: Any) -> Part:
     """A request out of what may be around it."""
     if kind == "fenced":
-        kind = request.WhichOneof("request")
-        request = getattr(request, kind)
+        kind, request = _part(request)
     return ("put", request.put) if kind == "leased_put" else (kind, request)
 
 

@@ -89,6 +89,11 @@ class Backlog:
                 self._bytes += len(entry.payload)
                 self._last = entry.slot
 
+    @property
+    def first(self) -> Entry:
+        """The one that `take` gives."""
+        return self._entries[0]
+
     def take(self) -> Entry:
         """The next entry."""
         entry = self._entries.popleft()
@@ -246,7 +251,7 @@ class Applier:
         machine = self.machine
         enough = machine.unflushed_bytes + TURN_BYTES_MAX
         while payload_bytes > 0 and self._may_apply():
-            if machine.unflushed_bytes >= enough or self.pace.stops(self._resume):
+            if machine.unflushed_bytes >= enough or self.pace.stops(self._backlog.first, self._resume):
                 return self._wake()
             entry, began = self._backlog.take(), self.pace.now()
             payload_bytes -= len(entry.payload)

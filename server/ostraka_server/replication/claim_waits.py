@@ -113,7 +113,7 @@ class ClaimWaits:
         for number, (call, _) in list(self._waiting.items()):
             if call.deadline <= now:
                 call.expire(now)
-            elif call.size > 1 and self._divide_at.setdefault(number, now + BATCH_PATIENCE_S) <= now:
+            elif call.size > 1 and self._has_waited_long(number, call, now):
                 call.answer(refusals.must_divide())
             elif call.waits_until <= now:
                 call.answer(refusals.still_claimed())
@@ -123,6 +123,9 @@ class ClaimWaits:
             return False
         self._seen = 0, 0
         return True
+
+    def _has_waited_long(self, number: bytes, batch: Call, now: float) -> bool:
+        return min(self._divide_at.setdefault(number, now + BATCH_PATIENCE_S), batch.waits_until) <= now
 
     def _keep(self, call: Call, wanted: Sequence[Span]) -> None:
         if call.is_shared:
