@@ -12,6 +12,7 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 from grpc_reflection.v1alpha import reflection_pb2
 
+from ostraka.clock import next_turn
 from ostraka.transport import frames_pb2 as frames
 from ostraka.v1 import cluster_pb2, kv_pb2, session_pb2
 from ostraka.v1.common_pb2 import Reason
@@ -124,11 +125,17 @@ class _Entrance:
 
 
 def _command(data: bytes) -> None:
+    asyncio.run(_submit(data))
+
+
+async def _submit(data: bytes) -> None:
+    """On a loop: a range at a position is read by a task."""
     clock, replies = ManualClock(), list[Reply]()
     entrance = _Entrance(clock)
     entrance.gateway.submit(data, 0, replies.append)
     entrance.settle()
     while not replies:  # who names a shard that is not there yet waits for it, for a while
+        await next_turn()
         clock.advance(PARKED_RETRY_S)
         entrance.settle()
     (reply,) = replies

@@ -12,6 +12,7 @@ import grpc
 
 from ostraka.v1 import cluster_pb2
 from ostraka.v1.exchange_pb2 import Command
+from ostraka_server import values
 from ostraka_server.config import Address, Config, Member
 from ostraka_server.gateway.layout import FIRST_LAYOUT, SHARDS, Layout, MalformedLayout, Shard
 from ostraka_server.gateway.router import Router
@@ -26,7 +27,7 @@ from ostraka_server.paxos.formation import (
 )
 from ostraka_server.peers.frames import HEADER_BYTES, FrameReader, MalformedFrame, seal
 from ostraka_server.peers.handshake import WIRE_FORMAT, Handshake
-from ostraka_server.replication import codec
+from ostraka_server.replication import codec, pace
 from ostraka_server.replication.errands import Errand
 from ostraka_server.replication.group import Group
 from ostraka_server.replication.snapshots.messages import Chunk, OfferSnapshot
@@ -76,7 +77,7 @@ def decoders(traffic: Traffic) -> list[Decoder]:
             entries, (UnknownEntry,), Entry,
         ),
         Decoder(
-            "decided command", ("machine.machine:Machine._execute",), lambda data: _entry(entry(data)),
+            "decided command", ("machine.machine:Machine._execute", "replication.pace:_deletes_ranges"), _decided,
             traffic.samples("command"), shape=Command,
         ),
         Decoder(
@@ -202,6 +203,11 @@ def _entry(payload: bytes) -> None:
     flush(first, base)
     assert apply(first, payload) == apply(second, payload)
     assert (first.revision, first.digest) == (second.revision, second.digest)
+
+
+def _decided(command: bytes) -> None:
+    pace._deletes_ranges(values.Entry(1, NO_BALLOT, entry(command)))
+    _entry(entry(command))
 
 
 def _layouts() -> list[bytes]:
