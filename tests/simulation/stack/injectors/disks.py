@@ -72,9 +72,10 @@ class DiskInjectors:
             self._scene.fired(Fault.TRUNCATION)
 
     def _stray(self, random: Random) -> None:
-        """One of the next writes of a log goes elsewhere, or nowhere; the node dies soon after."""
+        """One of the next writes of a log goes elsewhere, or nowhere; the node dies soon after. Only where enough
+        others are up to see how far its log was: a quorum of those who do not know would go on with it."""
         host = self._scene.target(random)
-        if self._scene.may_damage(host):
+        if self._scene.may_damage(host) and self._known_beyond(host, -1):
             self._scene.doubts(host)
             self._scene.fired(Fault.STRAY_WRITE)
             by = random.choice((LOST, SECTOR, -SECTOR, 64 * SECTOR))
