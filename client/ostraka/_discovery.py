@@ -101,10 +101,11 @@ class Discovery:
     async def _probe(self, address: str) -> None:
         """Have a node read something, as any replica can. One shard is enough: others may have no leader anywhere."""
         keys = self._router.keys_of_some(PROBED_SHARDS)
-        errors = await asyncio.gather(*(self._read(address, key or SMALLEST_KEY) for key in keys))
-        if None not in errors and (error := errors[0]) is not None:
-            reachable = error.detail.reason not in (REASON_UNSPECIFIED, DEADLINE)
-            self._nodes.eject(address, self._clock.now(), error.message, reachable=reachable)
+        found = await asyncio.gather(*(self._read(address, key or SMALLEST_KEY) for key in keys))
+        errors = [error for error in found if error is not None]
+        if len(errors) == len(keys):
+            reachable = errors[0].detail.reason not in (REASON_UNSPECIFIED, DEADLINE)
+            self._nodes.eject(address, self._clock.now(), errors[0].message, reachable=reachable)
 
     async def _read(self, address: str, key: bytes) -> Error | None:
         command = Command(get=GetRequest(key=key)).SerializeToString()

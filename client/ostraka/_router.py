@@ -171,14 +171,13 @@ class Router:
         elif not has_no_leader and detail.reason != pb.DEADLINE:  # which says nothing: it may come from this side
             self.nodes.reached(address)
         if unreachable or is_gone or detail.reason in _LEADER_GONE:
-            lost = self._leaders.keys() if unreachable or is_gone or not self.is_divided else self._shards_of(key)
-            self._leaders = {shard: at for shard, at in self._leaders.items() if at != address or shard not in lost}
+            if unreachable or is_gone or not self.is_divided:
+                self._leaders = {shard: leader for shard, leader in self._leaders.items() if leader != address}
+            elif key is not None and self._leaders.get(self.shard_of(key)) == address:
+                del self._leaders[self.shard_of(key)]
             self.stale = True
         if key is not None and detail.leader_address:
             self._leaders[self.shard_of(key)] = detail.leader_address
-
-    def _shards_of(self, key: bytes | None) -> Sequence[int]:
-        return () if key is None else (self.shard_of(key),)
 
 
 def _last_part(message: str) -> str:

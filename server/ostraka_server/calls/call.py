@@ -126,7 +126,7 @@ class Call:
     @property
     def deletes_ranges(self) -> bool:
         """Whether it may delete any number of keys."""
-        return deletes_ranges(self.parsed)
+        return _deletes_ranges(*_unwrapped(self.kind, self.request))
 
     @property
     def written_keys(self) -> Sequence[bytes]:
@@ -179,7 +179,10 @@ def divides(reply: Reply) -> bool:
 
 def deletes_ranges(command: Command) -> bool:
     """Whether it may delete any number of keys."""
-    kind, request = _unwrapped(*_part(command))
+    return _deletes_ranges(*_unwrapped(*_part(command)))
+
+
+def _deletes_ranges(kind: str | None, request: Any) -> bool:
     if kind in BETWEEN_NODES:
         return _ends_ranges(kind, request)
     return bool(request.range_end) if kind == "delete" else kind == "txn" and txn_validation.deletes_ranges(request)

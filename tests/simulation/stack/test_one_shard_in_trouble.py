@@ -93,14 +93,20 @@ def test_a_node_that_does_not_hear_one_leader_is_not_asked_for_that_shard():
     run(scenario)
 
 
+async def cancel_one_of_a_batch(cluster, client, after_s):
+    """Puts of "i1" and "i2" share a batch, and the first is cancelled. The task of the other."""
+    cancelled, other = (asyncio.create_task(client.put(key, "", timeout=20)) for key in ("i1", "i2"))
+    await cluster.sleep(after_s)
+    cancelled.cancel()
+    await asyncio.wait((cancelled,))
+    return other
+
+
 def test_a_cancelled_put_does_not_overwrite_a_later_transaction_that_begins_in_another_shard():
     async def scenario(cluster):
         client = await three_shards(cluster)
         cluster.wires.isolate([leader_of(cluster, 2).number], [client.number], 1.0)
-        cancelled, other = (asyncio.create_task(client.put(key, "", timeout=20)) for key in ("i1", "i2"))
-        await cluster.sleep(0.2)
-        cancelled.cancel()
-        await asyncio.wait((cancelled,))
+        other = await cancel_one_of_a_batch(cluster, client, after_s=0.2)
         await client.txn(then=[Put("a", ""), Put("i1", "later")], timeout=20)
         await other
         assert (await client.get("i1")).value == b"later"
@@ -113,10 +119,7 @@ def test_a_cancelled_put_holds_back_the_writes_of_its_shard_only():
         client = await three_shards(cluster)
         with without_a_leader(2):
             await cluster.sleep(ELECTIONS_S)
-            cancelled, other = (asyncio.create_task(client.put(key, "", timeout=20)) for key in ("i1", "i2"))
-            await cluster.sleep(0.5)
-            cancelled.cancel()
-            await asyncio.wait((cancelled,))
+            other = await cancel_one_of_a_batch(cluster, client, after_s=0.5)
             await client.put("z", "", timeout=QUICK_S)
         await client.put("i1", "later", timeout=20)
         await other
