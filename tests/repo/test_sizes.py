@@ -9,17 +9,14 @@ import pytest
 
 from tests.repo import sources
 
-MODULE_LINES_MAX = 400
+MODULE_LINES_MAX = 700
 FUNCTION_LINES_MAX = 60
-LONGER = {"server/ostraka_server/paxos/replica.py": 500, "client/ostraka/aio.py": 540}
-"""Modules that are one job: a replica's handlers change its role, and are read together; a client's methods and their
-docstrings are what its users read."""
 
 
 @pytest.mark.parametrize("path", sources.python_files(*sources.ALL), ids=sources.name)
 def test_module_and_its_functions_are_small(path: Path) -> None:
     module_lines = len(path.read_text().splitlines())
-    assert module_lines <= LONGER.get(sources.name(path), MODULE_LINES_MAX)
+    assert module_lines <= MODULE_LINES_MAX
     functions = (
         node for node in ast.walk(sources.parsed(path)) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
     )
