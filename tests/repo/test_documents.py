@@ -1,4 +1,4 @@
-"""The documents are there and name only what exists."""
+"""The documents are indexed, and every command, file and link that they mention exists."""
 
 from __future__ import annotations
 
@@ -18,8 +18,9 @@ DOCUMENTS = {
     sources.name(path): path.read_text()
     for path in (*sorted(sources.ROOT.glob("*.md")), *sorted((sources.ROOT / "docs").glob("*.md")))
 }
-"""What readers of the project see first."""
-# What stands in Markdown as code: blocks and spans. Prose ("make sure") names no command.
+"""The text of the top-level documents and of the manual, by path."""
+INDEX = "docs/README.md"
+# Only code blocks and code spans are searched for commands, because prose such as "make sure" is not a command.
 CODE = "\n".join("\n".join(re.findall(r"```.*?```|`[^`\n]+`", text, flags=re.DOTALL)) for text in DOCUMENTS.values())
 MAKEFILE = (sources.ROOT / "Makefile").read_text()
 TARGETS = set(re.findall(r"^([a-z]+):", MAKEFILE, flags=re.MULTILINE))
@@ -70,7 +71,7 @@ def test_nothing_is_left_for_later(path: Path) -> None:
 
 
 def links() -> list[tuple[str, str]]:
-    """Every link into the repository, with the document that it stands in."""
+    """Every link into the repository, with the document that contains it."""
     return [
         (name, link)
         for name, text in DOCUMENTS.items()
@@ -80,7 +81,7 @@ def links() -> list[tuple[str, str]]:
 
 
 def anchors(text: str) -> set[str]:
-    """Of its headings, as GitHub makes them."""
+    """The anchors that GitHub generates for the headings in `text`."""
     headings = re.findall(r"^#+ (.*)$", re.sub(r"```.*?```", "", text, flags=re.DOTALL), flags=re.MULTILINE)
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
@@ -99,9 +100,18 @@ def test_the_package_index_shows_a_text_without_links_into_the_repository() -> N
     assert [link for link in links if not link.startswith("https://")] == []
 
 
-def test_the_readme_lists_every_page() -> None:
-    pages = {name for name in DOCUMENTS if name != "README.md"}
-    assert pages - {link for document, link in links() if document == "README.md"} == set()
+def linked_from(document: str) -> set[str]:
+    """The files that `document` links to, as paths from the root of the repository."""
+    folder = (sources.ROOT / document).parent
+    return {sources.name((folder / link.partition("#")[0]).resolve()) for name, link in links() if name == document}
+
+
+def test_the_index_lists_every_page() -> None:
+    assert set(DOCUMENTS) - {"README.md", INDEX} - linked_from(INDEX) == set()
+
+
+def test_the_readme_links_to_the_index() -> None:
+    assert INDEX in linked_from("README.md")
 
 
 def test_the_architecture_names_files_that_exist() -> None:
