@@ -77,11 +77,6 @@ def _explain(failed: Outcome, subject: Subject, options: argparse.Namespace) -> 
     _tell(describe(small, subject))
     recording = Recording()
     _draw(recording, subject.run(small.plan, recording), subject, options.diagrams)
-    if subject.mutant is None and small.failure is not None:
-        line = subject.command(small.plan).removeprefix("make sim ")
-        with options.store.open("a") as stored:
-            stored.write(f"{line}  # {small.failure.invariant}: {small.failure.detail.splitlines()[-1][:100]}\n")
-        _tell(f"noted in {options.store}")
 
 
 def _draw(recording: Recording, outcome: Outcome, subject: Subject, folder: Path) -> None:

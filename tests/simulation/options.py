@@ -13,7 +13,6 @@ from tests.simulation.swarm import Size, Unit
 from tests.simulation.tiers import DEFAULT_TIER, TIERS
 
 ALL = "all"
-STORED = Path(__file__).with_name("seeds.txt")
 SEEDS = 1 << 40
 """Of so many one is drawn to begin with."""
 OF_ONE_SEED = ("trace", "diagram", "keep", "without", "seconds", "members", "load")
@@ -59,13 +58,6 @@ def _add_campaign(group: argparse._ArgumentGroup) -> None:
     size.add_argument("--hours", type=float, help="as many as make so many cluster-hours")
     size.add_argument("--cpu-minutes", type=float, help="as many as fit in so much processor time")
     group.add_argument("--first", type=int, help="the first of them (default: others each time)")
-    group.add_argument(
-        "--store",
-        type=Path,
-        default=STORED,
-        metavar="FILE",
-        help="where runs that fail are noted, to be repeated by tests (default: seeds.txt)",
-    )
     group.add_argument("--publish", action="store_true", help="write what fired into docs/testing.md")
     group.add_argument("--json", action="store_true", help="end with a line of JSON: passed, figures")
 

@@ -1,4 +1,4 @@
-"""Puts bugs into the code and looks whether the simulator finds them, and unit tests do not; exit code 1 where not."""
+"""Inserts each seeded bug and searches for a seed that detects it. Exits with 1 if a bug is not detected."""
 
 from __future__ import annotations
 
@@ -10,13 +10,15 @@ import sys
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from pathlib import Path
 
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
 from tests.simulation.mutants.registry import MUTANTS, PENDING
-from tests.simulation.mutants.score import Verdict, judge, published
-from tests.simulation.publishing import publish
+from tests.simulation.mutants.score import Verdict, judge, published, render
+
+REPORT = Path("build/simulation/mutants.md")
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -25,17 +27,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("names", nargs="*", choices=(*MUTANTS, []), metavar="NAME", help="which (default: all)")
     parser.add_argument("--seeds", type=int, default=200, help="tried for each at most (default: %(default)s)")
     parser.add_argument("--processes", type=int, help="how many work at a time (default: one a core)")
-    parser.add_argument("--publish", action="store_true", help="write what comes of it into docs/testing.md")
+    parser.add_argument("--publish", action="store_true", help=f"write the results to {REPORT}")
     parser.add_argument("--json", action="store_true", help="end with a line of JSON: passed, figures")
     options = parser.parse_args(arguments)
-    if options.publish and options.names:
-        parser.error("--publish needs all of them")
 
     verdicts = _judge(options.names or list(MUTANTS), range(options.seeds), options.processes)
     killed = sum(verdict.counts for verdict in verdicts)
     _tell(f"{killed} of {len(verdicts)} killed; pending: {', '.join(map(str, PENDING))}")
     if options.publish:
-        publish("mutants", published(verdicts))
+        REPORT.parent.mkdir(parents=True, exist_ok=True)
+        REPORT.write_text(render(published(verdicts)) + "\n")
     passed = killed == len(verdicts)
     if options.json:
         figures = {"killed": f"{killed}/{len(verdicts)}", "goals pending": len(PENDING)}

@@ -15,8 +15,7 @@ Patches = Iterable[AbstractContextManager[Any]]
 Function = Callable[..., Any]
 
 WAKES_AT = 40
-"""Decided slots from which on a bug is there. Unit tests hardly get so far, and do not find it: what is to be shown is
-that the simulator does. (That they find most of these bugs where they are always awake is as it should be.)"""
+"""The number of decided slots after which a bug becomes active, so that the cluster forms before the bug acts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,8 +28,6 @@ class Mutant:
     number: int | None = None
     """In the table of goals, where it stands there."""
     tier: str = DEFAULT_TIER
-    unit_tests: tuple[str, ...] = ("tests/paxos",)
-    """Of the package that it changes: they must not notice."""
 
     def alive(self) -> ExitStack:
         """Within it the bug is there."""

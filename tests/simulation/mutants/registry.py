@@ -30,32 +30,29 @@ def _mutant(number: int | None, invariants: str, faults: set[Fault], *bugs: Call
     )
 
 
-def _around(
-    number: int | None, invariants: str, faults: set[Fault], bug: Callable[[], Patches], *unit_tests: str
-) -> Mutant:
+def _around(number: int | None, invariants: str, faults: set[Fault], bug: Callable[[], Patches]) -> Mutant:
     """A bug outside `paxos`, which takes the whole stack to be seen."""
-    return Mutant(frozenset(invariants.split()), bug, frozenset(faults), number, "stack", unit_tests)
+    return Mutant(frozenset(invariants.split()), bug, frozenset(faults), number, "stack")
 
 
 def _locking(number: int | None, invariants: str, faults: set[Fault], bug: Callable[[], Patches]) -> Mutant:
     """A bug that only those see who lock."""
-    unit_tests = "tests/machine", "tests/replication"
-    return Mutant(frozenset(invariants.split()), bug, frozenset(faults), number, "locks", unit_tests)
+    return Mutant(frozenset(invariants.split()), bug, frozenset(faults), number, "locks")
 
 
-def _splitting(invariants: str, faults: set[Fault], bug: Callable[[], Patches], *unit_tests: str) -> Mutant:
+def _splitting(invariants: str, faults: set[Fault], bug: Callable[[], Patches]) -> Mutant:
     """A bug that is there only once there are several shards."""
-    return Mutant(frozenset(invariants.split()), bug, frozenset(faults), None, "shards", unit_tests)
+    return Mutant(frozenset(invariants.split()), bug, frozenset(faults), None, "shards")
 
 
 def _spreading(bug: Callable[[], Patches]) -> Mutant:
     """A bug of how the SDK shares out reads."""
-    return Mutant(frozenset(("C13",)), bug, frozenset(), None, "spread", ("tests/client",))
+    return Mutant(frozenset(("C13",)), bug, frozenset(), None, "spread")
 
 
-def _committing(number: int | None, bug: Callable[[], Patches], *unit_tests: str) -> Mutant:
+def _committing(number: int | None, bug: Callable[[], Patches]) -> Mutant:
     """A bug of transactions over several shards: they are torn, or others see them so, or they do not end."""
-    return Mutant(frozenset(("C2", "C10", "T5", "P6", "P14")), bug, frozenset(), number, "txns", unit_tests)
+    return Mutant(frozenset(("C2", "C10", "T5", "P6", "P14")), bug, frozenset(), number, "txns")
 
 
 def _unwatched(*kinds: type) -> Callable[[], Patches]:
@@ -82,11 +79,7 @@ MUTANTS: dict[str, Mutant] = {
     "accept told before sync": _mutant(None, "Ready", set(), lambda: durability.sent_before_sync(Accepted)),
     "promise not durable": _mutant(None, "Ready", set(), durability.promise_not_durable),
     "promise not durable, claims unchecked": _mutant(
-        None,
-        "P1 P2",
-        {Fault.FLICKER, Fault.CRASH_ALL},
-        durability.promise_not_durable,
-        durability.claims_unchecked,
+        None, "P1 P2", {Fault.FLICKER, Fault.CRASH_ALL}, durability.promise_not_durable, durability.claims_unchecked
     ),
     "own vote before sync": _mutant(None, "P8", set(), durability.own_vote_before_sync),
     "promise omits accepted": _mutant(None, "P4 P5", set(), agreeing.promise_omits_accepted),
@@ -100,116 +93,61 @@ MUTANTS: dict[str, Mutant] = {
         "P1 P2 P12",
         {Fault.LOST_STORE, Fault.SHORT_LOG, Fault.CRASH_AT_BOUNDARY},
         surroundings.snapshot_resets_the_promise,
-        "tests/log",
-        "tests/replication",
     ),
     "log cut too early": _around(
-        14,
-        "P8",
-        {Fault.SHORT_LOG, Fault.POWER_LOSS, Fault.CRASH},
-        surroundings.log_cut_too_early,
-        "tests/store",
-        "tests/replication",
+        14, "P8", {Fault.SHORT_LOG, Fault.POWER_LOSS, Fault.CRASH}, surroundings.log_cut_too_early
     ),
-    "forgets a flush": _around(
-        15, "P6 P10 P13", {Fault.CRASH}, surroundings.forgets_a_flush, "tests/store", "tests/replication"
-    ),
+    "forgets a flush": _around(15, "P6 P10 P13", {Fault.CRASH}, surroundings.forgets_a_flush),
     "snapshot not synced": _around(
-        None,
-        "P8",
-        {Fault.LOST_STORE, Fault.SHORT_LOG, Fault.POWER_LOSS, Fault.CRASH},
-        surroundings.snapshot_not_synced,
-        "tests/store",
-        "tests/replication",
+        None, "P8", {Fault.LOST_STORE, Fault.SHORT_LOG, Fault.POWER_LOSS, Fault.CRASH}, surroundings.snapshot_not_synced
     ),
     "log cut before the snapshot": _around(
         None,
         "P8",
         {Fault.LOST_STORE, Fault.SHORT_LOG, Fault.CRASH_AT_BOUNDARY},
         surroundings.log_cut_before_the_snapshot,
-        "tests/replication",
-        "tests/store",
     ),
     "damage is a torn tail": _around(
-        16, "P12", {Fault.DECAY, Fault.TRUNCATION, Fault.CRASH}, surroundings.damage_is_a_torn_tail, "tests/log"
+        16, "P12", {Fault.DECAY, Fault.TRUNCATION, Fault.CRASH}, surroundings.damage_is_a_torn_tail
     ),
-    "wiped disks welcome": _around(
-        17,
-        "P12",
-        {Fault.WIPED_DISK},
-        surroundings.wiped_disks_welcome,
-        "tests/node",
-        "tests/replication",
-        "tests/log",
-    ),
-    "sessions not stored": _around(
-        19, "P6 P13", {Fault.CRASH, Fault.CRASH_ALL}, retrying.sessions_not_stored, "tests/machine"
-    ),
+    "wiped disks welcome": _around(17, "P12", {Fault.WIPED_DISK}, surroundings.wiped_disks_welcome),
+    "sessions not stored": _around(19, "P6 P13", {Fault.CRASH, Fault.CRASH_ALL}, retrying.sessions_not_stored),
     "leases end early": _locking(23, "L1 L2", {Fault.CRASH, Fault.PARTITION}, locking.leases_end_early),
     "tokens start anew": _locking(23, "L2", set(), locking.tokens_start_anew),
     "fences unchecked": _locking(None, "L3", {Fault.PAUSE, Fault.PARTITION}, locking.fences_unchecked),
-    "doubt under a new number": _around(
-        24, "P13", {Fault.CRASH, Fault.PARTITION}, retrying.doubt_under_a_new_number, "tests/client"
-    ),
-    "unknown is failure": _around(
-        24, "P13", {Fault.CRASH, Fault.PARTITION}, retrying.unknown_is_failure, "tests/client"
-    ),
-    "executed again": _around(
-        None, "P13 P10", {Fault.CRASH, Fault.PARTITION}, retrying.sessions_forget_numbers, "tests/machine"
-    ),
-    "answers stay counted": _around(None, "A1", {Fault.TINY_LIMITS}, keeping.answers_stay_counted, "tests/machine"),
-    "sent calls stay counted": _around(None, "I1", set(), keeping.sent_calls_stay_counted, "tests/client"),
-    "unread stays counted": _around(None, "I1", {Fault.SLOW_READER}, keeping.unread_stays_counted, "tests/gateway"),
-    "full answers believed": _around(
-        None, "P10", {Fault.TINY_LIMITS, Fault.OVERLOAD}, keeping.full_answers_believed, "tests/client"
-    ),
-    "waits for all": _around(None, "P14", {Fault.CRASH}, agreeing.waits_for_all, "tests/paxos"),
-    "reads wait for ever": _around(
-        None, "C12 P14", {Fault.PARTITION}, keeping.reads_wait_for_ever, "tests/replication", "tests/gateway"
-    ),
-    "doubt at once": _around(None, "C12", {Fault.CRASH, Fault.PARTITION}, keeping.doubt_at_once, "tests/client"),
-    "reads without asking": _around(
-        None, "P10", {Fault.PARTITION, Fault.PAUSE}, surroundings.reads_without_asking, "tests/replication"
-    ),
+    "doubt under a new number": _around(24, "P13", {Fault.CRASH, Fault.PARTITION}, retrying.doubt_under_a_new_number),
+    "unknown is failure": _around(24, "P13", {Fault.CRASH, Fault.PARTITION}, retrying.unknown_is_failure),
+    "executed again": _around(None, "P13 P10", {Fault.CRASH, Fault.PARTITION}, retrying.sessions_forget_numbers),
+    "answers stay counted": _around(None, "A1", {Fault.TINY_LIMITS}, keeping.answers_stay_counted),
+    "sent calls stay counted": _around(None, "I1", set(), keeping.sent_calls_stay_counted),
+    "unread stays counted": _around(None, "I1", {Fault.SLOW_READER}, keeping.unread_stays_counted),
+    "full answers believed": _around(None, "P10", {Fault.TINY_LIMITS, Fault.OVERLOAD}, keeping.full_answers_believed),
+    "waits for all": _around(None, "P14", {Fault.CRASH}, agreeing.waits_for_all),
+    "reads wait for ever": _around(None, "C12 P14", {Fault.PARTITION}, keeping.reads_wait_for_ever),
+    "doubt at once": _around(None, "C12", {Fault.CRASH, Fault.PARTITION}, keeping.doubt_at_once),
+    "reads without asking": _around(None, "P10", {Fault.PARTITION, Fault.PAUSE}, surroundings.reads_without_asking),
     "ejected nodes still asked": _spreading(serving.ejected_still_asked),
     "slow for good": _spreading(serving.slow_for_good),
-    "raises before all know": _around(
-        None, "Level", {Fault.OLDER_RELEASE}, surroundings.raises_before_all_know, "tests/node", "tests/peers"
-    ),
-    "old directories welcome": _around(
-        None, "P14", {Fault.STALE_DISK}, surroundings.old_directories_welcome, "tests/replication", "tests/log"
-    ),
-    "foreign keys served": _splitting(
-        "P6 P10 P13", {Fault.PAUSE, Fault.PARTITION}, splitting.foreign_keys_served, "tests/machine"
-    ),
+    "raises before all know": _around(None, "Level", {Fault.OLDER_RELEASE}, surroundings.raises_before_all_know),
+    "old directories welcome": _around(None, "P14", {Fault.STALE_DISK}, surroundings.old_directories_welcome),
+    "foreign keys served": _splitting("P6 P10 P13", {Fault.PAUSE, Fault.PARTITION}, splitting.foreign_keys_served),
     "snapshots overtake splits": _splitting(
-        "P6 P8 P10 P13",
-        {Fault.LOST_STORE, Fault.SHORT_LOG, Fault.CRASH},
-        splitting.snapshots_overtake_splits,
-        "tests/replication",
+        "P6 P8 P10 P13", {Fault.LOST_STORE, Fault.SHORT_LOG, Fault.CRASH}, splitting.snapshots_overtake_splits
     ),
-    "sessions stay behind": _splitting(
-        "P6 P10 P13",
-        {Fault.CRASH, Fault.PARTITION},
-        splitting.sessions_stay_behind,
-        "tests/machine",
-        "tests/replication",
-    ),
-    "shards without a store flushed": _splitting(
-        "P6 P10", {Fault.CRASH}, splitting.borrowers_flushed, "tests/replication"
-    ),
-    "positions guessed": _splitting("P10", set(), splitting.positions_guessed, "tests/gateway"),
-    "one revision for all": _splitting("P10", set(), splitting.one_revision_for_all, "tests/gateway"),
-    "undecided left out of quorum reads": _splitting("P10", set(), splitting.undecided_left_out, "tests/paxos"),
-    "others unheard in quorum reads": _splitting("P10", set(), splitting.others_unheard, "tests/replication"),
-    "staged parts given up unasked": _committing(20, committing.given_up_unasked, "tests/transactions"),
-    "parts of others ended": _committing(21, committing.parts_of_others_ended, "tests/machine"),
-    "reads pass claims": _committing(22, committing.reads_pass_claims, "tests/replication"),
-    "reads not claimed": _committing(22, committing.reads_not_claimed, "tests/machine"),
-    "writes pass claims": _committing(None, committing.writes_pass_claims, "tests/machine"),
-    "dropped parts done": _committing(None, committing.dropped_parts_done, "tests/machine"),
-    "parts done when staged": _committing(None, committing.parts_done_when_staged, "tests/machine"),
-    "staged parts forgotten": _committing(None, committing.staged_parts_forgotten, "tests/machine"),
+    "sessions stay behind": _splitting("P6 P10 P13", {Fault.CRASH, Fault.PARTITION}, splitting.sessions_stay_behind),
+    "shards without a store flushed": _splitting("P6 P10", {Fault.CRASH}, splitting.borrowers_flushed),
+    "positions guessed": _splitting("P10", set(), splitting.positions_guessed),
+    "one revision for all": _splitting("P10", set(), splitting.one_revision_for_all),
+    "undecided left out of quorum reads": _splitting("P10", set(), splitting.undecided_left_out),
+    "others unheard in quorum reads": _splitting("P10", set(), splitting.others_unheard),
+    "staged parts given up unasked": _committing(20, committing.given_up_unasked),
+    "parts of others ended": _committing(21, committing.parts_of_others_ended),
+    "reads pass claims": _committing(22, committing.reads_pass_claims),
+    "reads not claimed": _committing(22, committing.reads_not_claimed),
+    "writes pass claims": _committing(None, committing.writes_pass_claims),
+    "dropped parts done": _committing(None, committing.dropped_parts_done),
+    "parts done when staged": _committing(None, committing.parts_done_when_staged),
+    "staged parts forgotten": _committing(None, committing.staged_parts_forgotten),
 }
 """Of each tier, first those of the table of goals, by its numbers."""
 

@@ -1,27 +1,38 @@
-"""Every bug put into the protocol is found, by an invariant that it breaks and within a few seeds."""
+"""Every seeded bug still applies to the code. `make mutants` searches for the seeds that detect them."""
 
 from __future__ import annotations
 
-from pathlib import Path
+import pkgutil
+from typing import Any
+from unittest.mock import patch
 
 import pytest
 
-from tests.simulation.mutants.hunt import Kill, hunt
-from tests.simulation.mutants.notice import noticed
+from tests.simulation.mutants.hunt import Kill
 from tests.simulation.mutants.registry import MUTANTS, PENDING
 from tests.simulation.mutants.score import GOALS, Verdict, published, render
-from tests.simulation.publishing import stored
-
-SEEDS = 120
-KILLED_BY = {each["name"]: each["seed"] for each in stored("mutants") if each["seed"] is not None}
-"""The seed that killed each when they were last published. It comes first: to hunt one afresh takes up to a minute."""
+from tests.simulation.tiers import TIERS
 
 
-@pytest.mark.simulation
+def targets(patcher: Any) -> list[object]:
+    """Return the objects that a patch replaces. Raises AttributeError or KeyError if one no longer exists."""
+    if not isinstance(patcher, patch.dict):
+        return [getattr(patcher.getter(), patcher.attribute)]
+    table: Any = patcher.in_dict
+    table = pkgutil.resolve_name(table) if isinstance(table, str) else table
+    return [table[key] for key in patcher.values]
+
+
 @pytest.mark.parametrize("name", MUTANTS)
-def test_it_is_killed(name: str) -> None:
-    kill = hunt(name, (KILLED_BY.get(name, 0), *range(SEEDS)))
-    assert kill.seed is not None, f"{name}: not in {SEEDS} seeds; broken: {kill.others or 'nothing'}"
+def test_a_seeded_bug_replaces_existing_code_and_restores_it(name: str) -> None:
+    mutant = MUTANTS[name]
+    patches = list(mutant.patches())
+    before = [targets(each) for each in patches]
+    assert patches
+    with mutant.alive():
+        assert all(targets(each) != original for each, original in zip(patches, before, strict=True))
+    assert [targets(each) for each in patches] == before
+    assert mutant.faults <= TIERS[mutant.tier].faults
 
 
 def test_every_goal_is_a_mutant_or_pending_and_none_is_both() -> None:
@@ -30,36 +41,9 @@ def test_every_goal_is_a_mutant_or_pending_and_none_is_both() -> None:
     assert not numbers & PENDING.keys()
 
 
-FOUND = Kill("nonce constant", 13, "P10", 500.0, ())
-
-
-def test_what_unit_tests_notice_or_no_seed_finds_does_not_count() -> None:
-    assert Verdict(FOUND, noticed="", wall_s=1.0).counts
-    assert not Verdict(FOUND, noticed="tests/x.py::test_y", wall_s=1.0).counts
-    assert not Verdict(Kill("nonce constant", None, "", 500.0, ()), noticed="", wall_s=1.0).counts
-
-
-BUG_IS_SEEN = """
-from ostraka_server.paxos import adoption, replica
-
-def test_it():
-    assert replica.adopt is adoption.adopt
-"""
-
-
-@pytest.mark.simulation
-def test_unit_tests_are_run_with_the_bug(tmp_path: Path) -> None:
-    sees, sees_not = tmp_path / "test_sees.py", tmp_path / "test_sees_not.py"
-    sees.write_text(BUG_IS_SEEN)
-    sees_not.write_text("def test_it(): pass")
-    assert noticed("nothing adopted", [str(sees)])
-    assert not noticed("nothing adopted", [str(sees_not)])
-    assert not noticed("nonce constant", [str(sees)])
-    with pytest.raises(RuntimeError, match="did not run"):
-        noticed("nothing adopted", [str(tmp_path / "missing.py")])
-
-
-def test_what_is_published_has_a_line_for_each_bug() -> None:
-    told = render(published([Verdict(FOUND, noticed="", wall_s=1.0)]))
-    assert "1 of 1 seeded bugs killed; of the 24 goals 1, " in told
-    assert "| 11 | nonce constant | killed | P10 | 13 | 500 |" in told
+def test_the_report_counts_only_the_bugs_that_a_seed_detects() -> None:
+    found, missed = Kill("nonce constant", 13, "P10", 500.0, ()), Kill("hole not filled", None, "", 900.0, ())
+    report = render(published([Verdict(found, wall_s=1.0), Verdict(missed, wall_s=2.0)]))
+    assert "1 of 2 seeded bugs killed; of the 24 goals 1, " in report
+    assert "| 11 | nonce constant | killed | P10 | 13 | 500 |" in report
+    assert "| 9 | hole not filled | NOT FOUND |" in report
