@@ -130,39 +130,37 @@ PARTS = (
     Part(
         "simulation-protocol",
         "500 cluster-hours of the protocol tier: no invariant breaks, 2 % repeated alike",
-        (sys.executable, "-m", "tests.simulation", "--tier=protocol", "--hours=500", "--publish", "--json"),
-        "[fault classes](#fault-classes)",
+        (sys.executable, "-m", "tests.simulation", "--tier=protocol", "--hours=500", "--json"),
     ),
     Part(
         "simulation-stack",
         "2,000 whole clusters with SDK clients: no invariant breaks, 2 % repeated alike",
-        (sys.executable, "-m", "tests.simulation", "--tier=stack", "--seeds=2000", "--publish", "--json"),
-        "[fault classes](#fault-classes)",
+        (sys.executable, "-m", "tests.simulation", "--tier=stack", "--seeds=2000", "--json"),
     ),
     Part(
         "simulation-shards",
         "1,000 clusters whose shards are split all the while: no invariant breaks, 2 % repeated alike",
-        (sys.executable, "-m", "tests.simulation", "--tier=shards", "--seeds=1000", "--publish", "--json"),
+        (sys.executable, "-m", "tests.simulation", "--tier=shards", "--seeds=1000", "--json"),
     ),
     Part(
         "simulation-txns",
         "1,000 clusters whose clients change keys of several shards at once: no invariant breaks, 2 % repeated alike",
-        (sys.executable, "-m", "tests.simulation", "--tier=txns", "--seeds=1000", "--publish", "--json"),
+        (sys.executable, "-m", "tests.simulation", "--tier=txns", "--seeds=1000", "--json"),
     ),
     Part(
         "simulation-locks",
         "1,000 clusters whose clients lock, and write under their locks: no invariant breaks, 2 % repeated alike",
-        (sys.executable, "-m", "tests.simulation", "--tier=locks", "--seeds=1000", "--publish", "--json"),
+        (sys.executable, "-m", "tests.simulation", "--tier=locks", "--seeds=1000", "--json"),
     ),
     Part(
         "simulation-leases",
         "200 clusters whose shards are split under locks and leases: no invariant breaks, 2 % repeated alike",
-        (sys.executable, "-m", "tests.simulation", "--tier=leases", "--seeds=200", "--publish", "--json"),
+        (sys.executable, "-m", "tests.simulation", "--tier=leases", "--seeds=200", "--json"),
     ),
     Part(
         "simulation-spread",
         "500 clusters that are read while nodes are slow or dead: each gets its share of the reads, 2 % repeated alike",
-        (sys.executable, "-m", "tests.simulation", "--tier=spread", "--seeds=500", "--publish", "--json"),
+        (sys.executable, "-m", "tests.simulation", "--tier=spread", "--seeds=500", "--json"),
     ),
     Part(
         "moments",
@@ -172,8 +170,7 @@ PARTS = (
     Part(
         "mutants",
         "every seeded bug found by a checker named for it, and not noticed by unit tests",
-        (sys.executable, "-m", "tests.simulation.mutants", "--publish", "--json"),
-        "[seeded bugs](#seeded-bugs)",
+        (sys.executable, "-m", "tests.simulation.mutants", "--json"),
     ),
     Part(
         "sampled-mutants",
@@ -287,7 +284,6 @@ def _commit() -> str:
         "--",
         ".",
         ":!bench/soak",
-        ":!tests/simulation/results",
         ":!tests/mutation/result.json",
         ":!tests/mutation/DESIGN.md",
         *written,

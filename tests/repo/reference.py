@@ -7,7 +7,6 @@ from ostraka_server.config import Config
 from scripts.commands import commands
 from scripts.documents import Block
 from scripts.tables import table
-from tests.repo.test_limits import BOUNDING_SETTINGS
 
 
 def exits() -> str:
@@ -16,11 +15,10 @@ def exits() -> str:
 
 
 def settings() -> str:
-    """Every setting but those that docs/limits.md has."""
+    """Render the reference of all settings."""
     rows = [
         (f"`{setting.key}`", f"`{setting.default_text}`" if not setting.required else "required", setting.about.meaning)
         for setting in Config.describe()
-        if not BOUNDING_SETTINGS.fullmatch(setting.key)
     ]
     return table(("setting", "default", "meaning"), rows)
 

@@ -8,9 +8,8 @@ from scripts import soak
 from scripts.documents import ROOT, Block
 from tests.mutation import score
 from tests.repo import reference
-from tests.simulation import publishing
 
-BLOCKS = (*reference.BLOCKS, *soak.BLOCKS, *publishing.BLOCKS.values(), *score.BLOCKS)
+BLOCKS = (*reference.BLOCKS, *soak.BLOCKS, *score.BLOCKS)
 
 
 @pytest.mark.parametrize("block", BLOCKS, ids=lambda block: block.name)

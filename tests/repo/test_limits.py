@@ -1,49 +1,71 @@
-"""docs/limits.md names every bound in the code, with its value; and none that is not there."""
+"""The values in the tables of docs/limits.md match the code.
+
+The page lists only the limits that users can reach. An internal bound needs no entry there or here.
+"""
 
 from __future__ import annotations
 
-import importlib
 import re
+from datetime import timedelta
 
-import pytest
-
+from ostraka.parsing.durations import duration
+from ostraka.parsing.numbers import size
+from ostraka.transport import connection
 from ostraka_server.config import Config
+from ostraka_server.gateway import layout
+from ostraka_server.machine import deleting, leases, locks, sessions, transaction, txn_validation, validation
+from ostraka_server.replication import proposals
 from tests.repo import sources
 
-ROWS = dict(re.findall(r"^\| `([\w.]+)` \| (\d+) \|", (sources.ROOT / "docs" / "limits.md").read_text(), re.MULTILINE))
+FIXED_LIMITS = {
+    "KEYS_TOGETHER_MAX": validation.KEYS_TOGETHER_MAX,
+    "ENDED_BYTES_MAX": proposals.ENDED_BYTES_MAX,
+    "DELETE_BYTES_MAX": deleting.DELETE_BYTES_MAX,
+    "DELETE_PREV_BYTES_MAX": deleting.DELETE_PREV_BYTES_MAX,
+    "TXN_RESPONSE_BYTES_MAX": transaction.TXN_RESPONSE_BYTES_MAX,
+    "TXN_ROWS_MAX": transaction.TXN_ROWS_MAX,
+    "TXN_DEPTH_MAX": txn_validation.TXN_DEPTH_MAX,
+    "SHARDS_MAX": layout.SHARDS_MAX,
+    "TTL_MS_MIN": leases.TTL_MS_MIN,
+    "TTL_MS_MAX": leases.TTL_MS_MAX,
+    "LEASES_MAX": leases.LEASES_MAX,
+    "WAITERS_MAX": locks.WAITERS_MAX,
+    "FENCES_MAX": validation.FENCES_MAX,
+    "LOCK_VALUE_BYTES_MAX": validation.LOCK_VALUE_BYTES_MAX,
+    "SESSIONS_MAX": sessions.SESSIONS_MAX,
+    "SESSIONS_BYTES_MAX": sessions.SESSIONS_BYTES_MAX,
+    "SESSION_ANSWER_BYTES_MAX": sessions.SESSION_ANSWER_BYTES_MAX,
+    "UNANSWERED_CALLS_MAX": connection.UNANSWERED_CALLS_MAX,
+    "QUEUED_BYTES_MAX": connection.QUEUED_BYTES_MAX,
+    "COMMAND_BYTES_MAX": connection.COMMAND_BYTES_MAX,
+}
+"""The value of each fixed limit, by its documented name. The name stays the same when a constant moves."""
 
-NO_ROOM = {"ROUND_MAX", "TIMEOUT_MS_MAX"}
-"""They bound numbers, not what is kept."""
-
-BOUNDING_SETTINGS = re.compile(r"limits\..*|.*_max|paxos\.window_.*|log\.segment_bytes|store\.cache_bytes|history\..*")
-
-
-def bounds() -> dict[str, int]:
-    """Constants whose names say that they are bounds, by module and name; times, which are no integers, are not."""
-    found = {}
-    for path in sources.python_files("client", "server"):
-        module = ".".join(path.relative_to(sources.ROOT).with_suffix("").parts[1:])
-        if "checking" in module or "cli" in module.split("."):
-            continue
-        for name in re.findall(r"^(MAX_\w+|\w+_MAX)\b", path.read_text(), re.MULTILINE):
-            value = getattr(importlib.import_module(module), name)
-            if isinstance(value, int) and name not in NO_ROOM:
-                found[f"{module}.{name}"] = value
-    return found
-
-
-def settings() -> dict[str, str]:
-    return {s.key: s.default_text for s in Config.describe() if s.type is int and BOUNDING_SETTINGS.fullmatch(s.key)}
-
-
-def test_every_setting_that_bounds_something_is_there_with_its_default() -> None:
-    assert {key: value for key, value in ROWS.items() if not key.startswith("ostraka")} == settings()
+TUNING_ONLY = {"limits.bite_rows"}
+"""Settings of the `limits` section that never cause a request to fail."""
 
 
-@pytest.mark.parametrize(("name", "value"), bounds().items())
-def test_every_bound_in_the_code_is_there_with_its_value(name: str, value: int) -> None:
-    assert ROWS.get(name) == str(value)
+def documented() -> dict[str, int]:
+    """Return the value of each table row that starts with a name, in bytes, in milliseconds or as a count."""
+    page = (sources.ROOT / "docs" / "limits.md").read_text()
+    rows = re.findall(r"^\| `([\w.]+)` \| (\d[^|]*) \|", page, re.MULTILINE)
+    return {name: _number(name.lower(), text.replace(",", "")) for name, text in rows}
 
 
-def test_nothing_else_is_there() -> None:
-    assert {name for name in ROWS if name.startswith("ostraka")} == set(bounds())
+def _number(name: str, text: str) -> int:
+    if "_ms" in name:
+        return duration(text) // timedelta(milliseconds=1)
+    return size(text) if "_bytes" in name else int(text)
+
+
+def test_configurable_limits_are_documented_with_their_defaults() -> None:
+    defaults = {
+        setting.key: setting.default
+        for setting in Config.describe()
+        if setting.key.startswith(("limits.", "history.")) and setting.key not in TUNING_ONLY
+    }
+    assert {name: value for name, value in documented().items() if "." in name} == defaults
+
+
+def test_fixed_limits_are_documented_with_their_values() -> None:
+    assert {name: value for name, value in documented().items() if "." not in name} == FIXED_LIMITS

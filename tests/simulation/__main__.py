@@ -13,7 +13,6 @@ from tests.simulation import options as command_line
 from tests.simulation.diagram.page import draw
 from tests.simulation.diagram.recording import Recording
 from tests.simulation.progress import progress
-from tests.simulation.publishing import publish, stored
 from tests.simulation.recorder import Echo
 from tests.simulation.report import describe
 from tests.simulation.shrink import Shrinker
@@ -32,9 +31,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return _run_one(options)
     summaries = [_run_many(Subject(tier, options.mutant), options) for tier in options.tiers]
     passed = all(summary.passed for summary in summaries)
-    if options.publish:
-        published = {summary.subject.tier: summary.published() for summary in summaries}
-        publish("coverage", stored("coverage") | published)
     if options.json:
         figures = {name: value for summary in summaries for name, value in summary.figures().items()}
         _tell(json.dumps({"passed": passed, "figures": figures}))

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from itertools import combinations
-from typing import Any
 
 from tests.simulation.faults import Fault
 
@@ -28,8 +27,6 @@ class Coverage:
         """In how many runs."""
         self.pairs: Counter[tuple[Fault, Fault]] = Counter()
         """In how many runs both fired; in the order of `faults`."""
-        self.bounds: Counter[str] = Counter()
-        """Of the code, lowered: in how many runs each was reached."""
 
     def add(self, counts: Mapping[str, int]) -> None:
         """One more run, and what it counted."""
@@ -37,7 +34,6 @@ class Coverage:
         self.fired.update({fault: counts[fault] for fault in fired})
         self.runs.update(fired)
         self.pairs.update(combinations(fired, 2))
-        self.bounds.update(name.removesuffix(REACHED) for name in counts if name.endswith(REACHED))
 
     @property
     def never(self) -> list[Fault]:
@@ -62,26 +58,3 @@ class Coverage:
             + (f"; never, among others: {never}" if never else "")
         )
         return "\n".join(lines)
-
-    def published(self) -> dict[str, object]:
-        """As it is stored."""
-        pairs = len(self.faults) * (len(self.faults) - 1) // 2
-        bounds = dict(sorted(self.bounds.items()))
-        return {"classes": self.rows(), "pairs": len(self.pairs), "of pairs": pairs, "bounds": bounds}
-
-
-def render(tiers: Mapping[str, Any]) -> str:
-    """What is stored of each tier in Markdown."""
-    lines = []
-    for tier, stored in tiers.items():
-        lines.append(
-            f"The {tier} tier: {stored['seeds']:,} seeds, {stored['cluster-hours']:,.1f} hours simulated, "
-            f"{stored['failed']} failed; {stored['pairs']} of {stored['of pairs']} pairs of classes fired together."
-        )
-        lines += ["", "| goal | fault class | fired | in runs |", "|---|---|---:|---:|"]
-        lines += [f"| {goal} | {name} | {fired:,} | {runs:,} |" for goal, name, fired, runs in stored["classes"]]
-        if bounds := stored.get("bounds"):
-            lines += ["", "Bounds of the code that were lowered, and in how many runs they were reached: "]
-            lines[-1] += ", ".join(f"`{name}` {runs:,}" for name, runs in bounds.items()) + "."
-        lines.append("")
-    return "\n".join(lines[:-1])

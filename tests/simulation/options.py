@@ -43,8 +43,6 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     options.tiers = tuple(TIERS) if options.tier == ALL else (options.tier,)
     if options.seed is not None and options.tier == ALL:
         parser.error("--seed needs one tier")
-    if options.publish and options.mutant:
-        parser.error("--publish of a bug")
     if options.first is None:
         options.first = SystemRandom().randrange(SEEDS)
     options.size = _size(options)
@@ -58,7 +56,6 @@ def _add_campaign(group: argparse._ArgumentGroup) -> None:
     size.add_argument("--hours", type=float, help="as many as make so many cluster-hours")
     size.add_argument("--cpu-minutes", type=float, help="as many as fit in so much processor time")
     group.add_argument("--first", type=int, help="the first of them (default: others each time)")
-    group.add_argument("--publish", action="store_true", help="write what fired into docs/testing.md")
     group.add_argument("--json", action="store_true", help="end with a line of JSON: passed, figures")
 
 
