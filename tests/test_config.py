@@ -156,16 +156,16 @@ def test_quotes_that_an_env_file_keeps_are_refused_by_name(key: str, quotes: str
         ("[limits]\nkey_bytes_max = 'four'", "must be an integer from 1 to 1099511627776: 'four' is no size: write"),
         ("[limits]\nkey_bytes_max = '4KB'", "'4KB' may count in 1000s or 1024s: write 4KiB, or 4000 for the former"),
         ("[limits]\nkey_bytes_max = 1.5", "limits.key_bytes_max must be an integer from 1 to"),
-        ("[paxos]\nheartbeat_ms = '0.5ms'", "'0.5ms' is no whole number of milliseconds"),
+        ("[paxos]\nheartbeat_ms = '0.5ms'", "'0.5ms' is not a whole number of milliseconds"),
         ("[paxos]\nheartbeat_ms = '10 min'", "paxos.heartbeat_ms must be an integer from 1 to 60000, not 600000"),
         ("[limits]\nkey_bytes_max = true", "limits.key_bytes_max must be an integer"),
         ("[limits]\nkey_bytes_max = 0", "limits.key_bytes_max must be an integer from 1 to"),
         ("[logging]\nlevel = 'loud'", "logging.level must be one of debug, info, warning, error, not 'loud'"),
-        ("[[members]]\nnode = 'n2'", "members: the member 'n2' lacks replica_address, client_address"),
-        ("[[members]]\nnodes = 'n2'", "members: a member has no nodes; did you mean node?"),
-        ("[[", "is not TOML"),
-        pytest.param("a = " + "[" * 5000, "is not TOML", id="lists in lists"),
-        pytest.param("a = " + "1" * 5000, "is not TOML", id="a number that is too long"),
+        ("[[members]]\nnode = 'n2'", "members: member 'n2' is missing replica_address, client_address"),
+        ("[[members]]\nnodes = 'n2'", "members: unknown member key nodes; did you mean node?"),
+        ("[[", "is not valid TOML"),
+        pytest.param("a = " + "[" * 5000, "is not valid TOML", id="lists in lists"),
+        pytest.param("a = " + "1" * 5000, "is not valid TOML", id="a number that is too long"),
     ],
 )
 def test_a_wrong_file_is_refused_by_key_and_file(file: Path, text: str, message: str) -> None:
@@ -216,7 +216,7 @@ def test_variables_of_the_client_and_of_kubernetes_are_not_settings(file: Path) 
 
 @pytest.mark.parametrize("value", ["", "-n", "a b", "x" * 64, "é"])
 def test_names_are_plain_words(value: str) -> None:
-    assert "is not a name" in refusal(None, None, **FLAGS | {"cluster": value})
+    assert "is not a valid name" in refusal(None, None, **FLAGS | {"cluster": value})
 
 
 @pytest.mark.parametrize(
@@ -224,20 +224,20 @@ def test_names_are_plain_words(value: str) -> None:
     [
         ({"paxos.heartbeat_ms": "350"}, "paxos.election_timeout_ms must be more than twice paxos.heartbeat_ms"),
         ({"limits.value_bytes_max": "4190208"}, "limits.request_bytes_max must exceed"),
-        ({"limits.range_response_bytes_max": "1048576"}, "limits.range_response_bytes_max must hold"),
-        ({"paxos.window_bytes": "4000000"}, "paxos.window_bytes must hold limits.request_bytes_max"),
-        ({"log.segment_bytes": "8531968"}, "log.segment_bytes must exceed paxos.window_bytes by 147456"),
+        ({"limits.range_response_bytes_max": "1048576"}, "limits.range_response_bytes_max must be at least"),
+        ({"paxos.window_bytes": "4000000"}, "paxos.window_bytes must be at least limits.request_bytes_max"),
+        ({"log.segment_bytes": "8531968"}, "log.segment_bytes must exceed paxos.window_bytes by at least 147456"),
         ({"log.segment_bytes": "67108865"}, "log.segment_bytes must be a multiple of 4096"),
         ({"limits.timeout_ms_max": "4999"}, "limits.timeout_ms_max must be at least"),
         ({"limits.connection_age_grace_ms": "60000"}, "limits.connection_age_grace_ms must exceed"),
-        ({"listen_client": "0.0.0.0:7401"}, "set advertise_client to an address that others reach"),
-        ({"listen_http": "127.0.0.1:7401"}, "listen_http and listen_channelz must differ"),
-        ({"listen_channelz": "127.0.0.1:9401"}, "listen_http and listen_channelz must differ"),
-        ({"node": "n2"}, "n2 is not among them"),
-        ({"advertise_replica": "db1:7501"}, "members gives n1 other addresses than advertise_replica db1:7501"),
-        ({"members": FLAGS["members"] + ",n1=h:1/h:2"}, "members names a node twice"),
-        ({"members": FLAGS["members"] + ",n2=h:0/h:2"}, "members must give fixed ports"),
-        ({"members": FLAGS["members"] + ",n2=h:1/h:1"}, "members gives the same address twice"),
+        ({"listen_client": "0.0.0.0:7401"}, "set advertise_client to an address that other hosts can reach"),
+        ({"listen_http": "127.0.0.1:7401"}, "listen_http and listen_channelz must be different"),
+        ({"listen_channelz": "127.0.0.1:9401"}, "listen_http and listen_channelz must be different"),
+        ({"node": "n2"}, "members does not list this node, n2"),
+        ({"advertise_replica": "db1:7501"}, "n1 in members differ from advertise_replica (db1:7501)"),
+        ({"members": FLAGS["members"] + ",n1=h:1/h:2"}, "members lists a node name twice"),
+        ({"members": FLAGS["members"] + ",n2=h:0/h:2"}, "members contains port 0"),
+        ({"members": FLAGS["members"] + ",n2=h:1/h:1"}, "members lists an address twice"),
     ],
 )
 def test_settings_that_contradict_each_other_are_refused(flags: dict[str, str], message: str) -> None:
@@ -252,7 +252,7 @@ def test_the_log_takes_whatever_a_window_may_hold() -> None:
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "[::]", "192.0.2.1", "localhost", "db1.example"])
 def test_channelz_is_shown_to_this_machine_only(host: str) -> None:
-    assert "can be reached from elsewhere" in refusal(None, None, **FLAGS | {"listen_channelz": f"{host}:9501"})
+    assert "is not a loopback address" in refusal(None, None, **FLAGS | {"listen_channelz": f"{host}:9501"})
 
 
 @pytest.mark.parametrize("text", ["127.0.0.1:9501", "127.1.2.3:0", "[::1]:9501"])
@@ -303,7 +303,7 @@ def test_plain_text_is_for_this_machine_alone_where_tls_is_required(file: Path) 
     open_port = 'listen_http = "0.0.0.0:9401"\nadvertise_http = "db1:9401"\n'
     file.write_text(open_port + MINIMAL)
     assert list(map(str, Config.from_sources(file, {}, {}).open_to_others)) == ["0.0.0.0:9401"]
-    says = "require_tls forbids to listen on 0.0.0.0:9401 without TLS: set tls.cert, tls.key and tls.ca"
+    says = "require_tls does not allow listening on 0.0.0.0:9401 without TLS: set tls.cert, tls.key and tls.ca"
     assert refusal(file, require_tls="true") == says
     file.write_text(open_port + MINIMAL + CERTIFICATES)
     assert Config.from_sources(file, {}, {"require_tls": "true"}).open_to_others == []
@@ -312,4 +312,4 @@ def test_plain_text_is_for_this_machine_alone_where_tls_is_required(file: Path) 
 @pytest.mark.parametrize("missing", ["cert", "key", "ca"])
 def test_a_certificate_comes_with_its_key_and_an_authority(file: Path, missing: str) -> None:
     lines = [line for line in CERTIFICATES.splitlines() if not line.startswith(missing)]
-    assert "tls.cert, tls.key and tls.ca belong together" in refusal(extended(file, "\n".join(lines)))
+    assert "incomplete: set tls.cert, tls.key and tls.ca" in refusal(extended(file, "\n".join(lines)))

@@ -1,4 +1,4 @@
-"""Everything about a node that can be set. Frozen, documented and cross-checked; how it is read: `settings.py`."""
+"""Declares a node's settings and checks that they are consistent. `settings.py` reads them."""
 
 from __future__ import annotations
 
@@ -41,61 +41,69 @@ BLOCK_BYTES = 4 * KiB
 """Files of the log consist of whole blocks."""
 
 SEGMENT_OVERHEAD_BYTES = 144 * KiB
-"""What a segment of the log needs beside its entries, the largest footer included; a test holds it to `log/`."""
+"""Space that a log segment needs in addition to its entries, including the largest footer. A test checks it."""
 
 
 # Where the first node of a development cluster listens, so that the client's defaults find it.
 CLIENT, REPLICA, HTTP = Address("127.0.0.1", 7401), Address("127.0.0.1", 7501), Address("127.0.0.1", 9401)
 
 AS_LISTENED = Address("", 0)
-"""Default of the advertised addresses: `Config` puts the address listened on in its place."""
+"""Placeholder for an advertised address that is not set. `Config` replaces it with the listen address."""
 
 
 def _listen(purpose: str) -> About:
-    return About(f"Address {purpose}. Port 0 takes a free one.", parse=Address.parse)
+    return About(f"Address to listen on for {purpose}. Port 0 selects a free port.", parse=Address.parse)
 
 
 def _advertise(listened: str) -> About:
-    meaning = "The same address as others reach it; needed when listening on all interfaces."
+    meaning = f"Address at which other hosts reach {listened}. Required if {listened} is 0.0.0.0 or [::]."
     return About(meaning, parse=Address.parse, default=listened)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
-    """A node.
+    """The complete configuration of one node.
 
-    1. `members` names every node once, this one with the addresses that it advertises.
-    2. Every advertised address can be connected to: no wildcard, and no port 0 unless the node is alone.
-    3. A leader's heartbeats come at least twice in an election timeout.
-    4. The largest put fits into a request, a request into the window, the window into a log segment, and the
-       largest key with its value into a page of a range.
-    5. One request fits into what may be in flight, and streams leave room for other RPCs.
-    6. Every call ends before its stream is cut for its age.
-    7. A certificate comes with its key and with the authorities of other nodes; with `require_tls` there is one, or all
-       ports are this machine's own.
+    Constructing it raises ConfigError unless all of the following hold:
+
+    1. `members` lists every node once, and lists this node with its advertised addresses.
+    2. No advertised address is a wildcard, and none has port 0 unless this is the only node.
+    3. The election timeout is more than twice the heartbeat interval.
+    4. The largest put fits in a request, a request in the proposal window, and the window in a log segment. The
+       largest key and value fit in one page of a range.
+    5. One request fits in the limit on bytes in flight, and Exchange streams cannot use up all RPCs.
+    6. Every request reaches its deadline before its stream is closed because of the connection's age.
+    7. A certificate is configured together with its key and the CA of the other nodes. With `require_tls`, either
+       there is a certificate or every port listens on a loopback address.
     """
 
-    cluster: Annotated[str, About("Name of the cluster; nodes of another one are refused.", parse=parse_name)]
-    node: Annotated[str, About("Name of this node, unique in the cluster.", parse=parse_name)]
-    data_dir: Annotated[Path, About("Directory of this node alone; made where absent.", parse=parse_directory)]
+    cluster: Annotated[
+        str, About("Name of the cluster. A node rejects connections from nodes of other clusters.", parse=parse_name)
+    ]
+    node: Annotated[str, About("Name of this node. It must be unique in the cluster.", parse=parse_name)]
+    data_dir: Annotated[
+        Path,
+        About("Directory for this node's data. Created if missing. Each node needs its own.", parse=parse_directory),
+    ]
     members: Annotated[
         tuple[Member, ...],
         About(
-            "The nodes that form the cluster, this one included: NODE=REPLICA_ADDRESS/CLIENT_ADDRESS,... or, in the "
-            "file, [[members]] tables with node, replica_address, client_address.",
+            "All nodes of the cluster, including this one. Write NODE=REPLICA_ADDRESS/CLIENT_ADDRESS,... or, in the "
+            "file, one [[members]] table per node with the keys node, replica_address and client_address.",
             parse=parse_members,
         ),
     ]
-    listen_client: Annotated[Address, _listen("for clients")] = CLIENT
+    listen_client: Annotated[Address, _listen("client requests")] = CLIENT
     advertise_client: Annotated[Address, _advertise("listen_client")] = AS_LISTENED
-    listen_replica: Annotated[Address, _listen("for other replicas")] = REPLICA
+    listen_replica: Annotated[Address, _listen("replication traffic from other nodes")] = REPLICA
     advertise_replica: Annotated[Address, _advertise("listen_replica")] = AS_LISTENED
-    listen_http: Annotated[Address, _listen("of /metrics, /healthz and /readyz")] = HTTP
+    listen_http: Annotated[Address, _listen("HTTP: /metrics, /healthz, /readyz and the status page")] = HTTP
     advertise_http: Annotated[Address, _advertise("listen_http")] = AS_LISTENED
     listen_channelz: Annotated[
         Address | None,
         About(
-            "Address of channelz, which shows every connection: a loopback address. Port 0 takes a free one.",
+            "Loopback address for gRPC channelz, a debugging service that lists every connection. Port 0 selects a "
+            "free port.",
             parse=parse_loopback,
             default="off",
         ),
@@ -103,24 +111,27 @@ class Config:
     zone: Annotated[
         str,
         About(
-            "Where the node is: a data centre, a rack. Clients that name theirs prefer nodes there.",
+            "Location of this node, such as a data center or a rack. Clients that set the same zone prefer this "
+            "node for reads.",
             parse=parse_zone,
             default="none",
         ),
     ] = ""
     status_page: Annotated[
         bool,
-        About("Show the cluster at / of the HTTP port, with the names of locks and the keys at which shards begin."),
+        About(
+            "Serve a status page at / on the HTTP port. The page reveals lock names and the keys at shard boundaries."
+        ),
     ] = True
-    reflection: Annotated[bool, About("Serve gRPC reflection, so that grpcurl works without proto files.")] = True
-    require_tls: Annotated[
-        bool, About("Refuse to start without TLS where others than this machine can connect to a port.")
-    ] = False
+    reflection: Annotated[bool, About("Serve gRPC reflection, so that grpcurl works without .proto files.")] = True
+    require_tls: Annotated[bool, About("Do not start without TLS unless every port listens on a loopback address.")] = (
+        False
+    )
     split_at: Annotated[
         tuple[bytes, ...],
         About(
-            "Keys at which shards begin: KEY,... or, in the file, a list. A shard that has one in its midst is split "
-            "there. Keys that are taken out again change nothing.",
+            "Keys at which shards must begin. Write KEY,... or, in the file, a list. A shard that contains one of "
+            "these keys is split there. Removing a key does not merge shards.",
             parse=parse_keys,
             default="none",
         ),
@@ -137,9 +148,10 @@ class Config:
 
     @classmethod
     def from_sources(cls, file: Path | None, environ: Mapping[str, str], flags: Mapping[str, str]) -> Config:
-        """The node that a TOML file, OSTRAKA_* variables and flags (texts by dotted key) describe.
+        """Build the configuration from a TOML file, OSTRAKA_* variables and flags (strings by dotted key).
 
-        A flag goes before a variable, a variable before the file. Raises ConfigError, naming key, source and remedy.
+        A flag overrides a variable, and a variable overrides the file. Raises ConfigError, whose message names the
+        setting, its source and the remedy.
         """
         config = build(cls, read(cls, file, environ, flags))
         assert isinstance(config, Config)
@@ -147,7 +159,7 @@ class Config:
 
     @staticmethod
     def describe() -> tuple[Setting, ...]:
-        """Every setting, in order: key, default, unit, meaning. The flags of `ostraka serve` and the docs show it."""
+        """Return all settings in declaration order. `ostraka serve --help` and the manual are generated from them."""
         return tuple(settings_of(Config).values())
 
     def __post_init__(self) -> None:
@@ -165,7 +177,7 @@ class Config:
 
     @property
     def open_to_others(self) -> list[Address]:
-        """Where others than this machine can connect in plain text."""
+        """The listen addresses at which other hosts can connect without TLS."""
         listened = [self.listen_client, self.listen_replica, self.listen_http]
         own = [address for address in listened if address.host == "localhost" or is_loopback(address.host)]
         return [] if self.tls.cert else [address for address in listened if address not in own]
@@ -174,37 +186,40 @@ class Config:
         for kind in ("client", "replica", "http"):
             advertised: Address = getattr(self, f"advertise_{kind}")
             if advertised.host in ("0.0.0.0", "::"):
-                yield f"nobody can connect to {advertised}: set advertise_{kind} to an address that others reach"
+                yield (
+                    f"cannot advertise the wildcard address {advertised}: "
+                    f"set advertise_{kind} to an address that other hosts can reach"
+                )
         listened = [self.listen_client, self.listen_replica, self.listen_http, self.listen_channelz]
         fixed = [address for address in listened if address is not None and address.port]
         if len(set(fixed)) < len(fixed):
-            yield "listen_client, listen_replica, listen_http and listen_channelz must differ"
+            yield "listen_client, listen_replica, listen_http and listen_channelz must be different addresses"
 
     def _problems_of_members(self) -> Iterator[str]:
         own = Member(self.node, self.advertise_replica, self.advertise_client)
         if self.node not in {member.node for member in self.members}:
-            yield f"members must name every node, this one too, but {self.node} is not among them"
+            yield f"members does not list this node, {self.node}: add it to members, or correct the node setting"
         elif own not in self.members:
             yield (
-                f"members gives {self.node} other addresses than advertise_replica {own.replica_address} and "
-                f"advertise_client {own.client_address}"
+                f"the addresses of {self.node} in members differ from advertise_replica ({own.replica_address}) and "
+                f"advertise_client ({own.client_address}): use the same addresses in both places"
             )
         if len({member.node for member in self.members}) < len(self.members):
-            yield "members names a node twice"
+            yield "members lists a node name twice: give each node its own name"
         if len(self.members) > 1:
             addresses = [a for member in self.members for a in (member.replica_address, member.client_address)]
             if any(address.port == 0 for address in addresses):
-                yield "members must give fixed ports: others cannot find a node whose port is 0"
+                yield "members contains port 0, which other nodes cannot connect to: use fixed ports"
             if len(set(addresses)) < len(addresses):
-                yield "members gives the same address twice"
+                yield "members lists an address twice: give each node its own replica and client address"
 
     def _problems_of_tls(self) -> Iterator[str]:
         tls = self.tls
         if any((tls.cert, tls.key, tls.ca, tls.client_ca, tls.http_ca)) and not (tls.cert and tls.key and tls.ca):
-            yield "tls.cert, tls.key and tls.ca belong together: set all three, or no tls at all"
+            yield "the TLS settings are incomplete: set tls.cert, tls.key and tls.ca, or remove all tls settings"
         if self.require_tls and self.open_to_others:
             ports = ", ".join(map(str, self.open_to_others))
-            yield f"require_tls forbids to listen on {ports} without TLS: set tls.cert, tls.key and tls.ca"
+            yield f"require_tls does not allow listening on {ports} without TLS: set tls.cert, tls.key and tls.ca"
 
     def _problems_of_sizes(self) -> Iterator[str]:
         paxos, limits = self.paxos, self.limits
@@ -214,18 +229,18 @@ class Config:
         if row >= limits.request_bytes_max:
             yield "limits.request_bytes_max must exceed limits.key_bytes_max + limits.value_bytes_max"
         if row > limits.range_response_bytes_max:
-            yield "limits.range_response_bytes_max must hold limits.key_bytes_max + limits.value_bytes_max"
+            yield "limits.range_response_bytes_max must be at least limits.key_bytes_max + limits.value_bytes_max"
         if limits.request_bytes_max > paxos.window_bytes:
-            yield "paxos.window_bytes must hold limits.request_bytes_max"
+            yield "paxos.window_bytes must be at least limits.request_bytes_max"
         if paxos.window_bytes + SEGMENT_OVERHEAD_BYTES > self.log.segment_bytes:
-            yield f"log.segment_bytes must exceed paxos.window_bytes by {SEGMENT_OVERHEAD_BYTES}"
+            yield f"log.segment_bytes must exceed paxos.window_bytes by at least {SEGMENT_OVERHEAD_BYTES} bytes"
         if self.log.segment_bytes % BLOCK_BYTES:
             yield f"log.segment_bytes must be a multiple of {BLOCK_BYTES}"
         if limits.calls_in_flight_bytes_max < limits.request_bytes_max:
-            yield "limits.calls_in_flight_bytes_max must hold limits.request_bytes_max"
+            yield "limits.calls_in_flight_bytes_max must be at least limits.request_bytes_max"
         if limits.streams_max >= limits.rpcs_max:
-            yield "limits.rpcs_max must exceed limits.streams_max, to leave room for other RPCs"
+            yield "limits.rpcs_max must exceed limits.streams_max, so that unary RPCs remain possible"
         if limits.default_timeout_ms > limits.timeout_ms_max:
             yield "limits.timeout_ms_max must be at least limits.default_timeout_ms"
         if limits.connection_age_grace_ms <= limits.timeout_ms_max:
-            yield "limits.connection_age_grace_ms must exceed limits.timeout_ms_max, to let every call end"
+            yield "limits.connection_age_grace_ms must exceed limits.timeout_ms_max, so that requests can finish"

@@ -1,4 +1,4 @@
-"""Values of settings that are more than a number or a word, as people write them."""
+"""Parsers for structured settings: addresses, names, paths, keys and members. Each raises ValueError."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from ostraka_server.settings import nearest
 
 
 class Address(NamedTuple):
-    """Where to listen or connect: a host name or IP address and a port. Port 0 stands for any free port."""
+    """A host name or IP address, and a port. Port 0 selects any free port."""
 
     host: str
     port: int
 
     @classmethod
     def parse(cls, raw: object) -> Self:
-        """Reads `host:port`, with brackets around an IPv6 address. Raises ValueError."""
+        """Parse `host:port`, with brackets around an IPv6 address. Raises ValueError."""
         return cls(*addresses.host_and_port(raw if isinstance(raw, str) else str(raw)))
 
     def __str__(self) -> str:
@@ -30,7 +30,7 @@ class Address(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One of the nodes that form the cluster, by the addresses that it advertises."""
+    """A node of the cluster and its advertised addresses."""
 
     node: str
     replica_address: Address
@@ -38,11 +38,14 @@ class Member:
 
 
 def parse_name(raw: object) -> str:
-    # Names become metric labels, file names and words of log lines.
+    # Names are used in metric labels, file names and log lines.
     name = raw.strip() if isinstance(raw, str) else ""
     check_unquoted(name)
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", name):
-        raise ValueError(f"{raw!r} is not a name: 1 to 63 of A-Z a-z 0-9 . _ -, first a letter or digit")
+        raise ValueError(
+            f"{raw!r} is not a valid name: use 1 to 63 ASCII letters, digits, dots, underscores or hyphens, "
+            "starting with a letter or digit"
+        )
     return name
 
 
@@ -52,13 +55,13 @@ def parse_zone(raw: object) -> str:
 
 def parse_directory(raw: object) -> Path:
     if not isinstance(raw, str) or not raw.strip():
-        raise ValueError(f"{raw!r} is not a directory")
+        raise ValueError(f"expected the path of a directory, got {raw!r}")
     return paths.path(raw, "identity.json")
 
 
 def parse_file(raw: object) -> Path | None:
     if not isinstance(raw, str):
-        raise ValueError(f"{raw!r} is not a file")
+        raise ValueError(f"expected the path of a file, got {raw!r}")
     return paths.path(raw) if raw.strip() else None
 
 
@@ -67,22 +70,22 @@ def parse_loopback(raw: object) -> Address | None:
         return None
     address = Address.parse(raw)
     if not is_loopback(address.host):
-        raise ValueError(f"{address} can be reached from elsewhere: write 127.0.0.1:port, [::1]:port or off")
+        raise ValueError(f"{address} is not a loopback address: use 127.0.0.1:PORT, [::1]:PORT or off")
     return address
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only this machine reaches it."""
+    """Return whether `host` is a literal loopback IP address."""
     try:
         return ip_address(host).is_loopback
     except ValueError:
-        return False  # a name may mean another address tomorrow
+        return False  # A host name can later resolve to another address.
 
 
 def parse_keys(raw: object) -> tuple[bytes, ...]:
     texts = addresses.several(raw) if isinstance(raw, str) else raw
     if not isinstance(texts, list) or not all(isinstance(each, str) and each for each in texts):
-        raise ValueError(f"{raw!r} is no list of keys")
+        raise ValueError(f"{raw!r} is no list of keys: write KEY,... or a list of non-empty strings")
     return tuple(sorted({each.encode() for each in texts}))
 
 
@@ -91,7 +94,7 @@ def parse_members(raw: object) -> tuple[Member, ...]:
         raw = ",".join(raw)
     tables = _members_of_text(raw) if isinstance(raw, str) else raw
     if not isinstance(tables, list) or not tables:
-        raise ValueError("write one [[members]] table for each node, or NODE=REPLICA_ADDRESS/CLIENT_ADDRESS,...")
+        raise ValueError("expected one [[members]] table for each node, or NODE=REPLICA_ADDRESS/CLIENT_ADDRESS,...")
     return tuple(_member(table) for table in tables)
 
 
@@ -108,11 +111,11 @@ def _members_of_text(text: str) -> list[dict[str, str]]:
 def _member(table: object) -> Member:
     names = [field.name for field in fields(Member)]
     if not isinstance(table, dict):
-        raise ValueError(f"{table!r} is not a member: it needs {', '.join(names)}")
+        raise ValueError(f"a member must be a table with the keys {', '.join(names)}; got {table!r}")
     for name in table:
         if name not in names:
-            raise ValueError(f"a member has no {name}{nearest(name, names)}")
+            raise ValueError(f"unknown member key {name}{nearest(name, names)}")
     if missing := [name for name in names if name not in table]:
-        raise ValueError(f"the member {table.get('node', '')!r} lacks {', '.join(missing)}")
+        raise ValueError(f"member {table.get('node', '')!r} is missing {', '.join(missing)}")
     replica, client = Address.parse(table["replica_address"]), Address.parse(table["client_address"])
     return Member(parse_name(table["node"]), replica, client)

@@ -1,8 +1,8 @@
-"""How settings are read: flag, then OSTRAKA_* variable, then TOML file, then default; checked where they enter.
+"""Reads and validates settings. A flag overrides an OSTRAKA_* variable, which overrides the TOML file.
 
-A tree of frozen dataclasses declares the settings: each field is `Annotated[type, About(meaning, ...)]`, a field
-whose type is a dataclass is a section. From that one declaration come the keys of the file (`paxos.heartbeat_ms`),
-the variables (`OSTRAKA_PAXOS_HEARTBEAT_MS`), the flags (`--paxos-heartbeat-ms`), the checks and the help.
+A tree of frozen dataclasses declares the settings. A field of type `Annotated[type, About(meaning, ...)]` is a setting,
+and a field whose type is a dataclass is a section. That one declaration yields the file's keys (`paxos.heartbeat_ms`),
+the variables (`OSTRAKA_PAXOS_HEARTBEAT_MS`), the flags (`--paxos-heartbeat-ms`), the validation and the help text.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ _UNITS = ("ms", "bytes", "entries", "rows", "calls", "streams", "rpcs", "connect
 # Read by the command line, not by a node.
 _CLIENT_VARIABLES = frozenset(f"{ENV_PREFIX}{name}" for name in ("CONFIG", "ENDPOINTS", "TIMEOUT", "CA", "CERT", "KEY"))
 
-# Kubernetes sets these in every pod beside a Service whose name begins with "ostraka"; no setting ends so.
+# Kubernetes sets these in each pod of a namespace that has a Service named "ostraka...". No setting ends like them.
 _SERVICE_LINK = re.compile(r"_(SERVICE_(HOST|PORT)(_\w+)?|PORT(_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)$")
 
 
 class ConfigError(ValueError):
-    """A setting is missing, unknown or wrong. The message names where it stands and what is allowed."""
+    """A setting is missing, unknown or invalid. The message names its source and the allowed values."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class About:
-    """What a setting means and which values it takes: integers `low..high`, others what `parse` accepts.
+    """The description of a setting and its valid values: `low..high` for an integer, or whatever `parse` accepts.
 
-    `parse` takes what TOML gave, or the text of a flag or variable, and raises ValueError with the reason.
+    `parse` receives the TOML value, or the text of a flag or variable. It raises ValueError if that is invalid.
     """
 
     meaning: str
@@ -48,12 +48,12 @@ class About:
     high: int = 2**40
     parse: Callable[[object], object] | None = None
     default: str = ""
-    """Said in place of the default, where that is computed."""
+    """Text to display instead of the default value, for example if the default is computed."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Setting:
-    """One leaf of the tree."""
+    """One setting: its dotted key, type, description and default."""
 
     key: str
     type: Any
@@ -63,42 +63,42 @@ class Setting:
 
     @property
     def variable(self) -> str:
-        """`OSTRAKA_PAXOS_HEARTBEAT_MS` of `paxos.heartbeat_ms`."""
+        """The environment variable, such as `OSTRAKA_PAXOS_HEARTBEAT_MS` for `paxos.heartbeat_ms`."""
         return variable_of(self.key)
 
     @property
     def flag(self) -> str:
-        """`--paxos-heartbeat-ms` of `paxos.heartbeat_ms`."""
+        """The command-line flag, such as `--paxos-heartbeat-ms` for `paxos.heartbeat_ms`."""
         return "--" + re.sub(r"[._]", "-", self.key)
 
     @property
     def choices(self) -> tuple[str, ...]:
-        """The values of a setting that has a handful of them, else nothing."""
+        """The allowed values of a boolean or enumerated setting. Empty for any other setting."""
         if self.type is bool:
             return ("true", "false")
         return get_args(self.type) if get_origin(self.type) is Literal else ()
 
     @property
     def unit(self) -> str:
-        """Units stand in the names."""
+        """The unit that the setting's name contains, or an empty string."""
         words = self.key.rpartition(".")[2].split("_")
         return next((unit for unit in _UNITS if unit in words), "")
 
     @property
     def default_text(self) -> str:
-        """The default as one would write it; "required" where there is none."""
+        """The default as a user would write it, or "required" if there is none."""
         if self.required:
             return "required"
         return self.about.default or (str(self.default).lower() if self.type is bool else str(self.default))
 
 
 def variable_of(key: str) -> str:
-    """The environment variable of a key."""
+    """Return the environment variable for a dotted key."""
     return ENV_PREFIX + key.replace(".", "_").upper()
 
 
 def settings_of(tree: type, prefix: str = "") -> dict[str, Setting]:
-    """All leaves of a tree of dataclasses by dotted key, in the order in which they are declared."""
+    """Return all settings in a tree of dataclasses by dotted key, in declaration order."""
     found: dict[str, Setting] = {}
     hints = get_type_hints(tree, include_extras=True)
     for field in dataclasses.fields(tree):
@@ -113,10 +113,10 @@ def settings_of(tree: type, prefix: str = "") -> dict[str, Setting]:
 
 
 def read(tree: type, file: Path | None, environ: Mapping[str, str], flags: Mapping[str, str]) -> dict[str, Any]:
-    """The values given for the leaves of `tree`, by dotted key; later sources override earlier ones.
+    """Return the values that the sources set, by dotted key. Later sources override earlier ones.
 
-    `flags` are texts by dotted key. Raises ConfigError for an unreadable file, an unknown key or variable, a
-    value of the wrong type or out of range, and a required setting that no source gives.
+    `flags` are strings by dotted key. Raises ConfigError for an unreadable file, an unknown key or variable, a
+    value of the wrong type or out of range, and a required setting that no source sets.
     """
     settings = settings_of(tree)
     values: dict[str, Any] = {}
@@ -135,7 +135,7 @@ def read(tree: type, file: Path | None, environ: Mapping[str, str], flags: Mappi
 
 
 def build(tree: type, values: Mapping[str, Any], prefix: str = "") -> Any:
-    """An instance of `tree` with the given leaves and the defaults of the others."""
+    """Return an instance of `tree` with the given values, and defaults for all other settings."""
     given: dict[str, Any] = {}
     for field in dataclasses.fields(tree):
         key = prefix + field.name
@@ -147,11 +147,11 @@ def build(tree: type, values: Mapping[str, Any], prefix: str = "") -> Any:
 
 
 def nearest(name: str, known: Collection[str]) -> str:
-    """ "; did you mean X?" where some known name is close, else the list of what is known when it is short."""
+    """Return a suffix for an error message: the closest known name, or all known names if there are few."""
     close = difflib.get_close_matches(name, known, n=1, cutoff=0.6)
     if close:
         return f"; did you mean {close[0]}?"
-    return f"; known are {', '.join(known)}" if len(known) < 10 else ""
+    return f"; expected one of {', '.join(known)}" if len(known) < 10 else ""
 
 
 def _load(file: Path) -> dict[str, Any]:
@@ -159,8 +159,8 @@ def _load(file: Path) -> dict[str, Any]:
         return tomllib.loads(as_utf8(file.read_bytes()).decode())
     except OSError as error:
         raise ConfigError(f"cannot read {file}: {error.strerror}") from error
-    except (ValueError, RecursionError) as error:  # the latter of lists in lists, the former of all else
-        raise ConfigError(f"{file} is not TOML: {error}") from error
+    except (ValueError, RecursionError) as error:  # Deeply nested lists raise RecursionError.
+        raise ConfigError(f"{file} is not valid TOML: {error}") from error
 
 
 def _flatten(
@@ -193,12 +193,12 @@ def _variables(environ: Mapping[str, str], settings: Mapping[str, Setting]) -> l
 
 
 def _is_foreign(variable: str) -> bool:
-    # All others are refused: a mistyped setting must not be dropped silently, least of all one that is a bound.
+    # Any other OSTRAKA_* variable is rejected, so that a misspelled setting is never silently ignored.
     return variable in _CLIENT_VARIABLES or _SERVICE_LINK.search(variable) is not None
 
 
 def _checked(setting: Setting, raw: object, where: str) -> object:
-    """The setting's value, of what TOML gave or of the text of a flag or variable."""
+    """Parse and validate a TOML value, or the text of a flag or variable."""
     about = setting.about
     if about.parse is not None:
         try:
@@ -227,7 +227,7 @@ def _integer(setting: Setting, raw: object, where: str) -> int:
             raise ConfigError(f"{allowed}: {error}") from error
     elif isinstance(raw, float) and raw.is_integer():
         number = int(raw)
-    # `type`, since True is an int to isinstance.
+    # isinstance() would accept True as an int.
     if type(number) is not int or not setting.about.low <= number <= setting.about.high:
         raise ConfigError(f"{allowed}, not {number!r}")
     return number
@@ -236,9 +236,9 @@ def _integer(setting: Setting, raw: object, where: str) -> int:
 def _milliseconds(text: str) -> int:
     length, unit = duration(text, bare=timedelta(milliseconds=1)), timedelta(milliseconds=1)
     if length % unit:
-        raise ValueError(f"{text!r} is no whole number of milliseconds")
+        raise ValueError(f"{text!r} is not a whole number of milliseconds")
     return length // unit
 
 
 _OF_TEXT: Final[Mapping[str, Callable[[str], int]]] = {"ms": _milliseconds, "bytes": size}
-"""What reads a text, by the setting's unit."""
+"""The parser for a string value, by the unit of the setting."""

@@ -16,8 +16,9 @@ FILE = ROOT / "deploy" / "node.toml"
 WIDTH = 120
 
 HEAD = """\
-# Ostraka: the node n1 of three, on the server db1. Each line that begins with "#" and no blank shows a default.
-# Generated from the settings: pytest tests/deploy/test_node_toml.py --rewrite
+# Example configuration for Ostraka node n1 on host db1, in a cluster of three nodes.
+# Commented-out settings show their default values. docs/configuration.md explains the format.
+# This file is generated from the settings: pytest tests/deploy/test_node_toml.py --rewrite
 """
 GIVEN = {
     "cluster": "shop",
@@ -68,7 +69,7 @@ def _settings(settings: Iterable[Setting]) -> Iterator[str]:
 
 
 def _members() -> str:
-    about = "The nodes that form the cluster, this one included: the same on each of them."
+    about = "All nodes of the cluster, including this one. The list must be the same on every node."
     table = '[[members]]\nnode = "n{0}"\nreplica_address = "db{0}:7501"\nclient_address = "db{0}:7401"\n'
     return _comment(about) + "\n".join(map(table.format, (1, 2, 3)))
 

@@ -29,7 +29,7 @@ def test_it_starts_no_node_in_plain_text(image: Image) -> None:
     plain = dict.fromkeys(("OSTRAKA_TLS_CA", "OSTRAKA_TLS_CERT", "OSTRAKA_TLS_KEY", "OSTRAKA_TLS_CLIENT_CA"), "")
     answer = image.container({**NODE, **plain}).run(*image.entrypoint, *image.command)
     assert answer.returncode == 2
-    assert "require_tls forbids" in answer.stderr
+    assert "require_tls does not allow" in answer.stderr
 
 
 def test_a_node_without_certificates_says_so(image: Image, tmp_path: Path) -> None:
