@@ -18,6 +18,7 @@ class Fault(StrEnum):
 
     LOSS = "loss", "F1"
     FLICKER = "flicker", "F1"
+    WITHHELD = "withheld-message", "F1"
     DELAY = "delay", "F2"
     REORDER = "reorder", "F3"
     DUPLICATE = "duplicate", "F4"

@@ -6,6 +6,8 @@ Rule 2. A write that was refused for a claim had no effect, and is proposed agai
 Rule 3. Nobody overtakes whom they would keep waiting: calls that want the same go in the order in which they came.
 Rule 4. No part is staged that would keep a lease which has run out: it waits for that to end.
 Rule 5. A batch waits for about `BATCH_PATIENCE_S`: most of its calls may have nothing to do with the claim.
+Rule 6. A stage of an attempt that was aborted is rejected, whether it is waiting or arrives after the abort. Its claims
+would block others until the resolver finds them.
 """
 
 from __future__ import annotations
@@ -18,9 +20,13 @@ from ostraka_server.calls import refusals
 from ostraka_server.calls.call import READS, Call
 from ostraka_server.machine import Machine
 from ostraka_server.machine.claims import Claims, Span
+from ostraka_server.machine.staging import name_of
 
 BATCH_PATIENCE_S = 0.25
 """A claim lasts some milliseconds, unless a shard of its transaction has no leader."""
+
+ABORTS_KEPT = 256
+"""The number of recent aborts that a group remembers. The resolver ends a stage that arrives later than that."""
 
 _STAGES = frozenset(("stage", "commit"))
 
@@ -40,6 +46,8 @@ class ClaimWaits:
         """Of batches, from when `expire` first saw them."""
         self._wanted = Claims()
         """By all who wait."""
+        self._aborted: dict[bytes, None] = {}
+        """The names of recently aborted attempts, oldest first."""
         self._number = 0
         self._seen: tuple[int, int] = 0, 0
 
@@ -58,6 +66,10 @@ class ClaimWaits:
 
     def stands_behind(self, call: Call, machine: Machine) -> bool:
         """Whether a write that has just come wants what others wait for; it is kept here then, or refused."""
+        if call.kind == "resolve" and not call.request.staged:
+            self._abort(name_of(call.request.attempt))
+        elif call.kind == "stage" and self._reject_if_aborted(call):
+            return True
         if not (self._waiting or machine.leasing.overdue):
             return False
         wanted = machine.wanted(call.kind, call.request)
@@ -73,7 +85,8 @@ class ClaimWaits:
         """Keep a write that was refused; False where its sender does not want to wait."""
         if _gives_way(call):
             return False
-        self._keep(call, machine.wanted(call.kind, call.request))
+        if not self._reject_if_aborted(call):
+            self._keep(call, machine.wanted(call.kind, call.request))
         return True
 
     def take(self, machine: Machine) -> list[Call]:
@@ -123,6 +136,21 @@ class ClaimWaits:
             return False
         self._seen = 0, 0
         return True
+
+    def _abort(self, name: bytes) -> None:
+        self._aborted[name] = None
+        if len(self._aborted) > ABORTS_KEPT:
+            del self._aborted[next(iter(self._aborted))]
+        for number, (call, _) in list(self._waiting.items()):
+            if self._reject_if_aborted(call):
+                self._let_go(number)
+                self._seen = 0, 0
+
+    def _reject_if_aborted(self, call: Call) -> bool:
+        is_aborted = call.kind == "stage" and name_of(call.request.attempt) in self._aborted
+        if is_aborted:
+            call.answer(refusals.claimed("its transaction was aborted"))
+        return is_aborted
 
     def _has_waited_long(self, number: bytes, batch: Call, now: float) -> bool:
         return min(self._divide_at.setdefault(number, now + BATCH_PATIENCE_S), batch.waits_until) <= now

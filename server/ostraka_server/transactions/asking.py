@@ -73,7 +73,11 @@ class Asking:
         self._looks = False
 
     async def ask(self, kind: str, request: Any, deadline: float, of: Command | None = None) -> Reply:
-        """The reply, by the deadline at the latest. `of`: the client's write that this one carries out."""
+        """Send a request and return its reply, by the deadline at the latest.
+
+        `of` is the client's write that this request carries out. If the caller is cancelled, a request that is still
+        queued on this node is never proposed.
+        """
         command = Command(**{kind: request})
         if of is not None:
             command.client, command.sequence, command.answered_below = of.client, of.sequence, of.answered_below
@@ -83,12 +87,16 @@ class Asking:
             return group
         answered: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         data, leader = command.SerializeToString(), None if group is None else group.replica.leader
-        if group is None or leader is None or group.leads:
-            now = self._clock.now()
-            self.begin(Call(data, command, deadline, partial(_end, answered), taken_at=now, forwarded=is_part))
-        else:
+        if group is not None and leader is not None and not group.leads:
             self._send(group, leader, data, deadline, answered)
-        return await answered
+            return await answered
+        call = Call(data, command, deadline, partial(_end, answered), taken_at=self._clock.now(), forwarded=is_part)
+        self.begin(call)
+        try:
+            return await answered
+        except asyncio.CancelledError:
+            call.answer(refusals.withdrawn())
+            raise
 
     async def _led(self, kind: str, request: Any, deadline: float) -> Group | Reply:
         """The group that has all that a part is about, once a leader is known; or why there is none."""

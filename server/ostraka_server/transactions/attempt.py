@@ -49,7 +49,7 @@ class Try:
         self._asking = asking
         self._call = call
         self._plan = plan
-        self._attempt = attempt
+        self.attempt = attempt
         self._waits = waits
         self._answers: dict[int, StageResponse] = {}
         self._refusal: Reply | None = None
@@ -57,10 +57,10 @@ class Try:
         self.staged: dict[int, Staged] = {}
         """What may be staged, by the number of its shard in the plan."""
         self.commits = False
-        """Whether it has begun to be committed."""
+        """Whether the commit of a write was sent."""
         self.committed = False
         self.in_doubt = False
-        """Whether that is unknown."""
+        """Whether the commit of a write was sent and its outcome is unknown. A read is never in doubt (rule X12)."""
         self.guesses: Sequence[bool] = plan.guesses
         """Better ones, once some have turned out wrong."""
 
@@ -69,8 +69,8 @@ class Try:
         never = Part.Check(
             compares=[Compare(key=b"\0", operator=Compare.LESS, version=0)], expected=Part.Check.ALL_HOLD
         )
-        key = self._attempt.anchor
-        request = CommitRequest(attempt=self._attempt, part=Part(checks=[never]), start=key, end=key + b"\0")
+        key = self.attempt.anchor
+        request = CommitRequest(attempt=self.attempt, part=Part(checks=[never]), start=key, end=key + b"\0")
         reply = await self._asking.ask("commit", request, self._call.deadline, self._call.parsed)
         if reply.HasField("commit"):
             return await self._answer(reply.commit)
@@ -96,7 +96,7 @@ class Try:
         about = reach_of_part(part)
         assert about is not None, "it is involved"
         start, end = about.start, about.end or b""
-        request = StageRequest(attempt=self._attempt, part=part, waits=self._waits, start=start, end=end)
+        request = StageRequest(attempt=self.attempt, part=part, waits=self._waits, start=start, end=end)
         many = any(each.delete.range_end for each in part.operations)
         self.staged[shard] = Staged(start=start, end=end, many=many)
         reply = await self._asking.ask("stage", request, self._call.deadline)
@@ -128,10 +128,10 @@ class Try:
         return refusal if reply.HasField("commit") else _after(reply)
 
     def _of_anchor(self) -> CommitRequest:
-        key, part = self._attempt.anchor, self._plan.parts[0]
+        key, part = self.attempt.anchor, self._plan.parts[0]
         anchor = Reach(key, key + b"\0")
         end = anchor.with_(reach_of_part(part) or anchor).end or b""
-        return CommitRequest(attempt=self._attempt, part=part, waits=self._waits, start=key, end=end)
+        return CommitRequest(attempt=self.attempt, part=part, waits=self._waits, start=key, end=end)
 
     async def _commit(self) -> Reply | Again:
         if self._call.is_answered:  # nobody wants it any more
@@ -144,17 +144,17 @@ class Try:
         if not call.is_read:  # else it is carried out anew when it comes again
             request.staged.extend(self.staged.values())
             request.others.CopyFrom(others)
-        self.commits = True
+        self.commits = self.in_doubt = not call.is_read
         reply = await self._asking.ask("commit", request, call.deadline, None if call.is_read else call.parsed)
+        self.in_doubt &= reply.HasField("error") and not reply.error.detail.surely_not_done
         if reply.HasField("commit"):
             if call.is_read:
                 reply.commit.others.CopyFrom(others)
-            self.committed = not call.is_read and reply.commit.attempt == self._attempt
+            self.committed = not call.is_read and reply.commit.attempt == self.attempt
             return await self._answer(reply.commit)
         if reply.HasField("stage"):
             return self._guess_again(reply.stage, plan.expected(0))
         if reply.HasField("error"):
-            self.in_doubt = not reply.error.detail.surely_not_done
             if self.in_doubt:
                 return reply
             if reply.error.detail.reason == TOO_LARGE:  # maybe for the log, before any compare was looked at
@@ -178,7 +178,7 @@ class Try:
         """The whole answer. Where an earlier attempt was committed, that is what it has put down."""
         others = commit.others
         plan = self._plan
-        if commit.attempt != self._attempt:
+        if commit.attempt != self.attempt:
             shards = [Keys(part.start, part.end) for part in others.parts]
             plan = Plan(as_transaction(self._call), others.guesses, shards)
         responses = {shard: part.responses for shard, part in enumerate(others.parts)}

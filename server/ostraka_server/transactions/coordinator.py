@@ -3,11 +3,12 @@ rules."""
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import Sequence
 
 from ostraka.background import Background
-from ostraka.clock import Clock
+from ostraka.clock import Clock, Timer
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.lease_pb2 import GrantRequest
 from ostraka.v1.transaction_pb2 import Attempt
@@ -27,6 +28,9 @@ from ostraka_server.transactions.resolver import Resolver
 
 PAUSE_S = 0.005
 """Before another try, where a shard was split meanwhile."""
+
+WATCH_S = 0.02
+"""The interval at which a running call is checked for cancellation by its client."""
 
 
 class Stats:
@@ -54,6 +58,7 @@ class Coordinator:
         self._active: set[bytes] = set()
         self._tries: dict[Call, Try] = {}
         """The present one of each call."""
+        self._watches: dict[asyncio.Task[None], Timer] = {}
         self._background = Background()
 
     async def run(self) -> None:
@@ -82,21 +87,31 @@ class Coordinator:
         self._background.start(self._answer(call))
 
     async def _answer(self, call: Call) -> None:
-        time_is_up = self._clock.call_at(call.deadline, lambda: self._give_up(call))
+        task = asyncio.current_task()
+        assert task is not None
+        self._watch_later(call, task)
         try:
             await self._carry_out(call)
         except Exception:
             call.answer(refusals.outcome_unknown(0))
             raise
         finally:
-            time_is_up.cancel()
+            self._watches.pop(task).cancel()
             self._tries.pop(call, None)
 
-    def _give_up(self, call: Call) -> None:
-        """Answer in time, whatever its parts wait for. What is not being committed by now never will be."""
-        this = self._tries.get(call)
-        in_doubt = this is not None and this.commits and not call.is_read
-        call.answer(refusals.deadline(surely_not_done=not in_doubt))
+    def _watch_later(self, call: Call, task: asyncio.Task[None]) -> None:
+        when = min(call.deadline, self._clock.now() + WATCH_S)
+        self._watches[task] = self._clock.call_at(when, lambda: self._watch(call, task, when))
+
+    def _watch(self, call: Call, task: asyncio.Task[None], due: float) -> None:
+        """Stop the work on a call that timed out or was cancelled, whatever its parts wait for (rules X11, X12)."""
+        if max(due, self._clock.now()) >= call.deadline:  # a timer may fire slightly early
+            this = self._tries.get(call)
+            call.answer(refusals.deadline(surely_not_done=this is None or not this.commits))
+        if call.is_answered:
+            task.cancel()
+        else:
+            self._watch_later(call, task)
 
     async def _carry_out(self, call: Call) -> None:
         request, about = as_transaction(call), reach(call.kind or "", call.request)
@@ -115,29 +130,44 @@ class Coordinator:
                 return call.answer(refusals.invalid(f"the transaction is about {len(shards)} shards: {problem}"))
             attempt = self._next_attempt(group, about.start)
             this = Try(self._asking, call, Plan(request, guesses, shards), attempt, waits=waits)
-            self._tries[call] = this
-            self._active.add(name_of(attempt))
-            try:
-                came_before = group.machine.has_answered(call.parsed.client, call.parsed.sequence)
-                ended = (await this.ask_again() if came_before else None) or await this.run()
-            finally:
-                self._active.discard(name_of(attempt))
+            ended = await self._run(call, this, group)
+            released = self._release(this)
             if isinstance(ended, Reply):
-                self._count(call, ended, in_doubt=this.in_doubt)
-                call.answer(ended)
-            if this.committed:
-                return self._resolver.resolve(attempt, list(this.staged.values()))
-            if not this.in_doubt:
-                dropped = self._resolver.drop(attempt, this.staged.values())
-            if isinstance(ended, Reply):
-                return None
+                self._count(call, this, failed=ended.HasField("error"))
+                return call.answer(ended)
             self.stats.repeated[ended.name.lower()] += 1
             guesses, waits = this.guesses, waits or ended is Again.CLAIMED
             if ended is Again.MOVED:  # somebody may be down
                 await self._clock.sleep(PAUSE_S)
-            else:
-                await dropped  # or the next attempt would meet its own claims
+            elif released is not None:
+                await asyncio.shield(released)  # or the next attempt would meet its own claims
             call.expire(self._clock.now())
+
+    async def _run(self, call: Call, this: Try, anchor: Group) -> Reply | Again:
+        """Run one attempt. If the call ends first, release what the attempt has staged."""
+        self._tries[call] = this
+        self._active.add(name_of(this.attempt))
+        try:
+            came_before = anchor.machine.has_answered(call.parsed.client, call.parsed.sequence)
+            return (await this.ask_again() if came_before else None) or await this.run()
+        except asyncio.CancelledError:
+            if call.is_answered:  # otherwise the process is ending
+                self._count(call, this, failed=not this.committed)
+                self._release(this)
+            raise
+        finally:
+            self._active.discard(name_of(this.attempt))
+
+    def _release(self, this: Try) -> asyncio.Task[bool] | None:
+        """Start to end the claims of a finished attempt. Return the task that drops them, if it was aborted."""
+        staged = list(this.staged.values())
+        if this.committed:
+            self._resolver.resolve(this.attempt, staged)
+        elif this.in_doubt:
+            self._resolver.settle(this.attempt, staged)
+        else:
+            return self._resolver.drop(this.attempt, staged)
+        return None
 
     async def _grant(self, call: Call) -> Reply | None:
         """The lease that a put brings with it, which no part of a transaction can. Why it was refused."""
@@ -148,8 +178,8 @@ class Coordinator:
         reply = await self._asking.ask("grant", request, call.deadline)
         return reply if reply.HasField("error") else None
 
-    def _count(self, call: Call, reply: Reply, *, in_doubt: bool) -> None:
-        what = "in doubt" if in_doubt else "refused" if reply.HasField("error") else "committed"
+    def _count(self, call: Call, this: Try, *, failed: bool) -> None:
+        what = "in doubt" if this.in_doubt else "refused" if failed else "committed"
         self.stats.ended[what] += 1
         self.stats.seconds.observe(self._clock.now() - call.taken_at)
 

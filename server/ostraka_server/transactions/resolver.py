@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Awaitable, Coroutine, Iterable, Sequence
+from collections.abc import Coroutine, Iterable, Sequence
 from typing import Any
 
 from ostraka.background import Background
@@ -76,9 +76,13 @@ class Resolver:
         if (name := name_of(attempt)) not in self._resolved:
             self._begin(name, self._resolve(attempt, staged))
 
-    def drop(self, attempt: Attempt, staged: Iterable[Staged]) -> Awaitable[object]:
+    def drop(self, attempt: Attempt, staged: Iterable[Staged]) -> asyncio.Task[bool]:
         """It is not, and will not be: its parts may go. Ends once they are gone, or cannot be reached."""
         return self._background.start(self._end(attempt, list(staged), ()))
+
+    def settle(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
+        """End the parts of an attempt whose commit is in doubt, as soon as the anchor's log shows its outcome."""
+        self._background.start(self._end_by_outcome(attempt, staged))
 
     async def _resolve(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
         if not await self._end(attempt, staged, staged):  # it is looked after again
@@ -110,10 +114,12 @@ class Resolver:
 
     async def _ask_after(self, stage: Stage, keys: Keys) -> None:
         """Nobody has ended it: the anchor knows what became of it."""
-        deadline = self._clock.now() + ANSWER_S
-        reply = await self._asking.ask("outcome", OutcomeRequest(attempt=stage.attempt), deadline)
+        await self._end_by_outcome(stage.attempt, [keys])
+
+    async def _end_by_outcome(self, attempt: Attempt, ranges: Sequence[Keys | Staged]) -> None:
+        reply = await self._asking.ask("outcome", OutcomeRequest(attempt=attempt), self._clock.now() + ANSWER_S)
         if reply.HasField("outcome") and not reply.outcome.pending:
-            await self._end(stage.attempt, [keys], reply.outcome.staged)
+            await self._end(attempt, ranges, reply.outcome.staged)
 
     def _begin(self, name: bytes, work: Coroutine[Any, Any, None]) -> None:
         """Unless it is under way."""

@@ -23,7 +23,7 @@ KEPT: Mapping[str, Set[str]] = {
     "local_reads.LocalReads": {"_step_rows"},
     "inbox.Inbox": set(),
     "lock_waits.LockWaits": set(),
-    "claim_waits.ClaimWaits": {"_seen", "_number"},
+    "claim_waits.ClaimWaits": {"_seen", "_number", "_aborted"},
     "staging.Staging": {"_ballot"},
     "coordinator.Coordinator": {"_number"},
     "resolver.Resolver": set(),
