@@ -77,6 +77,18 @@ async def flood(endpoint: str, offer: Offer, seconds: float) -> Outcome:
     return outcome
 
 
+async def burst(endpoint: str, offer: Offer, commands: int) -> Outcome:
+    """Send `commands` commands of the offer's size in a single frame, and wait for their responses.
+
+    A node admits or rejects all commands of a frame before it answers any of them. A frame with more calls than the
+    node's limit therefore overloads it, however fast the machine is.
+    """
+    outcome = Outcome()
+    async with grpc.aio.insecure_channel(endpoint, options=OPTIONS) as channel:
+        await _Stream(channel, offer, 0, outcome).burst(commands)
+    return outcome
+
+
 class _Stream:
     def __init__(self, channel: grpc.aio.Channel, offer: Offer, number: int, outcome: Outcome) -> None:
         method: grpc.aio.StreamStreamMultiCallable[bytes, bytes] = channel.stream_stream(EXCHANGE)
@@ -114,6 +126,17 @@ class _Stream:
             self._unanswered.add(sent % FRAMES)
             await self._call.write(self._frames[sent % FRAMES])
             sent += 1
+        await self._last_answers()
+        reading.cancel()
+        self._call.cancel()
+
+    async def burst(self, commands: int) -> None:
+        assert commands <= FRAMES
+        reading = asyncio.create_task(self._read())
+        self._outcome.offered += commands * self._offer.frame_calls
+        self._due = dict.fromkeys(range(commands), perf_counter())
+        self._unanswered.update(self._due)
+        await self._call.write(b"".join(self._frames[:commands]))  # Concatenated protobuf messages are merged.
         await self._last_answers()
         reading.cancel()
         self._call.cancel()

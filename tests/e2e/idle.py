@@ -19,12 +19,11 @@ CALLERS = 100
 
 
 async def idle(directory: Path, *, settle_seconds: float, window_seconds: float) -> dict[str, object]:
-    """Figures of an idle cluster of 10^4 keys, so long after its start. AssertionError where it takes too much."""
+    """Measure a cluster of 10,000 keys `settle_seconds` after its last write. Fail if it uses too much CPU or RAM."""
     async with running(directory) as cluster:
-        began = perf_counter()
         async with cluster.client() as client:
             await _fill(client)
-        await asyncio.sleep(began + settle_seconds - perf_counter())
+        await asyncio.sleep(settle_seconds)
         before, since = _cpu_seconds(cluster), perf_counter()
         await asyncio.sleep(window_seconds)
         share = (_cpu_seconds(cluster) - before) / (perf_counter() - since)

@@ -10,7 +10,6 @@ import subprocess
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from time import perf_counter
 from typing import Any
 
 import pytest
@@ -20,8 +19,6 @@ from ostraka.errors import OstrakaError
 from tests.e2e.commands import OSTRAKA
 from tests.e2e.harness import until
 from tests.e2e.member import DIES_WITH_US, STOP_SECONDS_MAX, environment
-
-RESTART_SECONDS_MAX = 1.0
 
 
 @asynccontextmanager
@@ -52,15 +49,14 @@ def _nodes(directory: Path) -> list[dict[str, Any]]:
 
 
 @pytest.mark.e2e
-@pytest.mark.alone
-def test_a_dead_node_is_back_within_a_second_and_all_end_with_the_command(tmp_path: Path) -> None:
+def test_a_dead_node_is_restarted_and_all_nodes_exit_with_the_command(tmp_path: Path) -> None:
+    """The restart delay of at most one second is checked on virtual time, in tests/cli/test_dev_supervisor.py."""
     directory = tmp_path / "data"
 
     async def run() -> None:
         async with _dev(directory) as process:
             first = _nodes(directory)[0]
             os.kill(first["pid"], signal.SIGKILL)
-            killed_at = perf_counter()
 
             async def started() -> bool:
                 return _nodes(directory)[0]["pid"] not in (None, first["pid"])
@@ -72,7 +68,6 @@ def test_a_dead_node_is_back_within_a_second_and_all_end_with_the_command(tmp_pa
                     return False
 
             await until(started, "the node was started again")
-            assert perf_counter() - killed_at < RESTART_SECONDS_MAX
             async with Client(first["client_address"]) as client:
                 await until(ready, "the node that was started again is ready")
             pids = [node["pid"] for node in _nodes(directory)]
