@@ -1,20 +1,73 @@
-"""What holds for the whole test run. Options stand here since pytest reads them from the root only."""
+"""Settings and hooks for the whole test run. Options are defined here because pytest reads them only from the root."""
 
 from __future__ import annotations
 
 import os
+import signal
 from collections.abc import Generator
+from types import FrameType
 from typing import TypeVar
 
 import pytest
 from hypothesis import settings
+
+from tests.processes import kill_descendants, ticks_since_boot
+
+TIMEOUT_REPEAT_SECONDS = 10.0
+PHASE_STARTED = pytest.StashKey[int]()
+"""When the setup or the body of a test started, in `ticks_since_boot()`."""
 
 settings.register_profile("repeatable", derandomize=True, deadline=None, database=None)
 settings.load_profile("repeatable")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--rewrite", action="store_true", help="write down what the transcripts bring about")
+    parser.addoption("--rewrite", action="store_true", help="update transcripts and generated files")
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _standard_signal_handling() -> None:
+    """Make the tests independent of the signal mask and the signal dispositions that pytest inherited.
+
+    A shell starts background jobs with SIGINT and SIGQUIT ignored, and `nohup` ignores SIGHUP. Child processes would
+    inherit that. A handler that does nothing keeps this process immune, while `exec` resets the signal to its default
+    action in every child. SIGINT gets Python's usual handler, because some tests expect `KeyboardInterrupt`.
+    """
+    ignored_by_python = {signal.SIGPIPE, signal.SIGXFSZ}
+    for number in signal.valid_signals() - ignored_by_python:
+        if signal.getsignal(number) is signal.SIG_IGN:
+            signal.signal(number, lambda *_: None)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_timeout_set_timer(item: pytest.Item) -> Generator[None, object, object]:
+    """Extend pytest-timeout's handler, which only raises an exception in the main thread.
+
+    The processes that the test started are killed first, so that none is orphaned and no cleanup code waits for one.
+    Processes of shared fixtures are older and survive. The timeout then repeats, because asyncio logs and discards an
+    exception that is raised inside a callback.
+    """
+    item.stash[PHASE_STARTED] = ticks_since_boot()
+    result = yield
+    fail = signal.getsignal(signal.SIGALRM)
+    if callable(fail):
+
+        def on_timeout(number: int, frame: FrameType | None) -> None:
+            __tracebackhide__ = True
+            kill_descendants(item.stash[PHASE_STARTED])
+            signal.setitimer(signal.ITIMER_REAL, min(TIMEOUT_REPEAT_SECONDS, seconds))
+            fail(number, frame)
+
+        seconds = signal.getitimer(signal.ITIMER_REAL)[0]
+        signal.signal(signal.SIGALRM, on_timeout)
+    return result
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_call(item: pytest.Item) -> None:
+    item.stash[PHASE_STARTED] = ticks_since_boot()
 
 
 Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
@@ -31,9 +84,8 @@ def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest
 
 
 def vouched(report: Report) -> Report:
-    """In CI (`.ci/run` sets CI=true) what is left out has failed: whatever a test needs, a tool, the rights of root, CI
-    has to give it."""
+    """Turn a skip into a failure in CI (`.ci/run` sets CI=true), which must provide every tool and privilege."""
     if report.skipped and not hasattr(report, "wasxfail") and os.environ.get("CI") == "true":
         report.outcome = "failed"
-        report.longrepr = f"left out, which CI does not allow: {report.longrepr}"
+        report.longrepr = f"skipped, which CI does not allow: {report.longrepr}"
     return report

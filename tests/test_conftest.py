@@ -1,10 +1,13 @@
-"""In CI no test is left out: one that would be fails."""
+"""Tests of the rules for the whole test run: skips in CI, inherited signal handling and timeouts."""
 
 from __future__ import annotations
 
 import os
+import select
+import signal
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -35,3 +38,87 @@ def test_a_test_that_is_left_out_fails_in_ci(ci: str, outcome: str, tmp_path: Pa
         text=True,
     )
     assert outcome in answer.stdout
+
+
+def _pytest(module: str, directory: Path, *options: str, before: tuple[str, ...] = ()) -> str:
+    """Run the tests in `module` in a separate pytest process that has this project's hooks. Return its output."""
+    (directory / "test_it.py").write_text(module)
+    apart = ["-c", os.devnull, "--rootdir", str(directory), "-p", "no:cacheprovider", "-p", "tests.conftest"]
+    command = [*before, sys.executable, "-m", "pytest", *apart, *options, str(directory)]
+    return subprocess.run(command, capture_output=True, text=True).stdout
+
+
+IGNORES_AND_BLOCKS = """
+import os, signal, sys
+numbers = signal.SIGINT, signal.SIGQUIT, signal.SIGHUP, signal.SIGTERM
+for number in numbers:
+    signal.signal(number, signal.SIG_IGN)
+signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+os.execv(sys.argv[1], sys.argv[1:])
+"""
+SENDS_SIGNALS = """
+import signal, subprocess, pytest
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGQUIT, signal.SIGHUP, signal.SIGTERM])
+def test_child(number):
+    with subprocess.Popen(["sh", "-c", "ulimit -c 0; echo; exec cat"], stdin=-1, stdout=-1) as child:
+        child.stdout.readline()
+        child.send_signal(number)
+    assert child.returncode == -number
+
+def test_interrupt():
+    with pytest.raises(KeyboardInterrupt):
+        signal.raise_signal(signal.SIGINT)
+
+def test_the_run_survives_a_hangup():
+    signal.raise_signal(signal.SIGHUP)
+"""
+
+
+def test_tests_do_not_inherit_ignored_or_blocked_signals(tmp_path: Path) -> None:
+    assert " 6 passed" in _pytest(SENDS_SIGNALS, tmp_path, before=(sys.executable, "-c", IGNORES_AND_BLOCKS))
+
+
+HANGS = """
+import asyncio, pathlib, signal, subprocess, pytest
+
+@pytest.fixture(scope="session")
+def shared():
+    with subprocess.Popen(["cat"], stdin=-1, stdout=-1, bufsize=0) as process:
+        yield process
+
+def expire():
+    signal.raise_signal(signal.SIGALRM)
+
+def test_starts_the_fixture(shared):
+    from tests.processes import ticks_since_boot
+    started = ticks_since_boot()
+    while ticks_since_boot() == started:
+        pass
+
+def test_waits_for_a_child(shared):
+    with subprocess.Popen(["sh", "-c", "setsid sleep 1000 & echo $!; wait"], stdout=-1) as child:
+        pathlib.Path(__file__).with_name("pid").write_bytes(child.stdout.readline())
+        expire()
+
+@pytest.mark.timeout(0.5, func_only=True)
+def test_times_out_in_a_callback():
+    async def hang():
+        asyncio.get_running_loop().call_soon(expire)
+        await asyncio.Event().wait()
+    asyncio.run(hang())
+
+def test_the_fixture_is_alive(shared):
+    shared.stdin.write(b"x")
+    assert shared.stdout.read(1) == b"x"
+"""
+
+
+def test_a_test_that_times_out_fails_and_leaves_no_process_behind(tmp_path: Path) -> None:
+    output = _pytest(HANGS, tmp_path, "--timeout=300")
+    assert " 2 failed, 2 passed" in output
+    assert "Timeout" in output
+    with suppress(ProcessLookupError), open(os.pidfd_open(int((tmp_path / "pid").read_text()))) as grandchild:
+        exited = select.select([grandchild], [], [], 60)[0]
+        signal.pidfd_send_signal(grandchild.fileno(), signal.SIGKILL)
+        assert exited

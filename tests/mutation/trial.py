@@ -71,6 +71,7 @@ def _run(
 ) -> tuple[int, str]:
     """The exit status of pytest, below 0 where a signal ended it, and its output."""
     command = (sys.executable, "-m", "pytest", "-v", "-x", "--tb=no", "-p", "no:cacheprovider", "-p", plugin)
+    command += ("--timeout=0",)  # hook.py sets its own time limits, and needs SIGALRM for them.
     environment = {
         **os.environ,
         **variables,

@@ -1,0 +1,32 @@
+"""Finds and kills the processes that a test has started."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections import defaultdict
+from contextlib import suppress
+from pathlib import Path
+
+
+def ticks_since_boot() -> int:
+    """Return the current time in the unit in which /proc reports the start time of a process."""
+    return int(time.clock_gettime(time.CLOCK_BOOTTIME) * os.sysconf("SC_CLK_TCK"))
+
+
+def kill_descendants(started_since: int) -> None:
+    """Kill the descendants of this process that started at or after the given `ticks_since_boot()`."""
+    children: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)
+    for stat in Path("/proc").glob("[0-9]*/stat"):
+        with suppress(OSError):  # The process has already exited.
+            fields = stat.read_bytes().rpartition(b")")[2].split()
+            parent, started = int(fields[1]), int(fields[19])  # Fields 4 and 22 in proc(5).
+            children[parent].append((int(stat.parent.name), started))
+    pending = children[os.getpid()]
+    while pending:
+        pid, started = pending.pop()
+        if started >= started_since:
+            pending += children[pid]
+            with suppress(ProcessLookupError, PermissionError):
+                os.kill(pid, signal.SIGKILL)
