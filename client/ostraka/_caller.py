@@ -1,8 +1,8 @@
 """Calls with retries: sent again, to this node or another, until done, refused, in doubt or out of time.
 
 The router decides, this module does: it keeps the connections, waits between tries, and asks the cluster for members
-and layout when the router finds its own outdated. A write that may have taken effect is never sent again from here:
-only the writer knows how to do that safely.
+and layout when the router finds its own outdated. A write of keys that may have taken effect is never sent again from
+here: only the writer knows how to do that safely. `_failover.py` ends attempts that wait at the wrong node.
 """
 
 from __future__ import annotations
@@ -16,15 +16,25 @@ from typing import Any, Final, NamedTuple, TypeVar
 from google.protobuf.message import Message
 
 from ostraka._discovery import REFRESH_TIMEOUT_S, Discovery
+from ostraka._failover import Failover
 from ostraka._retries import BACKOFF_MAX_S
 from ostraka._router import Router
 from ostraka._second_tries import SecondTries
 from ostraka.balancing import Balancing, Endpoint
 from ostraka.clock import Clock
-from ostraka.errors import ClientClosed, DeadlineExceeded, OstrakaError, Retryable, Status, from_wire, to_wire
+from ostraka.errors import (
+    ClientClosed,
+    DeadlineExceeded,
+    OstrakaError,
+    OutcomeUnknown,
+    Retryable,
+    Status,
+    from_wire,
+    to_wire,
+)
 from ostraka.transport import MEMBERS, Method, Transport, TransportError, process
 from ostraka.transport.connection import ConnectionPool
-from ostraka.v1.cluster_pb2 import MembersRequest
+from ostraka.v1.cluster_pb2 import MembersRequest, SplitRequest, TransferLeaderRequest
 from ostraka.v1.common_pb2 import DEADLINE, NO_LEADER, REASON_UNSPECIFIED
 from ostraka.v1.exchange_pb2 import Error, Reply
 
@@ -63,6 +73,7 @@ class Caller:
         self._second_tries = SecondTries(
             self._nodes, self._connections, clock, early=hedge, probe=self._discovery.probe
         )
+        self._failover = Failover(router, self._connections, transport, clock)
         self._loop: asyncio.AbstractEventLoop | None = None  # that of the first call, and of all others
         self._pauses: set[asyncio.Future[None]] = set()
         self._closed = False
@@ -72,30 +83,14 @@ class Caller:
         """The reply, never an error, to a serialised Command about `key`, which is the leader's business.
         Raises OstrakaError, within `timeout` seconds."""
 
-        # The first try, nearly always the only one, stands here by itself: it is the SDK's hottest path.
         began = self._clock.now()
         address = self._pick(key, began)
-        connection = self._connections.to(address)
-        pending = connection.send(command, began + timeout)
         try:
-            reply = await pending.answer
-        except asyncio.CancelledError:
-            connection.withdraw(pending)
-            raise
-        error = self._error_of(reply, key)
-        if error is None:
-            self._reached(address)
-            return reply
-
-        async def send(address: str, remaining: float) -> Reply:
-            reply = await self._connections.to(address).call(command, remaining)
-            error = self._error_of(reply, key)
-            if error is not None:
-                raise TransportError(error)
-            self._reached(address)
-            return reply
-
-        return await self._retry(send, key, _Failure(address, error), write=write, timeout=timeout, began=began)
+            return await self._call(command, key, address, timeout)
+        except TransportError as failed:
+            failure = _Failure(address, failed.error)
+        send = functools.partial(self._call, command, key)
+        return await self._retry(send, key, failure, write=write, timeout=timeout, began=began)
 
     async def read(self, command: bytes, key: bytes, *, timeout: float, is_small: bool = True) -> Reply:
         """The reply, never an error, to a serialised Command that reads from `key` on, which any replica can answer.
@@ -116,11 +111,21 @@ class Caller:
 
     async def call_any(self, method: Method[Response], request: Message, *, write: bool, timeout: float) -> Response:
         """A unary call that any node can serve. Raises OstrakaError, within `timeout` seconds."""
+        is_repeatable = not write or _is_idempotent(request)
+        is_in_doubt = False
 
         async def send(address: str, remaining: float) -> Response:
+            nonlocal is_in_doubt
             if write:
                 remaining -= await self._seconds_to_reach(address, remaining)
-            response = await method.call(self._transport, address, request, remaining)
+            if not is_repeatable:
+                response = await method.call(self._transport, address, request, remaining)
+            elif isinstance(outcome := await self._call_unary(method, request, address, remaining), Error):
+                is_in_doubt = write
+                outcome.detail.surely_not_done = True  # This permits a retry. The doubt is reported below.
+                raise TransportError(outcome)
+            else:
+                response = outcome
             self._reached(address)
             return response
 
@@ -130,7 +135,12 @@ class Caller:
             return await send(address, timeout)
         except TransportError as failed:
             failure = _Failure(address, failed.error)
-        return await self._retry(send, None, failure, write=write, timeout=timeout, began=began)
+        try:
+            return await self._retry(send, None, failure, write=write, timeout=timeout, began=began)
+        except OstrakaError as error:
+            if is_in_doubt and not isinstance(error, OutcomeUnknown):
+                raise OutcomeUnknown(f"an attempt got no response; then {error.what}: {error.why}") from None
+            raise
 
     async def call_node(self, address: str, method: Method[Response], request: Message, *, timeout: float) -> Response:
         """A unary read of this node and no other: tried once. Raises OstrakaError, within `timeout` seconds."""
@@ -214,6 +224,7 @@ class Caller:
             _end(pause)
         await self._discovery.close()
         await self._second_tries.close()
+        await self._failover.close()
         await self._connections.close()
         await self._transport.close()
 
@@ -230,12 +241,54 @@ class Caller:
 
     # -- tries
 
+    async def _call(self, command: bytes, key: bytes, address: str, timeout: float) -> Reply:
+        """One attempt of a call that needs the leader. Raises TransportError."""
+        connection, began = self._connections.to(address), self._clock.now()
+        pending = connection.send(command, began + timeout, elsewhere=self._nodes.has_alternative(address))
+        attempt = self._failover.watch(address, key, began, functools.partial(connection.abandon, pending), command)
+        try:
+            reply = await pending.answer
+        except asyncio.CancelledError:
+            connection.withdraw(pending)
+            raise
+        finally:
+            self._failover.forget(attempt)
+        result = reply.WhichOneof("result")
+        if result is None or result == "error":
+            raise TransportError(reply.error)
+        header = getattr(reply, result).header
+        self._router.answered(key, header.shard, header.node)
+        self._reached(address)
+        return reply
+
+    async def _call_unary(
+        self, method: Method[Response], request: Message, address: str, timeout: float
+    ) -> Response | Error:
+        """One attempt of a unary call: its response, or the reason why it was abandoned. Raises TransportError."""
+        abandoned: asyncio.Future[Error] = asyncio.get_running_loop().create_future()
+        attempt = self._failover.watch(address, self._key_of(request), self._clock.now(), abandoned.set_result)
+        call = asyncio.create_task(method.call(self._transport, address, request, timeout))
+        try:
+            await asyncio.wait((call, abandoned), return_when=asyncio.FIRST_COMPLETED)
+            return call.result() if call.done() else abandoned.result()
+        finally:
+            self._failover.forget(attempt)
+            call.cancel()
+
+    def _key_of(self, request: Message) -> bytes | None:
+        """A key of the shard to whose leader a node passes this administrative request, if there is one."""
+        if isinstance(request, TransferLeaderRequest):
+            return self._router.key_in(request.shard)
+        return request.key if isinstance(request, SplitRequest) else None
+
     async def _read(self, node: Endpoint, command: bytes, key: bytes, timeout: float, *, is_small: bool) -> Reply:
         """One try of a read. Raises TransportError."""
         connection, began = self._connections.to(node.address), self._clock.now()
         pending = connection.send(command, began + timeout, elsewhere=True)
         node.asked(began)
         self._second_tries.begin(pending, node, connection, began, is_small=is_small)
+        abandon = functools.partial(connection.abandon, pending)
+        attempt = self._failover.watch(node.address, key, began, abandon, is_hedged=True)
         try:
             reply = await pending.answer
         except asyncio.CancelledError:
@@ -243,6 +296,7 @@ class Caller:
             node.withdrawn()
             raise
         finally:
+            self._failover.forget(attempt)
             now = self._clock.now()
             is_own = self._second_tries.end(pending, now - began)
         result = reply.WhichOneof("result")
@@ -285,7 +339,8 @@ class Caller:
             try:
                 return await send(address, deadline - now)
             except TransportError as failed:
-                failure = _Failure(address, failed.error, failure.attempt + 1, obstacle=failure.error)
+                obstacle = None if failure.error.detail.leader_address else failure.error  # A redirect is no obstacle.
+                failure = _Failure(address, failed.error, failure.attempt + 1, obstacle)
 
     def _pause_after(
         self, failure: _Failure, key: bytes | None, now: float, *, write: bool, timeout: float, deadline: float
@@ -338,16 +393,6 @@ class Caller:
         if self._closed:
             raise ClientClosed("close() was called")
 
-    def _error_of(self, reply: Reply, key: bytes | None) -> Error | None:
-        """The error in a reply. Where there is none, the router learns which node answered for `key`."""
-        result = reply.WhichOneof("result")
-        if result is None or result == "error":
-            return reply.error
-        if key is not None:
-            header = getattr(reply, result).header
-            self._router.answered(key, header.shard, header.node)
-        return None
-
     def _reached(self, address: str) -> None:
         """The node at `address` has answered."""
         self._router.budget.earn()
@@ -366,6 +411,11 @@ class Caller:
             why = f"the node cannot be reached: {failed.error.message}"
             raise TransportError(to_wire(Status.UNAVAILABLE, why, surely_not_done=True)) from None
         return self._clock.now() - began
+
+
+def _is_idempotent(request: Message) -> bool:
+    """Whether an administrative request may be sent twice. Splitting a shard in the middle would split it again."""
+    return not isinstance(request, SplitRequest) or bool(request.key)
 
 
 def _end(pause: asyncio.Future[None]) -> None:

@@ -127,6 +127,10 @@ class Nodes:
                 return self._rng.choice(fit)
         return None
 
+    def has_alternative(self, address: str) -> bool:
+        """Whether a call could be sent to another endpoint than this one."""
+        return len(self._fit) > 1 or self._fit[0].address != address or bool(self._zone)
+
     def each(self) -> Iterator[str]:
         """Every address, in the order in which to try them: those worth asking first."""
         fit = [each.address for each in self._fit]

@@ -56,6 +56,7 @@ class Router:
         self._starts: list[bytes] = [b""]  # of the shards, ascending; before the layout is known, one shard of all keys
         self._shards: list[int] = [SYSTEM_SHARD]  # the shard that begins at each of them
         self._leaders: dict[int, str] = {}  # shard -> address
+        self._last_leaders: dict[int, str] = {}  # The same, but failures do not remove entries.
         self._avoided: dict[int, tuple[Endpoint, float]] = {}  # shard -> node, until when
 
     def pick(self, key: bytes | None, now: float) -> str:
@@ -65,6 +66,15 @@ class Router:
             if leader is not None and not self.nodes.is_ejected(leader):
                 return leader
         return self.nodes.pick(now).address
+
+    def last_leader(self, key: bytes) -> str | None:
+        """The address of the most recently reported leader of the key's shard, even if calls to it have failed."""
+        return self._last_leaders.get(self.shard_of(key))
+
+    def led_by(self, key: bytes, address: str) -> None:
+        """Record a report that the node at `address` leads the key's shard."""
+        shard = self.shard_of(key)
+        self._leaders[shard] = self._last_leaders[shard] = address
 
     def pick_to_read(self, key: bytes, now: float) -> Endpoint:
         """The node to ask about `key`, which any replica can answer."""
@@ -121,6 +131,7 @@ class Router:
             self._starts = [shard.start for shard in present]
             self._shards = [shard.shard for shard in present]
             self._leaders = {s.shard: s.leader_address for s in present if s.leader_address}
+            self._last_leaders |= self._leaders
         self.stale = layout < self._layout
 
     def answered(self, key: bytes, shard: int, node: str) -> None:
@@ -130,7 +141,8 @@ class Router:
         if address is None or shard != self.shard_of(key):
             self.stale = True
         if address is not None:
-            self._leaders[shard if self._layout else SYSTEM_SHARD] = address
+            shard = shard if self._layout else SYSTEM_SHARD
+            self._leaders[shard] = self._last_leaders[shard] = address
 
     def read(self, key: bytes, shard: int) -> None:
         """A replica of `shard` answered a read, and says that `key` is in it."""
@@ -168,7 +180,7 @@ class Router:
             self.nodes.eject(address, now, _last_part(error.message), reachable=False)
         elif is_gone:
             self.nodes.eject(address, now, error.message, reachable=True)
-        elif not has_no_leader and detail.reason != pb.DEADLINE:  # which says nothing: it may come from this side
+        elif not has_no_leader and detail.reason not in (pb.DEADLINE, pb.NOT_LEADER):  # The client also makes these.
             self.nodes.reached(address)
         if unreachable or is_gone or detail.reason in _LEADER_GONE:
             if unreachable or is_gone or not self.is_divided:
@@ -177,7 +189,7 @@ class Router:
                 del self._leaders[self.shard_of(key)]
             self.stale = True
         if key is not None and detail.leader_address:
-            self._leaders[self.shard_of(key)] = detail.leader_address
+            self.led_by(key, detail.leader_address)
 
 
 def _last_part(message: str) -> str:

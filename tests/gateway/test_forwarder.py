@@ -21,10 +21,12 @@ class Onward:
         self.cluster = FakeCluster()
         self.forwarder = Forwarder(self.cluster, {node.name: node.address for node in self.cluster.nodes}, clock)
         self.retried: list[Call] = []
+        self.leader: str | None = "n1"
+        """The leader that the forwarding node knows."""
 
     def forward(self, command: Command, node: str = "n1", *, deadline: float = 10.0) -> Asked:
         call = Asked(command, deadline)
-        self.forwarder.forward(call, node, self.retried.append)
+        self.forwarder.forward(call, node, self.retried.append, lambda: self.leader)
         return call
 
 
@@ -123,6 +125,39 @@ async def test_a_silent_leader_ends_in_the_callers_deadline(clock: VirtualClock)
     assert call.error.detail.reason == pb.DEADLINE
     assert not call.error.detail.surely_not_done
     assert not onward.retried
+    await onward.forwarder.close()
+
+
+@virtual_time
+async def test_calls_to_a_frozen_leader_end_soon_after_another_is_elected(clock: VirtualClock) -> None:
+    onward = Onward(clock)
+    onward.cluster.named("n1").behaviour = silent
+    write, read = onward.forward(put(), deadline=60.0), onward.forward(get(), deadline=60.0)
+    for onward.leader in ("n1", None):
+        await clock.sleep(10.0)
+        assert not write.replies and not onward.retried, "a slow leader or an election is no reason to give up"
+    onward.leader = "n2"
+    await clock.sleep(1.1)
+    assert (write.error.detail.reason, write.error.detail.surely_not_done) == (pb.NO_LEADER, False)
+    assert "n2 has become the leader" in write.error.message
+    assert onward.retried == [read]
+    await onward.forwarder.close()
+
+
+@virtual_time
+async def test_a_former_leader_has_time_to_report_the_outcome(clock: VirtualClock) -> None:
+    onward = Onward(clock)
+    node = onward.cluster.named("n1")
+    node.behaviour = silent
+    write = onward.forward(put())
+    await clock.sleep(2.0)
+    onward.leader = "n2"
+    await clock.sleep(0.6)
+    reply = node.serve(node.calls[0])
+    reply.id = node.calls[0].id
+    node.streams[0].deliver(reply)
+    await turns(20)
+    assert write.reply.HasField("put")
     await onward.forwarder.close()
 
 

@@ -37,7 +37,7 @@ class RecordingForwarder(Forwarder):
         super().__init__(FakeCluster(), {f"n{i}": f"a{i}:1" for i in (1, 2, 3)}, clock)
         self.forwarded: list[tuple[Call, str, Callable[[Call], None]]] = []
 
-    def forward(self, call: Call, node: str, retry: Callable[[Call], None]) -> None:
+    def forward(self, call: Call, node: str, retry: Callable[[Call], None], leader: Callable[[], str | None]) -> None:
         self.forwarded.append((call, node, retry))
 
 
@@ -118,6 +118,34 @@ async def test_a_leader_takes_the_call_and_has_the_group_turned(clock: VirtualCl
     entrance.data.accept()
     assert replies[0].HasField("put")
     assert entrance.gateway.in_flight == 0
+
+
+@virtual_time
+async def test_without_a_leader_only_callers_with_another_node_are_sent_away(clock: VirtualClock) -> None:
+    entrance = Entrance(clock)
+    redirected: list[Reply] = []
+    entrance.gateway.submit(put().SerializeToString(), 4000, redirected.append, elsewhere=True)
+    parked = entrance.submit(put(), 4000)
+    await clock.sleep(WAIT_S - 0.01)
+    assert not redirected
+    await clock.sleep(0.1)
+    assert_goes_elsewhere(redirected)
+    await clock.sleep(3.0)
+    entrance.led_by_2()
+    assert not parked
+    assert len(entrance.forwarder.forwarded) == 1
+
+
+@virtual_time
+async def test_a_write_that_could_go_elsewhere_waits_out_a_leader_transfer(clock: VirtualClock) -> None:
+    entrance = Entrance(clock)
+    replies: list[Reply] = []
+    entrance.gateway.submit(put().SerializeToString(), 4000, replies.append, elsewhere=True)
+    await clock.sleep(WAIT_S / 2)
+    entrance.led_by_2()
+    await clock.sleep(2 * WAIT_S)
+    assert not replies
+    assert len(entrance.forwarder.forwarded) == 1
 
 
 @virtual_time

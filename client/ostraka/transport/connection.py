@@ -57,6 +57,7 @@ TIMEOUT_MS_MAX: Final = 2**32 - 1
 
 Answered = TypeVar("Answered")
 OnLoad: TypeAlias = Callable[[str, float, LoadReport], None]
+OnFrame: TypeAlias = Callable[[str, ExchangeResponse], None]
 
 
 @dataclass(slots=True, eq=False)
@@ -75,9 +76,9 @@ class Pending:
 class Connection:
     """One stream to the node at `address`; connects when made, which must happen on a running loop."""
 
-    def __init__(self, transport: Transport, address: str, clock: Clock, on_load: OnLoad | None = None) -> None:
+    def __init__(self, transport: Transport, address: str, clock: Clock, on_frame: OnFrame | None = None) -> None:
         self.address: Final = address
-        self._on_load = on_load
+        self._on_frame = on_frame
         self._transport = transport
         self._clock = clock
         self._loop = asyncio.get_running_loop()
@@ -139,6 +140,12 @@ class Connection:
             self._withdrawn.append(pending.id)
             self._wake.set()
         self._end_if_retired()
+
+    def abandon(self, pending: Pending, error: Error) -> None:
+        """Withdraw a call and end it with `error`, which is marked as not applied if the call was never sent."""
+        if pending.id in self._unanswered:
+            _resolve(pending, _ended_reply(error, sent=pending.sent))
+            self.withdraw(pending)
 
     async def close(self) -> None:
         """End the stream and every call that is not answered yet."""
@@ -269,8 +276,8 @@ class Connection:
             except DecodeError:
                 self._end(to_wire(Status.INTERNAL, "the node sent a frame that is not an ExchangeResponse"))
                 return
-            if self._on_load is not None and response.HasField("load"):
-                self._on_load(self.address, self._clock.now(), response.load)
+            if self._on_frame is not None:
+                self._on_frame(self.address, response)
             await self._take(response.replies)
             self._retiring = self._retiring or response.retire
             self._end_if_retired()
@@ -293,6 +300,7 @@ class ConnectionPool:
         self._clock = clock
         self._current: dict[str, Connection] = {}
         self._retiring: list[Connection] = []
+        self._heard_at: dict[str, float] = {}
 
     def to(self, address: str) -> Connection:
         """The connection for the next call to this node: to be called before anything is awaited."""
@@ -302,8 +310,17 @@ class ConnectionPool:
         self._retiring = [each for each in self._retiring if not each.ended]
         if connection is not None and not connection.ended:
             self._retiring.append(connection)
-        self._current[address] = Connection(self._transport, address, self._clock, self._on_load)
+        self._current[address] = Connection(self._transport, address, self._clock, self._frame_arrived)
         return self._current[address]
+
+    def heard_at(self, address: str) -> float:
+        """When the last frame arrived from this node, on any connection; minus infinity if none has."""
+        return self._heard_at.get(address, -math.inf)
+
+    def _frame_arrived(self, address: str, frame: ExchangeResponse) -> None:
+        now = self._heard_at[address] = self._clock.now()
+        if self._on_load is not None and frame.HasField("load"):
+            self._on_load(address, now, frame.load)
 
     async def close(self) -> None:
         """End every call and stream."""

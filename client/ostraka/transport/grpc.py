@@ -21,6 +21,10 @@ from ostraka.v1.common_pb2 import REASON_UNSPECIFIED, ErrorDetail
 from ostraka.v1.exchange_pb2 import Error
 
 MESSAGE_BYTES_MAX: Final = 8 * 1024 * 1024
+KEEPALIVE_INTERVAL_MS: Final = 2000
+KEEPALIVE_TIMEOUT_MS: Final = 5000
+"""While a stream is open, a hung node is detected within the sum of these. The timeout gets the larger share because on
+a slow link the acknowledgement of a ping is queued behind data."""
 OPTIONS: Final = (
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
@@ -34,10 +38,11 @@ OPTIONS: Final = (
     ("grpc.dns_min_time_between_resolutions_ms", 1000),
     # http_proxy in the environment is meant for the web; it would get the calls to nodes, and refuse them.
     ("grpc.enable_http_proxy", 0),
-    # A peer that vanished without a word is noticed within 5 + 2 seconds while a stream is open. The server has to
-    # allow pings this often (its grpc.http2.min_recv_ping_interval_without_data_ms), else it ends idle connections.
-    ("grpc.keepalive_time_ms", 5000),
-    ("grpc.keepalive_timeout_ms", 2000),
+    # The server must allow pings this often (grpc.http2.min_ping_interval_without_data_ms), or it closes connections.
+    ("grpc.keepalive_time_ms", KEEPALIVE_INTERVAL_MS),
+    # gRPC 1.76 applies only ping_timeout_ms, which defaults to a minute. The documented option is set to match.
+    ("grpc.http2.ping_timeout_ms", KEEPALIVE_TIMEOUT_MS),
+    ("grpc.keepalive_timeout_ms", KEEPALIVE_TIMEOUT_MS),
     ("grpc.http2.max_pings_without_data", 0),
     # A client has its own connection, whatever else in the process talks to the same node.
     ("grpc.use_local_subchannel_pool", 1),

@@ -67,7 +67,9 @@ class Call(_message.Message):
     forwarded: _builtins.bool
     """set by a gateway: answer NOT_LEADER rather than forward once more"""
     elsewhere: _builtins.bool
-    """of a read: the caller would rather ask another node than wait long for the leader here"""
+    """The caller can try another node. A node that knows no leader then returns NO_LEADER after a short wait instead of holding
+    the call until its deadline. Nodes of feature level 9 do so only for reads, and older nodes never do.
+    """
     @_builtins.property
     def command(self) -> Global___Command: ...
     def __init__(

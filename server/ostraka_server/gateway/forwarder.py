@@ -2,20 +2,40 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from math import inf
 
 from ostraka.background import Background
-from ostraka.clock import Clock
-from ostraka.errors import Status
+from ostraka.clock import Clock, Timer
+from ostraka.errors import Status, to_wire
 from ostraka.transport import Transport
-from ostraka.transport.connection import ConnectionPool
+from ostraka.transport.connection import Connection, ConnectionPool, Pending
 from ostraka.v1.common_pb2 import Reason
+from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import refusals
 from ostraka_server.calls.call import Call
 
 HINTS_AT_ONCE = 3
 """So many nodes are asked at once, each named by the one before; then nodes that point at each other wait like
 others."""
+CHECK_INTERVAL_S = 0.25
+"""How often the calls in flight are checked for a change of leader."""
+FORMER_LEADER_GRACE_S = 0.7
+"""How long a former leader may take to respond. After a leader transfer it still reports the outcome of its writes."""
+
+
+@dataclass(slots=True, eq=False)
+class _Forwarded:
+    """A call in flight to another node."""
+
+    connection: Connection
+    pending: Pending
+    leader: Callable[[], str | None]
+    expected: tuple[str | None, ...]
+    """The results of `leader` that are no evidence of a leader change."""
+    abandon_at: float = inf
 
 
 class Forwarder:
@@ -26,6 +46,8 @@ class Forwarder:
         self._clock = clock
         self._connections = ConnectionPool(transport, clock)
         self._background = Background()
+        self._in_flight: dict[_Forwarded, None] = {}
+        self._timer: Timer | None = None
         self.calls = 0
         """Passed on, since the start; one that was tried again counts again."""
 
@@ -33,16 +55,22 @@ class Forwarder:
         """Where clients reach `node`."""
         return self._addresses[node]
 
-    def forward(self, call: Call, node: str, retry: Callable[[Call], None]) -> None:
-        """Pass `call` on to `node`; its reply answers the call. `retry` takes calls that surely had no effect there and
-        reads that got no answer, so that another try may succeed."""
-        self.calls += call.size
-        self._background.start(self._forward(call, node, retry))
+    def forward(self, call: Call, node: str, retry: Callable[[Call], None], leader: Callable[[], str | None]) -> None:
+        """Send `call` to `node`, whose reply answers the call.
 
-    async def _forward(self, call: Call, node: str, retry: Callable[[Call], None]) -> None:
+        `retry` receives calls that definitely had no effect there, and reads that got no response. `leader` returns the
+        current leader of the call's shard as this node knows it."""
+        self.calls += call.size
+        self._background.start(self._forward(call, node, retry, leader))
+
+    async def _forward(
+        self, call: Call, node: str, retry: Callable[[Call], None], leader: Callable[[], str | None]
+    ) -> None:
+        first = node
         for _ in range(HINTS_AT_ONCE):
-            timeout = call.deadline - self._clock.now()
-            reply = await self._connections.to(self._addresses[node]).call(call.command, timeout, forwarded=True)
+            connection = self._connections.to(self._addresses[node])
+            pending = connection.send(call.command, call.deadline, forwarded=True)
+            reply = await self._reply_to(_Forwarded(connection, pending, leader, (None, first, node)))
             error = reply.error
             if error.detail.reason != Reason.NOT_LEADER or error.detail.leader_node not in self._addresses:
                 break
@@ -50,6 +78,7 @@ class Forwarder:
         if reply.HasField("error") and error.detail.reason == Reason.REASON_UNSPECIFIED:
             # Nodes give reasons: this is the connection's end, and not the end of the caller's connection to us.
             reply = refusals.connection_lost(node, surely_not_done=error.detail.surely_not_done)
+            reply.error.message += f" ({error.message})"
             error = reply.error
         elsewhere = error.code == Status.UNAVAILABLE and (error.detail.surely_not_done or call.is_read)
         if elsewhere and not call.is_answered:
@@ -57,7 +86,34 @@ class Forwarder:
         else:
             call.answer(reply)
 
+    async def _reply_to(self, forwarded: _Forwarded) -> Reply:
+        self._in_flight[forwarded] = None
+        if self._timer is None:
+            self._timer = self._clock.call_at(self._clock.now() + CHECK_INTERVAL_S, self._abandon_superseded)
+        try:
+            return await forwarded.pending.answer
+        except asyncio.CancelledError:
+            forwarded.connection.withdraw(forwarded.pending)
+            raise
+        finally:
+            del self._in_flight[forwarded]
+
+    def _abandon_superseded(self) -> None:
+        """End the calls that still wait for a former leader, which may be frozen."""
+        now = self._clock.now()
+        self._timer = self._clock.call_at(now + CHECK_INTERVAL_S, self._abandon_superseded) if self._in_flight else None
+        for each in self._in_flight:
+            if (leader := each.leader()) in each.expected:
+                each.abandon_at = inf
+            elif now >= each.abandon_at:
+                why = f"it did not respond, and node {leader} has become the leader"
+                each.connection.abandon(each.pending, to_wire(Status.UNAVAILABLE, why))
+            else:
+                each.abandon_at = min(each.abandon_at, now + FORMER_LEADER_GRACE_S)
+
     async def close(self) -> None:
         """Drop all connections; calls under way end with what is known of them."""
         await self._connections.close()
         await self._background.ended()
+        if self._timer is not None:
+            self._timer.cancel()

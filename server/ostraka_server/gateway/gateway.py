@@ -2,7 +2,7 @@
 
 Any node answers any request. A call whose group has no known leader waits here for one, until its deadline; so does a
 call that came back because its leader had just changed, or its keys had become another shard's. Nothing waits longer
-than its deadline, and a read that any node may answer, not even so long: another node may hear from the leader.
+than its deadline, and a call whose caller can try another node waits only briefly: that node may know the leader.
 Who waits for a lock is sent on at once: a leader that this node does not hear keeps the place for seconds only.
 """
 
@@ -82,6 +82,8 @@ class Gateway:
         self.refusal: Reply | None = refusals.not_ready("the other nodes")
         """The answer to everything, while this node takes nothing."""
         self._parked: defaultdict[int, list[Call]] = defaultdict(list)
+        self._redirectable: set[Call] = set()
+        """The calls that need the leader and whose callers can try another node."""
         self._retry_armed = False
         self._idle = asyncio.Event()
         self._idle.set()
@@ -167,7 +169,7 @@ class Gateway:
         shared: bool = False,
     ) -> Call | None:
         """Take a serialised Command; `answer` gets its reply, now or later, exactly once. None where it was refused.
-        `elsewhere`: a read's caller would rather ask another node than wait long for the leader here. `shared`: see
+        `elsewhere`: the caller would rather ask another node than wait long for the leader here. `shared`: see
         `Call.is_shared`."""
         refusal = self.refuse(1, len(command))
         if refusal is not None:
@@ -196,6 +198,8 @@ class Gateway:
         if not call.waits:  # which is not load, and nothing to wait for at the end
             self._admission.take(len(command), call.size)
             self._idle.clear()
+        if elsewhere and not call.is_any_replicas:
+            self._redirectable.add(call)
         self.begin(call)
         return call
 
@@ -279,6 +283,7 @@ class Gateway:
 
     def _ended(self, call: Call, reply: Reply) -> None:
         admission = self._admission
+        self._redirectable.discard(call)
         if not call.waits:
             admission.end(len(call.command), call.size)
             if admission.in_flight == 0:
@@ -296,7 +301,7 @@ class Gateway:
         elif call.forwarded:
             call.answer(refusals.not_leader(group.shard, leader, self._forwarder.address(leader)))
         else:
-            self._forwarder.forward(call, leader, partial(self.reroute, group))
+            self._forwarder.forward(call, leader, partial(self.reroute, group), lambda: group.leader_node)
 
     def _carry_out(self, group: Group, call: Call) -> None:
         if group.machine.level < Level.LEASES and call.needs_leases:
@@ -342,10 +347,17 @@ class Gateway:
         present = self._group_of(call)
         if present is not None and present is not group:
             self._route(present, call)
-        elif present is not None and (call.forwarded or call.waits) and group.leader_node is None:
+        elif present is not None and group.leader_node is None and not self._may_wait_for_leader(call):
             call.answer(refusals.no_leader(group.shard))
         elif present is not None:
             self._park(group.id, call)
+
+    def _may_wait_for_leader(self, call: Call) -> bool:
+        """Whether to park a call whose shard has no known leader. A call that can go to another node waits only long
+        enough to bridge a leader transfer, because this node may be cut off."""
+        if call in self._redirectable and not call.waits:
+            return self._clock.now() < call.taken_at + self._limits.read_point_wait_ms / 1000
+        return not (call.forwarded or call.waits)
 
     def _park(self, group: int, call: Call) -> None:
         if call.is_shared:

@@ -56,6 +56,8 @@ def new_server(limits: Limits, add: Callable[[grpc.aio.Server], object], *wrappe
             ("grpc.max_connection_age_grace_ms", 2 * limits.connection_age_ms + limits.connection_age_grace_ms),
             ("grpc.server_handshake_timeout_ms", HANDSHAKE_TIMEOUT_MS),
             ("grpc.keepalive_time_ms", DEAD_AFTER_IDLE_MS),
+            # gRPC 1.76 applies only ping_timeout_ms, which defaults to a minute. The documented option is set to match.
+            ("grpc.http2.ping_timeout_ms", DEAD_UNANSWERED_MS),
             ("grpc.keepalive_timeout_ms", DEAD_UNANSWERED_MS),
             ("grpc.keepalive_permit_without_calls", 1),
             ("grpc.http2.min_ping_interval_without_data_ms", PING_INTERVAL_MIN_MS),

@@ -1,0 +1,201 @@
+"""Failover: abandons attempts that wait at a frozen, deposed or cut-off node, so that they are retried elsewhere.
+
+Elapsed time alone cannot tell a frozen leader from a slow one, and resending to a slow leader only adds load. So when
+an attempt is overdue, the client asks its node for the shard leaders. If that node does not respond, or knows no
+leader, the client asks a second node, the witness. An attempt is abandoned only on one of these findings:
+
+1. A node reports another leader than the one that the client knew when it sent the attempt.
+2. The attempt's node knows no leader for the shard, but the witness does.
+3. The attempt's node has sent nothing since it was asked, but a witness that was asked `SILENT_S` later has responded.
+
+An abandoned attempt ends as if its connection had broken: its outcome is unknown unless it was never sent. The layers
+above decide whether it can be repeated. At most one query per node is in flight, however many attempts are overdue.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from ostraka._nodes import SILENT_S
+from ostraka._router import SYSTEM_SHARD, Router
+from ostraka.background import Background
+from ostraka.clock import Clock, Timer
+from ostraka.errors import Status, to_wire
+from ostraka.transport import SHARDS, Transport, TransportError
+from ostraka.transport.connection import ConnectionPool
+from ostraka.v1.cluster_pb2 import ShardsRequest, ShardsResponse
+from ostraka.v1.common_pb2 import NOT_LEADER, REASON_UNSPECIFIED
+from ostraka.v1.exchange_pb2 import Command, Error
+
+OVERDUE_S: Final = 0.5
+"""An attempt is overdue after this time. Overdue attempts are also examined at this interval."""
+RECHECK_S: Final = 1.0
+"""The time until an attempt is overdue again after its node has confirmed the leader."""
+LONG_OVERDUE_S: Final = 2.0
+"""Replaces both for long polls, which are slow by design, and the first for replica reads, which are hedged."""
+QUERY_TIMEOUT_S: Final = 3.0
+SLOW_LINK_BYTES_PER_S: Final = 100_000
+"""A query may be queued behind large requests, so a node may stay silent for as long as they take at this rate."""
+
+
+@dataclass(slots=True, eq=False)
+class Attempt:
+    """One try of a call at one node."""
+
+    address: str
+    key: bytes | None
+    """A key of the shard whose leader the call depends on, or None if it depends on no leader."""
+    leader: str | None
+    """The last known leader of that shard when the attempt began, or else the first one reported since."""
+    began: float
+    due: float
+    command: bytes
+    abandon: Callable[[Error], object]
+    recheck_s: float | None
+    """None until the attempt is first overdue, because finding it requires parsing the command."""
+    node_lacks_leader: bool = False
+
+
+class Failover:
+    """Monitors the attempts of one client. Call `watch` when an attempt begins and `forget` when it ends."""
+
+    def __init__(self, router: Router, connections: ConnectionPool, transport: Transport, clock: Clock) -> None:
+        self._router = router
+        self._connections = connections
+        self._transport = transport
+        self._clock = clock
+        self._attempts: dict[Attempt, None] = {}
+        self._timer: Timer | None = None
+        self._background = Background()
+        self._queried: set[str] = set()
+        self._unanswered_since: dict[str, float] = {}
+        """For each node with overdue attempts, the time of the first query that it has not answered."""
+        self._closed = False
+
+    def watch(
+        self,
+        address: str,
+        key: bytes | None,
+        now: float,
+        abandon: Callable[[Error], object],
+        command: bytes = b"",
+        *,
+        is_hedged: bool = False,
+    ) -> Attempt:
+        """Start monitoring an attempt. `abandon` must end the attempt with the error that it is given."""
+        leader = None if key is None else self._router.last_leader(key)
+        due, recheck_s = (now + LONG_OVERDUE_S, RECHECK_S) if is_hedged else (now + OVERDUE_S, None)
+        attempt = Attempt(address, key, leader, now, due, command, abandon, recheck_s)
+        self._attempts[attempt] = None
+        if self._timer is None and not self._closed:
+            self._timer = self._clock.call_at(now + OVERDUE_S, self._examine)
+        return attempt
+
+    def forget(self, attempt: Attempt) -> None:
+        """Stop monitoring an attempt."""
+        self._attempts.pop(attempt, None)
+
+    async def close(self) -> None:
+        """Stop the timer and all queries."""
+        self._closed = True
+        if self._timer is not None:
+            self._timer.cancel()
+        await self._background.cancel()
+
+    def _examine(self) -> None:
+        """Query the nodes that have overdue attempts, and a witness if one is needed."""
+        now = self._clock.now()
+        self._timer = self._clock.call_at(now + OVERDUE_S, self._examine) if self._attempts else None
+        overdue = self._overdue(now)
+        suspects = {
+            each.address for each in overdue if each.node_lacks_leader or each.address in self._unanswered_since
+        }
+        self._unanswered_since = {each.address: self._unanswered_since.get(each.address, now) for each in overdue}
+        for address in self._unanswered_since:
+            self._query(address, now)
+        if suspects:
+            witnesses = (each for each in self._router.nodes.each() if each not in self._queried)
+            if (witness := next(witnesses, None)) is not None:
+                self._query(witness, now)
+
+    def _overdue(self, now: float) -> list[Attempt]:
+        for attempt in self._attempts:
+            if attempt.recheck_s is None and attempt.due <= now:
+                attempt.recheck_s = RECHECK_S
+                if _is_long_poll(attempt.command):
+                    attempt.due, attempt.recheck_s = attempt.began + LONG_OVERDUE_S, LONG_OVERDUE_S
+        return [attempt for attempt in self._attempts if attempt.due <= now]
+
+    def _query(self, address: str, now: float) -> None:
+        if address not in self._queried:
+            self._queried.add(address)
+            self._background.start(self._ask_for_leaders(address, now))
+
+    async def _ask_for_leaders(self, address: str, asked_at: float) -> None:
+        try:
+            response = await SHARDS.call(self._transport, address, ShardsRequest(), QUERY_TIMEOUT_S)
+        except TransportError as failed:
+            if failed.error.detail.reason != REASON_UNSPECIFIED:  # The node rejected the query, so it is running.
+                self._unanswered_since.pop(address, None)
+        else:
+            self._unanswered_since.pop(address, None)
+            self._judge(address, asked_at, _Leaders(response))
+        finally:
+            self._queried.discard(address)
+
+    def _judge(self, source: str, asked_at: float, leaders: _Leaders) -> None:
+        """Apply the three rules to the attempts that were overdue when `source` was asked."""
+        overdue = self._overdue(asked_at)
+        silent = set() if self._router.nodes.is_ejected(source) else self._silent_nodes(asked_at)
+        for attempt in overdue:
+            leader = "" if attempt.key is None else leaders.of(attempt.key)
+            if attempt.address == source:
+                attempt.node_lacks_leader = attempt.key is not None and not leader
+            attempt.leader = attempt.leader or leader
+            is_bypassed = attempt.node_lacks_leader and leader != attempt.address
+            if attempt.key is not None and leader and (leader != attempt.leader or is_bypassed):
+                self._router.led_by(attempt.key, leader)
+                error = to_wire(Status.UNAVAILABLE, f"no response, and {leader} leads the shard", reason=NOT_LEADER)
+                error.detail.leader_address = leader
+                self._abandon(attempt, error)
+            elif attempt.address in silent:
+                self._abandon(attempt, to_wire(Status.UNAVAILABLE, "the node has stopped responding"))
+            elif attempt.address == source and not attempt.node_lacks_leader:
+                attempt.due = asked_at + (attempt.recheck_s or RECHECK_S)
+
+    def _silent_nodes(self, now: float) -> set[str]:
+        sizes = Counter[str]()
+        for attempt in self._attempts:
+            sizes[attempt.address] += len(attempt.command)
+        return {
+            address
+            for address, since in self._unanswered_since.items()
+            if now - max(since, self._connections.heard_at(address))
+            >= SILENT_S + sizes[address] // SLOW_LINK_BYTES_PER_S
+        }
+
+    def _abandon(self, attempt: Attempt, error: Error) -> None:
+        self.forget(attempt)
+        attempt.abandon(error)
+
+
+class _Leaders:
+    """The leaders that one node reported, by key."""
+
+    def __init__(self, response: ShardsResponse) -> None:
+        shards = sorted((each.start, each.leader_address) for each in response.shards if each.shard != SYSTEM_SHARD)
+        self._starts = [start for start, _ in shards]
+        self._addresses = ["", *(address for _, address in shards)]
+
+    def of(self, key: bytes) -> str:
+        """The address of the leader of the key's shard, or an empty string if the node knows none."""
+        return self._addresses[bisect_right(self._starts, key)]
+
+
+def _is_long_poll(command: bytes) -> bool:
+    parsed = Command.FromString(command)
+    return parsed.HasField("wait") or bool(parsed.locks.after_revision)
