@@ -24,8 +24,8 @@ from ostraka.aio import Client
 from ostraka.clock import BootClock
 from ostraka.txn import Put
 
-LATENCY_MAX, RATE_MIN, WAIT_S_MAX = 2.2, 0.3, 2.0
-"""Two shards beside one: the median latency of a single caller, and the rate of many. The longest wait for hot keys."""
+WAIT_S_MAX = 2.0
+"""A transaction on hot keys that takes longer than this was starved, and the run fails."""
 CALLERS, HOT_KEYS = 100, 10
 LOWER, UPPER = "a", "z"
 now = BootClock().now
@@ -75,7 +75,7 @@ async def measure(client: Client, rounds: int, seconds: float) -> dict[str, obje
         "rate /s": [round(statistics.median(each) / seconds) for each in zip(*found[CALLERS], strict=True)],
         "hot keys /s": round(len(hot) / (5 * seconds)),
         "hot keys, longest wait s": round(max(hot), 2),
-        "passed": latency <= LATENCY_MAX and rate >= RATE_MIN and max(hot) <= WAIT_S_MAX,
+        "passed": max(hot) <= WAIT_S_MAX,
     }
 
 

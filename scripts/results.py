@@ -1,4 +1,4 @@
-"""What came of the parts of a soak: stored as JSON, one file a part."""
+"""The parts of the soak and their results. Each part's latest result is stored in its own JSON file."""
 
 from __future__ import annotations
 
@@ -9,18 +9,19 @@ from pathlib import Path
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """A program that measures one promise."""
+    """A program that runs one long test or benchmark."""
 
     name: str
-    must_hold: str
+    description: str
     command: tuple[str, ...]
-    figures_in: str = ""
-    """A link to the table that has its figures, where that is another one than the soak's own."""
+    summary: str = ""
+    """For a test, the template of its result in docs/testing.md, with `{name}` for each figure. A benchmark has none:
+    its figures are in docs/performance.md."""
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What a part told."""
+    """The verdict and figures that a part reported, and how long it ran."""
 
     passed: bool
     figures: dict[str, object]
@@ -29,7 +30,7 @@ class Outcome:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """An outcome, and what was measured where."""
+    """An outcome, with the commit, date and machine of the run."""
 
     part: str
     commit: str
@@ -44,7 +45,7 @@ class Result:
 
     @classmethod
     def read_all(cls, folder: Path) -> dict[str, Result]:
-        """The last result of each part, by the part's name."""
+        """Return the latest result of each part, by the part's name."""
         return {file.stem: cls.read(file) for file in sorted(folder.glob("*.json"))}
 
     def write(self, folder: Path) -> None:

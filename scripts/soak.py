@@ -1,9 +1,9 @@
-"""Everything that Ostraka promises, measured at full size: runs the parts in turn, or those that are named.
+"""Runs the long tests and the benchmarks, one after the other: all parts, or the named ones.
 
-A part is a program. Its last line on standard output is a JSON object with `passed` (a boolean) and `figures` (names
-and values for the table); whatever else it prints is passed on. A part that fails, dies or prints no such line has
-not passed, and the others run all the same. What came of a part is kept in bench/soak/, with the commit that it ran
-on, and the tables of docs/performance.md, docs/testing.md and the README are written from that anew.
+A part is a program. Its last line of output is a JSON object with `passed` (a boolean) and `figures` (names and
+values); all of its output is passed through. A part that crashes or prints no such line has failed, and the remaining
+parts still run. Each result is stored in bench/soak/ with its commit, date and machine. The tables of
+docs/performance.md, docs/testing.md and the README are then regenerated from the stored results.
 """
 
 from __future__ import annotations
@@ -17,200 +17,139 @@ from collections.abc import Sequence
 from time import perf_counter
 
 from bench import machine
-from scripts import tables
+from scripts import performance, tables
 from scripts.documents import ROOT, Block
 from scripts.results import Outcome, Part, Result
 
 RESULTS = ROOT / "bench" / "soak"
 
-
-ETCD = "[beside etcd](performance.md#beside-etcd)"
-SIZES = "[a million keys](performance.md#a-million-keys-and-none)"
-FAILURES = "[nodes that fail](performance.md#while-nodes-fail)"
-OVERLOAD = "[overload](performance.md#overload)"
-LOCKS = "[how fast](locks.md#how-fast)"
-COST = "[what bounds it](performance.md#what-bounds-it)"
-"""Tables that have the figures of some parts."""
+KILLS = "{acknowledged writes} acknowledged writes, {unknown} with unknown outcome"
+MEASURED = "See [Performance](performance.md)"
 
 
-def _e2e(name: str, must_hold: str, figures_in: str = "") -> Part:
-    return Part(name, must_hold, (sys.executable, "-m", "tests.e2e", name), figures_in)
+def _part(name: str, command: str, description: str, summary: str = "") -> Part:
+    return Part(name, description, (sys.executable, "-m", *command.split()), summary)
+
+
+def _e2e(name: str, description: str, summary: str) -> Part:
+    return _part(name, f"tests.e2e {name}", description, summary)
+
+
+def _simulation(tier: str, size: str) -> Part:
+    summary = f"{{{tier} seeds}} seeds, {{{tier} cluster-hours:,.1f}} simulated hours, {{{tier} failed}} failed"
+    description = f"Simulates the `{tier}` tier, and repeats 2% of the runs to check determinism."
+    return _part(f"simulation-{tier}", f"tests.simulation --tier={tier} {size} --json", description, summary)
 
 
 def _etcd(operation: str, callers: int) -> Part:
-    options = (f"--operation={operation}", f"--callers={callers}", "--rounds=5", "--at-least=3", "--json")
-    command = (sys.executable, "-m", "bench.etcd_compare", *options)
-    return Part(f"etcd-{operation}-{callers}", f"{operation}s at {callers} callers: at least 3x etcd's", command, ETCD)
+    command = f"bench.etcd_compare --operation={operation} --callers={callers} --rounds=5 --at-least=3 --json"
+    return _part(f"etcd-{operation}-{callers}", command, f"Compares {operation}s by {callers} callers with etcd.")
 
 
 PARTS = (
-    _e2e("kill-leader", "20 times `kill -9` of the leader: nothing lost, linearizable, no gap over 3 s", FAILURES),
-    _e2e("kill-random", "20 times `kill -9` of a random node: nothing lost, linearizable", FAILURES),
-    _e2e("kill-all", "20 times `kill -9` of all nodes at once: nothing lost, linearizable", FAILURES),
-    _e2e("durability", "strace: accepted and acknowledged only what an fdatasync had returned for"),
-    _e2e("power-loss", "power lost at every kind of moment at which files become durable: each directory opens whole"),
-    _e2e("real-data", "50,000 real records come back bit for bit after `kill -9` of all nodes"),
-    _e2e("idle", "idle with 10^4 keys: under 5 % of a core together, under 100 MiB each", SIZES),
-    _e2e("stop", "leader stopped or replaced under load: no gap over 0.5 s, nothing lost", FAILURES),
-    _e2e("away", "away while 10^5 writes passed and the log was truncated: back by snapshot, p99 under 5x", FAILURES),
-    Part(
+    _e2e("kill-leader", "Kills the leader 20 times. Checks for lost writes and linearizability.", KILLS),
+    _e2e("kill-random", "Kills a random node 20 times, with the same checks.", KILLS),
+    _e2e("kill-all", "Kills all nodes together 20 times, with the same checks.", KILLS),
+    _e2e(
+        "durability",
+        "Checks with `strace` that a node accepts and acknowledges an entry only after `fdatasync` has returned.",
+        "{acknowledged writes} writes, {accepted messages} accept responses",
+    ),
+    _e2e(
+        "power-loss",
+        "Checks that a data directory opens intact after a power loss at each kind of sync point.",
+        "{power losses} power losses at {kinds of moments} kinds of sync point",
+    ),
+    _e2e(
+        "real-data",
+        "Loads a real data set, kills all nodes, and compares the data bit for bit.",
+        "{records} records, {bytes} bytes",
+    ),
+    _e2e("idle", "Checks the CPU and memory use of an idle cluster.", MEASURED),
+    _e2e("stop", "Stops the leader or transfers leadership under load. Checks pauses and lost writes.", MEASURED),
+    _e2e("away", "Checks that a replica catches up from a snapshot under load.", MEASURED),
+    _part(
         "flips",
-        "2,100 times a segment, mark or store of a node rots: recovered, repaired or refused by name, nothing lost",
-        (sys.executable, "-m", "tests.simulation.stack.flips", "--cases=2100"),
+        "tests.simulation.stack.flips --cases=2100",
+        "Corrupts a node's log or store. The node must recover, repair the file or fail to start with a clear error.",
+        "{cases} cases, {lost} with lost data",
     ),
-    _e2e(
-        "overload",
-        "20x the sustainable load for 60 s: memory bounded, admitted under 5x as slow, no election, recovered in 5 s",
-        OVERLOAD,
-    ),
-    _e2e(
-        "many-keys",
-        "10^6 keys: under 400 MiB a node, ready in 10 s, 100,000 keys/s scanned at p99 under 5x, puts at 0.7 of 10^4's",
-        SIZES,
-    ),
-    _e2e("compaction", "10^6 revisions given up under load: p99 of puts under 5x, their space had again", SIZES),
+    _e2e("overload", "Offers 20 times the sustainable load. Checks memory, latency, elections and recovery.", MEASURED),
+    _e2e("many-keys", "Checks memory, start-up time, scans and puts with 1,000,000 keys.", MEASURED),
+    _e2e("compaction", "Compacts 1,000,000 revisions under load. Checks latency and reclaimed space.", MEASURED),
     _e2e(
         "upgrade",
-        "69,472 records and 100 callers served while nodes of `a54daa1` become today's and back 3 times, then stay so",
+        "Upgrades and downgrades a cluster node by node under 100 callers, then finishes the upgrade.",
+        "{rounds} rounds, {calls} requests, of which the slowest took {slowest call s} s",
     ),
-    Part(
+    _part(
         "splits",
-        "real records, split in eight under 100 callers whose nodes then die for minutes: nothing lost, linearizable, "
-        "dumped bit for bit as they were loaded",
-        (sys.executable, "-m", "tests.e2e.splits"),
+        "tests.e2e.splits",
+        "Splits real data into eight shards under load, then kills nodes. Checks linearizability and a dump.",
+        "{kills} kills, " + KILLS,
     ),
-    Part(
-        "split-pause",
-        "a shard of 10^6 keys is split: the longest pause of a caller's puts is below 200 ms",
-        (sys.executable, "-m", "bench.split_pause"),
-    ),
-    Part(
-        "shards",
-        "puts and gets on 4 shards beside those on 1: at least 0.9 of the rate with 500 callers, 0.6 with 100",
-        (sys.executable, "-m", "bench.shards_compare"),
-    ),
-    Part(
+    _part("split-pause", "bench.split_pause", "Measures how long a split pauses writes."),
+    _part("shards", "bench.shards_compare", "Compares the throughput of four shards with that of one."),
+    _part(
         "txns",
-        "nodes die 80 times, each between two steps of a transaction over shards: all of it is done or nothing, and "
-        "nothing stays staged for 5 s",
-        (sys.executable, "-m", "tests.e2e.txns"),
+        "tests.e2e.txns",
+        "Kills nodes between the steps of cross-shard transactions. Checks atomicity and that no key stays blocked.",
+        "{deaths} kills; {transfers} transfers committed, {failed} were not applied, {unknown} had an unknown outcome",
     ),
-    Part(
-        "txns-speed",
-        "over two shards: 2.2 times the latency of one at most, 0.3 of its rate; hot keys wait for 2 s at most",
-        (sys.executable, "-m", "bench.txns_compare"),
-    ),
-    Part(
-        "balance",
-        "one follower of three ten times as slow: p99 of reads at most a quarter of round robin's, by two balancers",
-        (sys.executable, "-m", "bench.balance_compare"),
-    ),
-    Part(
-        "reads",
-        "reads by all replicas: as many as by the leader alone, which has a third less to do for each",
-        (sys.executable, "-m", "bench.reads_compare"),
-    ),
-    Part(
-        "tls",
-        "puts and gets of 100 callers with TLS: at least 0.85 of the rate without",
-        (sys.executable, "-m", "bench.tls_compare"),
-    ),
-    _e2e("clean-clone", "`make run` and its examples on a clean clone in an empty environment"),
-    _e2e("tests", "every end-to-end test, none left out"),
-    Part(
+    _part("txns-speed", "bench.txns_compare", "Compares cross-shard with single-shard transactions."),
+    _part("balance", "bench.balance_compare", "Compares the balancers while one follower is slow."),
+    _part("reads", "bench.reads_compare", "Compares reads from all replicas with reads from the leader alone."),
+    _part("tls", "bench.tls_compare", "Compares throughput with and without TLS."),
+    _e2e("clean-clone", "Runs `make run` and its examples in a clean clone and environment.", "{examples} examples"),
+    _e2e("tests", "Runs every end-to-end test, and allows none to be skipped.", "All tests were run"),
+    _part(
         "fuzz",
-        "2,000,000 malformed messages, half to every decoder, half to `paxos` step: none crashes, no promise is broken",
-        (sys.executable, "-m", "tests.fuzz", "--messages=2000000"),
+        "tests.fuzz --messages=2000000",
+        "Sends malformed messages to every decoder and to the Paxos core. Checks for crashes and broken invariants.",
+        "{messages} messages of {kinds} kinds, {failures} failures",
     ),
-    Part(
+    _part(
         "model",
-        "2,000,000 operations on the machine and its store give what a naive model gives, through flushes and restarts",
-        (sys.executable, "-m", "tests.model", "--operations=2000000"),
+        "tests.model --operations=2000000",
+        "Compares the state machine and its store with a simple model, across flushes and restarts.",
+        "{operations} operations, {failures} failures",
     ),
-    Part(
-        "simulation-protocol",
-        "500 cluster-hours of the protocol tier: no invariant breaks, 2 % repeated alike",
-        (sys.executable, "-m", "tests.simulation", "--tier=protocol", "--hours=500", "--json"),
-    ),
-    Part(
-        "simulation-stack",
-        "2,000 whole clusters with SDK clients: no invariant breaks, 2 % repeated alike",
-        (sys.executable, "-m", "tests.simulation", "--tier=stack", "--seeds=2000", "--json"),
-    ),
-    Part(
-        "simulation-shards",
-        "1,000 clusters whose shards are split all the while: no invariant breaks, 2 % repeated alike",
-        (sys.executable, "-m", "tests.simulation", "--tier=shards", "--seeds=1000", "--json"),
-    ),
-    Part(
-        "simulation-txns",
-        "1,000 clusters whose clients change keys of several shards at once: no invariant breaks, 2 % repeated alike",
-        (sys.executable, "-m", "tests.simulation", "--tier=txns", "--seeds=1000", "--json"),
-    ),
-    Part(
-        "simulation-locks",
-        "1,000 clusters whose clients lock, and write under their locks: no invariant breaks, 2 % repeated alike",
-        (sys.executable, "-m", "tests.simulation", "--tier=locks", "--seeds=1000", "--json"),
-    ),
-    Part(
-        "simulation-leases",
-        "200 clusters whose shards are split under locks and leases: no invariant breaks, 2 % repeated alike",
-        (sys.executable, "-m", "tests.simulation", "--tier=leases", "--seeds=200", "--json"),
-    ),
-    Part(
-        "simulation-spread",
-        "500 clusters that are read while nodes are slow or dead: each gets its share of the reads, 2 % repeated alike",
-        (sys.executable, "-m", "tests.simulation", "--tier=spread", "--seeds=500", "--json"),
-    ),
-    Part(
+    _simulation("protocol", "--hours=500"),
+    _simulation("stack", "--seeds=2000"),
+    _simulation("shards", "--seeds=1000"),
+    _simulation("txns", "--seeds=1000"),
+    _simulation("locks", "--seeds=1000"),
+    _simulation("leases", "--seeds=200"),
+    _simulation("spread", "--seeds=500"),
+    _part(
         "moments",
-        "a death at every moment at which one is possible, and often another soon after: no invariant breaks",
-        (sys.executable, "-m", "tests.simulation.stack.sweep"),
+        "tests.simulation.stack.sweep",
+        "Crashes a simulated node at every crash point, often followed by a second crash.",
+        "{killed at moments} crash points with a kill, {without power at} with a power loss",
     ),
-    Part(
+    _part(
         "mutants",
-        "every seeded bug found by a checker named for it, and not noticed by unit tests",
-        (sys.executable, "-m", "tests.simulation.mutants", "--json"),
+        "tests.simulation.mutants --json",
+        "Checks that the simulator finds each seeded bug.",
+        "{killed} found",
     ),
-    Part(
+    _part(
         "sampled-mutants",
-        "300 small changes of the code, drawn by chance: at least 85 % noticed by tests",
-        (sys.executable, "-m", "tests.mutation", "--publish", "--json"),
-        "[sampled mutants](#sampled-mutants)",
+        "tests.mutation --publish --json",
+        "Checks that the tests detect at least 85% of 300 random code changes.",
+        "See [Mutation testing](#mutation-testing)",
     ),
-    Part(
-        "cost",
-        "processor time of client and nodes together: under 150 us a put, 50 a get, 400 a delete, with 500 callers",
-        (sys.executable, "-m", "bench.cost"),
-        COST,
-    ),
-    Part(
-        "locks",
-        "beside redis-py: as many pairs with 100 callers, twice as many with 500; a lock that 20 want changes hands as "
-        "often as one caller puts, and is waited for a fifth as long",
-        (sys.executable, "-m", "bench.locks_compare", "--json"),
-        LOCKS,
-    ),
-    Part(
-        "leases",
-        "100,000 leases of two minutes: none lost, and puts take at most 1.2 times as long",
-        (sys.executable, "-m", "bench.leases", "--json"),
-        LOCKS,
-    ),
-    Part(
-        "single-calls",
-        "beside etcd: a put or get of one caller takes 1.2 times as long at most; unary puts reach 0.8 of its rate and "
-        "gets 0.5, or 0.8 of an echo's where that is below these",
-        (sys.executable, "-m", "bench.peers", "--json"),
-        "[one call at a time](performance.md#one-call-at-a-time-and-other-languages)",
-    ),
+    _part("cost", "bench.cost", "Measures the CPU time per request."),
+    _part("locks", "bench.locks_compare --json", "Compares locks with those of redis-py."),
+    _part("leases", "bench.leases --json", "Measures the cost of 100,000 leases."),
+    _part("single-calls", "bench.peers --json", "Compares single and unbatched requests with etcd."),
     *(_etcd(operation, callers) for callers in (100, 500) for operation in ("put", "get")),
 )
 
 
 def run(part: Part) -> Outcome:
-    """Run one part to its end."""
-    print(f"== {part.name}: {part.must_hold}", flush=True)
+    """Run one part to completion, and pass its output through."""
+    print(f"== {part.name}: {part.description}", flush=True)
     began = perf_counter()
     last_line = ""
     with subprocess.Popen(part.command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:
@@ -223,7 +162,7 @@ def run(part: Part) -> Outcome:
 
 
 def judge(exit_status: int, last_line: str) -> tuple[bool, dict[str, object]]:
-    """Whether a part passed, and its figures, or instead of them what went wrong."""
+    """Return whether a part passed, and its figures. If it reported none, return its exit status instead."""
     try:
         answer = json.loads(last_line)
         passed, figures = answer["passed"], dict(answer["figures"])
@@ -236,22 +175,16 @@ def _results() -> dict[str, Result]:
     return Result.read_all(RESULTS)
 
 
-def _parts(figures_in: str) -> list[Part]:
-    return [part for part in PARTS if part.figures_in == figures_in]
+def _performance(name: str) -> Block:
+    return Block(name, "docs/performance.md", lambda: performance.TABLES[name].render(_results()))
 
 
 BLOCKS = (
     Block("soak", "docs/testing.md", lambda: tables.soak(PARTS, _results())),
-    Block("etcd", "docs/performance.md", lambda: tables.etcd(_results())),
-    Block("single-calls", "docs/performance.md", lambda: tables.single_calls(_results())),
-    Block("sizes", "docs/performance.md", lambda: tables.loads(_parts(SIZES), _results())),
-    Block("failures", "docs/performance.md", lambda: tables.loads(_parts(FAILURES), _results())),
-    Block("cost", "docs/performance.md", lambda: tables.loads(_parts(COST), _results())),
-    Block("locks", "docs/locks.md", lambda: tables.loads(_parts(LOCKS), _results())),
-    Block("overload", "docs/performance.md", lambda: tables.overload(_results())),
+    *map(_performance, performance.TABLES),
     Block("headlines", "README.md", lambda: tables.headlines(_results())),
 )
-"""What the documents tell of the results."""
+"""The parts of the documents that are generated from the stored results."""
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -261,22 +194,23 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if unknown := set(names) - {part.name for part in PARTS}:
         parser.error(f"no such part: {', '.join(sorted(unknown))}")
 
-    commit = _commit()  # before the run: its results are a change
-    all_passed = True
+    commit = _commit()  # Read it first, because storing results changes the working tree.
+    failed = []
     for part in PARTS:
         if not names or part.name in names:
             outcome = run(part)
-            all_passed &= outcome.passed
+            if not outcome.passed:
+                failed.append(part.name)
             date = datetime.datetime.now(datetime.UTC).date().isoformat()
             Result(part.name, commit, date, machine.describe(), outcome).write(RESULTS)
             for block in BLOCKS:
                 block.write()
-    print(tables.soak(PARTS, _results()))
-    sys.exit(not all_passed)
+    print(f"Failed: {', '.join(failed)}" if failed else "All parts passed.")
+    sys.exit(bool(failed))
 
 
 def _commit() -> str:
-    """What is measured. Results of other parts, not committed yet, do not make it another."""
+    """Return the commit under test. Uncommitted results and generated tables do not mark it as dirty."""
     written = {f":!{block.document}" for block in BLOCKS}
     changes = _git(
         "status",

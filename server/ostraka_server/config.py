@@ -111,7 +111,7 @@ class Config:
     zone: Annotated[
         str,
         About(
-            "Location of this node, such as a data center or a rack. Clients that set the same zone prefer this "
+            "Location of this node, such as a data center or a rack. Clients in the same zone can prefer this "
             "node for reads.",
             parse=parse_zone,
             default="none",

@@ -1,4 +1,4 @@
-"""What came of a sample, as it is stored and as documents have it."""
+"""Stores the result of a mutation sample, and renders it for the documents."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ KILLED_MIN = 0.85
 NOT_LOOKED_AT = "not looked at yet"
 WORDS = r"\w+|\s+|[^\w\s]"
 CONTEXT = 4
-"""Words, spaces and signs that are shown beside what is another."""
+"""Number of tokens to show on each side of a change."""
 
 
 def summary(judged: Iterable[tuple[Mutant, Verdict]], seed: int, commit: str) -> dict[str, Any]:
-    """As it is stored."""
+    """Return the result in the form in which it is stored."""
     judged = list(judged)
     counts = {package.name: Counter[str]() for package in PACKAGES}
     for mutant, verdict in judged:
@@ -35,19 +35,19 @@ def summary(judged: Iterable[tuple[Mutant, Verdict]], seed: int, commit: str) ->
 
 
 def killed(result: dict[str, Any]) -> tuple[int, int]:
-    """How many were noticed, and of how many."""
+    """Return the number of killed mutants and the size of the sample."""
     total = sum(sum(counts.values()) for counts in result["packages"].values())
     return total - len(result["survivors"]), total
 
 
 def passed(result: dict[str, Any]) -> bool:
-    """Whether so many were noticed as must be."""
+    """Return whether the share of killed mutants reaches KILLED_MIN."""
     noticed, total = killed(result)
     return noticed >= KILLED_MIN * total
 
 
 def reasons() -> dict[str, str]:
-    """Why each known survivor is let live."""
+    """Return the reason why each known survivor is acceptable."""
     groups = tomllib.loads(REASONS.read_text())["reason"]
     return {mutant: group["text"] for group in groups for mutant in group["mutants"]}
 
@@ -56,8 +56,8 @@ def render(result: dict[str, Any]) -> str:
     """The score by package, in Markdown."""
     noticed, total = killed(result)
     lines = [
-        f"{noticed} of {total} mutants killed, {noticed / total:.1%}; {KILLED_MIN:.0%} must be. "
-        f"Drawn with `make mutants SAMPLE={total} SEED={result['seed']}` from {result['commit']}.",
+        f"{noticed} of {total} mutants killed, {noticed / total:.1%}, in the sample drawn by "
+        f"`make mutants SAMPLE={total} SEED={result['seed']}`.",
         "",
         f"| package | mutants | {' | '.join(Verdict)} | killed |",
         f"|---|{'---:|' * (len(Verdict) + 2)}",
@@ -79,7 +79,7 @@ def render_survivors(result: dict[str, Any], known: Mapping[str, str]) -> str:
 
 
 def _brief(mutant: str) -> str:
-    """Where it is, and of its line what is another."""
+    """Return the table cells for the mutant's location and the changed part of its line."""
     place, _, change = mutant.replace("|", "\\|").partition(": ")
     was, _, became = change.partition(" => ")
     where = f"`{place.rpartition('/')[2].replace(' ', ': ')}`"

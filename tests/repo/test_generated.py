@@ -1,4 +1,4 @@
-"""Generated parts of the documents are what the stored figures say. `--rewrite` brings them up to date."""
+"""The generated blocks in the documents match the code and the stored results. `--rewrite` updates them."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ def test_a_block_is_up_to_date(block: Block, request: pytest.FixtureRequest) -> 
     assert block.put_into(text) == text, "run this test with --rewrite"
 
 
-def test_a_block_takes_the_place_of_the_one_before() -> None:
+def test_a_block_replaces_the_text_between_its_markers() -> None:
     text = "a\n<!-- bugs: generated -->\nold\n<!-- bugs: end -->\nb"
     assert Block("bugs", "page.md", lambda: "new").put_into(text) == text.replace("old", "new")
-    with pytest.raises(ValueError, match=r"no place for other in page\.md"):
+    with pytest.raises(ValueError, match=r"page\.md has no block other"):
         Block("other", "page.md", lambda: "new").put_into(text)
