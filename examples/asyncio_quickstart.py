@@ -1,4 +1,7 @@
-"""First steps with asyncio. Talks to `make run`, or to the nodes that OSTRAKA_ENDPOINTS names ("host:port,...")."""
+"""Write and read keys with the asyncio client.
+
+Start a cluster with `make run`, or set OSTRAKA_ENDPOINTS to "host:port,..." to use another one.
+"""
 
 import asyncio
 import os
@@ -15,7 +18,7 @@ async def main() -> None:
         assert found is not None
         print("greeting is", found.value.decode())
 
-        # What is asked for at the same time travels together: a hundred puts are a few messages.
+        # The client batches concurrent calls, so these 100 puts need only a few messages.
         await asyncio.gather(*(client.put(f"squares/{i:02}", str(i * i)) for i in range(100)))
         print("sum of squares:", sum([int(kv.value) async for kv in client.range(prefix="squares/")]))
 

@@ -1,6 +1,6 @@
-"""Many puts from many threads with one client, which gathers what they ask for into few messages.
+"""Write many keys from many threads. The threads share one client, which batches their calls.
 
-Talks to `make run`, or to the nodes that OSTRAKA_ENDPOINTS names ("host:port,...").
+Start a cluster with `make run`, or set OSTRAKA_ENDPOINTS to "host:port,..." to use another one.
 """
 
 import os
@@ -13,8 +13,6 @@ ENDPOINTS = os.environ.get("OSTRAKA_ENDPOINTS", "127.0.0.1:7401").split(",")
 THREADS = 50
 RECORDS = 2000
 
-
-# Counting any node can do, if it need not be up to date: the balancer spreads such reads over the nodes.
 with Client(ENDPOINTS, balancer="random") as client, ThreadPoolExecutor(THREADS) as threads:
 
     def put(number: int) -> None:
@@ -24,8 +22,8 @@ with Client(ENDPOINTS, balancer="random") as client, ThreadPoolExecutor(THREADS)
     for _ in threads.map(put, range(RECORDS)):
         pass
     seconds = perf_counter() - began
-    print(f"{RECORDS} puts by {THREADS} threads: {RECORDS / seconds:.0f} a second")
-    print(
-        "counted:", client.count(prefix="bulk/"), "or a little fewer:", client.count(prefix="bulk/", serializable=True)
-    )
+    print(f"{RECORDS} puts by {THREADS} threads: {RECORDS / seconds:.0f} puts/s")
+    print("counted:", client.count(prefix="bulk/"))
+    # A serializable read uses one node's local state, so it can miss the latest puts.
+    print("serializable count:", client.count(prefix="bulk/", serializable=True))
     client.delete(prefix="bulk/")

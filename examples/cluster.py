@@ -1,4 +1,7 @@
-"""Who is there, and who leads. Talks to `make run`, or to the nodes that OSTRAKA_ENDPOINTS names ("host:port,...")."""
+"""List the nodes of a cluster and the leader of each shard.
+
+Start a cluster with `make run`, or set OSTRAKA_ENDPOINTS to "host:port,..." to use another one.
+"""
 
 import os
 
@@ -11,7 +14,7 @@ with Client(ENDPOINTS) as client:
         try:
             status = client.status(member.client_address, timeout=1.0)
         except OstrakaError as error:
-            print(member.node, "does not answer:", error)
+            print(member.node, "is unreachable:", error)
         else:
             state = "ready" if status.ready else "not ready"
             print(member.node, "is", state, "at", member.client_address, "with version", status.version)

@@ -1,6 +1,6 @@
-"""What can be done about a call that fails: the kind of error tells.
+"""Handle failed calls. The class of the exception shows whether a write was applied.
 
-Talks to `make run`, or to the nodes that OSTRAKA_ENDPOINTS names ("host:port,...").
+Start a cluster with `make run`, or set OSTRAKA_ENDPOINTS to "host:port,..." to use another one.
 """
 
 import os
@@ -8,31 +8,33 @@ import os
 from ostraka import Client, OutcomeUnknown, Permanent, Retryable
 
 ENDPOINTS = os.environ.get("OSTRAKA_ENDPOINTS", "127.0.0.1:7401").split(",")
-TRIES = 10
+ATTEMPTS = 10
 
 
-def put_surely(client: Client, key: str, value: str) -> int:
-    """The revision of a put that was acknowledged. Only for keys that nobody else writes.
+def put_with_retries(client: Client, key: str, value: str) -> int:
+    """Repeat a put until it is acknowledged, and return its revision.
 
-    A put whose outcome is unknown may take effect even after the next one. That does no harm where both say the same.
+    Use this only for keys that no other client writes. A put with an unknown outcome may have been applied, so the key
+    can be written more than once. That is harmless here because every attempt writes the same value.
     """
-    for _ in range(TRIES):
+    for _ in range(ATTEMPTS):
         try:
             return client.put(key, value).revision
-        except (Retryable, OutcomeUnknown) as error:  # the client has tried for its whole timeout where that is safe
-            print("once more:", error)
-    raise SystemExit(f"{key} could not be put")
+        except (Retryable, OutcomeUnknown) as error:  # The SDK has already retried until the deadline.
+            print("retrying:", error)
+    raise SystemExit(f"could not write {key}")
 
 
 with Client(ENDPOINTS) as client:
-    print("stored at revision", put_surely(client, "settings/colour", "green"))
+    print("stored at revision", put_with_retries(client, "settings/colour", "green"))
     try:
         client.put("settings/picture", b"\xff" * 2**21)
     except Permanent as error:
-        print("no use in trying again:", error)
+        print("permanent error:", error)
 
-with Client("127.0.0.1:1", timeout=0.5) as nobody:
+# No node listens on port 1.
+with Client("127.0.0.1:1", timeout=0.5) as unreachable:
     try:
-        nobody.get("settings/colour")
+        unreachable.get("settings/colour")
     except Retryable as error:
-        print("not now:", error)
+        print("retryable error:", error)

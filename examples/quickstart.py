@@ -1,4 +1,7 @@
-"""First steps. Talks to `make run`, or to the nodes that OSTRAKA_ENDPOINTS names ("host:port,...")."""
+"""Write, read, list and delete keys with the synchronous client.
+
+Start a cluster with `make run`, or set OSTRAKA_ENDPOINTS to "host:port,..." to use another one.
+"""
 
 import os
 
@@ -21,6 +24,6 @@ with Client(ENDPOINTS) as client:
     try:
         client.put("greeting", "goodbye", timeout=2.0)
     except Retryable as error:
-        print("not done, and may be tried again later:", error)
+        print("not applied; try again later:", error)
     except OutcomeUnknown as error:
-        print("perhaps done; read before you write again:", error)
+        print("possibly applied; read the key before writing again:", error)

@@ -1,4 +1,7 @@
-"""Sell the last apple once, and move money: transactions. As in quickstart.py for where the cluster is."""
+"""Use conditional transactions to sell the last apple only once and to transfer money.
+
+Start a cluster with `make run`, or set OSTRAKA_ENDPOINTS to "host:port,..." to use another one.
+"""
 
 import os
 
@@ -11,7 +14,7 @@ with Client(ENDPOINTS) as client:
     client.delete(prefix="shop/")
     client.put("shop/apples", "1")
 
-    # Who comes first gets it; whoever comes later is told who did.
+    # The first buyer gets the apple. The second buyer's compares fail, so its transaction reads the order instead.
     for buyer in ("ada", "grace"):
         order = Get("shop/order")
         done = client.txn(
@@ -24,7 +27,7 @@ with Client(ENDPOINTS) as client:
         elif (sold := done[order]) is not None:
             print(buyer, "is too late:", sold.value.decode(), "has it")
 
-    # Read, compute, and write only if nobody has touched it meanwhile; else begin again.
+    # Read both balances, and write only if neither has changed since. `client.transact` automates this retry loop.
     client.put("shop/ada", "30")
     client.put("shop/grace", "12")
     moved = False
