@@ -1,9 +1,16 @@
-"""The examples of the READMEs and of docs/ run as they are written."""
+"""The code blocks of the READMEs and of docs/ run as written, against the cluster that `make run` starts.
+
+Each block runs in a new process, with two conventions:
+
+- A block that follows a `<!-- setup -->` line is prepended to the later blocks of its page in the same language.
+- An `output` block lists lines that the preceding block must print, in that order. `...` matches any text in a line.
+"""
 
 from __future__ import annotations
 
 import re
 import subprocess
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
@@ -14,9 +21,7 @@ from tests.e2e.member import environment
 from tests.e2e.network import private_network
 from tests.repo.sources import ROOT
 
-pytestmark = pytest.mark.e2e
-
-# The first block. The cluster of `make run` serves the others; `make test` is what runs this.
+# The README's first block is not executed like the others: the test starts `make run`, and `make test` starts the test.
 BEGIN = ["make run", "make test"]
 _READ_SETTINGS = """
 import sys, tomllib
@@ -28,26 +33,55 @@ Path("build/node.toml").write_text(text)
 missing = {key: value for key, value in required.items() if key not in tomllib.loads(text)}
 Config.from_sources(Path("build/node.toml"), {}, missing)
 """
-"""A block may show some settings alone."""
+"""Validates a TOML block as a node's configuration, adding the required settings that the block omits."""
 INTERPRETER = {
     "sh": ["bash", "-euo", "pipefail", "-s"],
     "python": [".venv/bin/python", "-"],
     "toml": [".venv/bin/python", "-c", _READ_SETTINGS],
+    "json": [".venv/bin/python", "-m", "json.tool"],
 }
-NO_PROGRAMS = ("text", "promql")
-"""The languages of blocks that are none. Queries are run by test_monitoring.py."""
+NOT_EXECUTED = ("text", "mermaid", "promql")
+"""Languages whose blocks are not programs. test_monitoring.py runs the PromQL queries."""
 SECONDS_MAX = 120
 INSTALLS = "pip install"
-"""Stands in blocks that need the machine's network, where the packages come from."""
+"""A block that contains this text runs outside the private network, because it downloads packages."""
+KILLS_A_NODE = "getting-started.md"
+"""This page runs last, because other pages have commands that need every node."""
+_BLOCK = re.compile(r"^(<!-- setup -->\n)?```(\w*)\n(.*?)^```$", flags=re.DOTALL | re.MULTILINE)
 
 
-def _blocks(document: str) -> list[tuple[str, str]]:
-    """Language and code of each block, in order."""
-    return re.findall(r"^```(\w*)\n(.*?)^```$", (ROOT / document).read_text(), flags=re.DOTALL | re.MULTILINE)
+@dataclass(frozen=True)
+class Example:
+    """A code block with its setup, and the output that the document shows for it."""
+
+    language: str
+    code: str
+    output: str = ""
+
+
+def examples(markdown: str) -> list[Example]:
+    """The executable blocks of a document, in order."""
+    found: list[Example] = []
+    setup: dict[str, str] = {}
+    for is_setup, language, text in _BLOCK.findall(markdown):
+        if language == "output":
+            found[-1] = replace(found[-1], output=text)
+        elif language not in NOT_EXECUTED:
+            found.append(Example(language, setup.get(language, "") + text))
+            if is_setup:
+                setup[language] = found[-1].code
+    return found
+
+
+def has_lines(printed: str, expected: str) -> bool:
+    """Whether `printed` contains the lines of `expected` in order. It may contain other lines too."""
+    remaining = iter(printed.splitlines())
+    patterns = (".+".join(map(re.escape, line.split("..."))) for line in expected.splitlines())
+    return all(any(re.fullmatch(pattern, line) for line in remaining) for pattern in patterns)
 
 
 def _checkout(directory: Path) -> Path:
-    """The repository without what is beside its sources, and with nothing of its own to write into."""
+    """Link the repository's sources into `directory`, so that the examples write nothing into the repository."""
     directory.mkdir()
     for entry in ROOT.iterdir():
         if entry.name not in (".git", ".venv", "build", "data"):
@@ -55,27 +89,43 @@ def _checkout(directory: Path) -> Path:
     return directory
 
 
+def test_setup_and_output_blocks_are_attached_to_their_examples() -> None:
+    markdown = "<!-- setup -->\n```sh\na\n```\n```python\nb\n```\n```sh\nc\n```\n```output\nd\n```\n```text\ne\n```\n"
+    assert examples(markdown) == [Example("sh", "a\n"), Example("python", "b\n"), Example("sh", "a\nc\n", "d\n")]
+
+
+@pytest.mark.parametrize(
+    ("expected", "matches"),
+    [("revision ...\nhello", True), ("hello", True), ("hello\nrevision ...", False), ("hell", False), ("h.llo", False)],
+)
+def test_output_is_compared_by_whole_lines_in_order(expected: str, matches: bool) -> None:
+    assert has_lines("revision 7\nhello\n", expected) == matches
+
+
+@pytest.mark.e2e
 def test_every_block_runs_as_written(tmp_path: Path) -> None:
-    (language, begin), *tour = _blocks("README.md")
-    assert (language, [line.partition("#")[0].strip() for line in begin.splitlines()]) == ("sh", BEGIN)
-    assert tour
-    pages = [block for page in sorted((ROOT / "docs").glob("*.md")) for block in _blocks(f"docs/{page.name}")]
+    pages = sorted((ROOT / "docs").glob("*.md"), key=lambda page: (page.name == KILLS_A_NODE, page.name))
+    documents = (ROOT / "README.md", ROOT / "client" / "README.md", *pages)
+    first, *others = (example for document in documents for example in examples(document.read_text()))
+    assert (first.language, [line.partition("#")[0].strip() for line in first.code.splitlines()]) == ("sh", BEGIN)
+    assert others
     checkout = _checkout(tmp_path / "checkout")
-    install(checkout, environment())  # `make run` alone: no block may need what only tests have
+    install(checkout, environment())  # Only what `make run` installs: an example must not need a test dependency.
     with private_network() as within, make_run(checkout, within, environment()):
-        for language, code in (*tour, *_blocks("client/README.md"), *pages):
-            if language not in NO_PROGRAMS:
-                _run(language, code, checkout, within)
+        for example in others:
+            _run(example, checkout, within)
 
 
-def _run(language: str, code: str, checkout: Path, within: list[str]) -> None:
-    answer = subprocess.run(
-        [*([] if INSTALLS in code else within), *INTERPRETER[language]],
+def _run(example: Example, checkout: Path, within: list[str]) -> None:
+    result = subprocess.run(
+        [*([] if INSTALLS in example.code else within), *INTERPRETER[example.language]],
         cwd=checkout,
         env=environment(),
-        input=code,
+        input=example.code,
         capture_output=True,
         text=True,
         timeout=SECONDS_MAX,
     )
-    assert answer.returncode == 0, f"{code}\n{answer.stdout}{answer.stderr}"
+    report = f"{example.code}\n{result.stdout}{result.stderr}"
+    assert result.returncode == 0, report
+    assert has_lines(result.stdout, example.output), f"{report}\nexpected:\n{example.output}"
