@@ -1,8 +1,8 @@
-"""Certificates, for clients and nodes: files in PEM that may be replaced while a process runs.
+"""TLS certificates for clients and nodes, loaded from PEM files that can be replaced while the process runs.
 
-1. What is made of files is made anew once one of them has changed, for connections from then on.
-2. Files that cannot be read, or do not belong together, change nothing: what was made before is used on. A certificate
-   and its key are two files, which nobody can replace at one moment.
+1. An object built from files is rebuilt when one of the files changes. The new object applies to new connections.
+2. If the files are unreadable or do not match, the previous object stays in use. This is necessary because a
+   certificate and its key are two files, which cannot be replaced atomically.
 """
 
 from __future__ import annotations
@@ -24,30 +24,30 @@ _State: TypeAlias = tuple[tuple[int, int, int] | None, ...]
 
 
 class CertificateError(ValueError):
-    """Files do not hold what they are to hold. The message names them and the reason."""
+    """A certificate, key or CA file is unreadable or invalid. The message names the file and the reason."""
 
 
 class MadeOfFiles(Generic[Made]):
-    """What `make` makes of `files`, always of their present content."""
+    """Caches the object that `make` builds from `files`, and rebuilds it when one of the files changes."""
 
     def __init__(self, files: Sequence[Path], make: Callable[[], Made]) -> None:
-        """`make` raises CertificateError, and so does this."""
+        """Build the object for the first time. A CertificateError raised by `make` is propagated."""
         self._files = files
         self._make = make
         self._state = self._look()
         self._made = make()
 
     def get(self) -> Made:
-        """The same object until a file changes."""
+        """Return the cached object, after rebuilding it if a file has changed and the new files are valid."""
         state = self._look()
         if state != self._state:
             try:
                 made = self._make()
             except CertificateError as error:
-                _logger.warning("%s; the certificates from before are used on", error)
+                _logger.warning("%s; continuing to use the previous certificates", error)
             else:
                 if self._look() != state:
-                    return self._made  # they are being replaced: the next call looks again
+                    return self._made  # The files are still being replaced. The next call checks again.
                 self._made = made
             self._state = state
         return self._made
@@ -57,7 +57,7 @@ class MadeOfFiles(Generic[Made]):
 
 
 class Pem(NamedTuple):
-    """What is in the files of a `Tls`; empty where there is no file."""
+    """The contents of the files of a `Tls`. A field is empty if its file is not configured."""
 
     ca: bytes
     cert: bytes
@@ -66,25 +66,28 @@ class Pem(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Tls:
-    """How a client proves itself to nodes, and who vouches for them."""
+    """The TLS settings of a client: the CAs that it trusts and, optionally, its own certificate and private key.
+
+    Raises ValueError if only one of `cert` and `key` is given.
+    """
 
     ca: Path | None = None
-    """Certificates of the authorities that sign those of nodes; by default the ones that this machine trusts."""
+    """The CA certificates used to verify nodes. By default, the system's trusted CAs are used."""
     cert: Path | None = None
-    """The client's certificate."""
+    """The client certificate, for nodes that require one."""
     key: Path | None = None
 
     def __post_init__(self) -> None:
         if (self.cert is None) != (self.key is None):
-            raise ValueError("cert and key belong together: give both or neither")
+            raise ValueError("cert and key must be used together: specify both or neither")
 
     @property
     def files(self) -> list[Path]:
-        """Those that there are."""
+        """The files that are configured."""
         return [file for file in (self.ca, self.cert, self.key) if file is not None]
 
     def read(self) -> Pem:
-        """What is in the files. Raises CertificateError where that cannot be used."""
+        """Validate the files and return their contents. Raises CertificateError if a file is unreadable or invalid."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         if self.ca is not None:
             trust(context, self.ca)
@@ -94,7 +97,7 @@ class Tls:
 
 
 def _read(file: Path) -> bytes:
-    """Without a byte-order mark, which gRPC does not know."""
+    """Read a file and strip any byte-order mark, which gRPC does not accept."""
     try:
         return file.read_bytes().removeprefix(codecs.BOM_UTF8)
     except OSError as error:
@@ -102,35 +105,44 @@ def _read(file: Path) -> bytes:
 
 
 def trust(context: ssl.SSLContext, ca: Path) -> None:
-    """Take certificates that an authority of this file has signed. Raises CertificateError."""
+    """Make `context` trust the CAs in the file `ca`. Raises CertificateError if it is unreadable or invalid."""
     try:
         context.load_verify_locations(ca)
     except ssl.SSLError as error:
-        raise CertificateError(f"{ca} holds no certificates in PEM, or one that is cut off") from error
+        raise CertificateError(f"{ca} contains no PEM certificate, or a truncated one") from error
     except OSError as error:
         raise CertificateError(f"cannot read {ca}: {error.strerror}") from error
 
 
 def show(context: ssl.SSLContext, cert: Path, key: Path) -> None:
-    """Show this certificate to the other side. Raises CertificateError."""
-    # OpenSSL does not tell which of them it could not use.
+    """Make `context` present this certificate to peers. Raises CertificateError if the files cannot be used."""
+    # Check each file first, because OpenSSL does not report which one it could not use.
     if b"BEGIN CERTIFICATE" not in _read(cert):
-        raise CertificateError(f"{cert} holds no certificate in PEM")
+        raise CertificateError(f"{cert} contains no PEM certificate")
     if b"PRIVATE KEY" not in (written := _read(key)):
-        raise CertificateError(f"{key} holds no private key in PEM")
+        raise CertificateError(f"{key} contains no PEM private key")
     if b"ENCRYPTED" in written:
-        raise CertificateError(f"{key} is protected by a password, which nobody could enter: write it without one")
+        raise CertificateError(
+            f"{key} is protected by a password, which is not supported: decrypt it with `openssl pkey`"
+        )
     try:
-        context.load_cert_chain(cert, key, password=lambda: b"")  # else OpenSSL would ask for it at the terminal
+        context.load_cert_chain(cert, key, password=lambda: b"")  # Stop OpenSSL from prompting for a password.
     except ssl.SSLError as error:
         if error.reason == "KEY_VALUES_MISMATCH":
-            raise CertificateError(f"{key} is not the key of the certificate in {cert}") from error
-        raise CertificateError(f"{cert} and {key} are no certificate and its key: {error.reason}") from error
+            raise CertificateError(
+                f"{key} is not the key of the certificate in {cert}; use the matching private key"
+            ) from error
+        raise CertificateError(
+            f"{cert} and {key} are not a valid certificate and private key: {error.reason}"
+        ) from error
 
 
 def flaw_of(cert: Path, key: Path) -> str | None:
-    """Why nobody takes a client's certificate, whoever has signed it: "certificate has expired". It is shown to a
-    server in memory that trusts it as such. Raises CertificateError."""
+    """Return the reason why any server would reject a client certificate, such as "certificate has expired".
+
+    The check is an in-memory handshake with a server that trusts the certificate directly, so the issuer does not
+    matter. Returns None if the certificate is accepted. Raises CertificateError if the files cannot be used.
+    """
     server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname, client.verify_mode, server.verify_mode = False, ssl.CERT_NONE, ssl.CERT_REQUIRED
     server.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
@@ -143,7 +155,7 @@ def flaw_of(cert: Path, key: Path) -> str | None:
         try:
             side.do_handshake()
         except ssl.SSLWantReadError:
-            pass  # the other side's turn
+            pass  # This side is waiting for data from the other side.
         except ssl.SSLCertVerificationError as error:
             return error.verify_message
     return None
@@ -162,27 +174,35 @@ _OTHER_NAME: Final = re.compile("Peer name (.*) is not in peer certificate")
 
 
 def why_not_connected(details: str, tls: Tls | None) -> str:
-    """What gRPC says of a connection that failed, in plain words where TLS was the reason. No colon is in
-    them: what stands before the last one is left out where several nodes are told of."""
+    """Translate gRPC's description of a failed connection into a clear message if TLS was the cause.
+
+    Other descriptions are returned unchanged. A translated message contains no colon, because the text before the last
+    colon is dropped when errors from several nodes are combined.
+    """
     if found := _UNVERIFIED.search(details):
         if found[1].startswith(("unable to get", "self signed", "self-signed")):
-            trusted = "that this machine trusts" if tls is None or tls.ca is None else f"in {tls.ca}"
-            return f"no authority {trusted} has signed the node's certificate (`ca` names the file with the right one)"
-        return f"the node's certificate is refused ({found[1]})"
+            trusted = "trusted by this system" if tls is None or tls.ca is None else f"in {tls.ca}"
+            return f"the node's certificate is not signed by a CA {trusted} (set `ca` to the cluster's CA file)"
+        return f"the node's certificate was rejected ({found[1]})"
     if found := _OTHER_NAME.search(details):
-        return f"the node's certificate is not for {found[1]}"
+        return f"the node's certificate is not valid for {found[1]}"
     if "ALPN" in details:
-        return "this is no port for clients"
+        return "this is not a client port (use the node's client address)"
     if "WRONG_VERSION_NUMBER" in details:
-        return "the node does not speak TLS"
-    if "failed to connect" in details and details.endswith("Socket closed"):  # a node gives no reason
+        return "the node does not use TLS"
+    if "failed to connect" in details and details.endswith("Socket closed"):  # The node sends no reason.
         if tls is None:
-            return "the node closed the connection, as those do that speak only TLS (`ca` names their authority)"
+            return (
+                "the node closed the connection, possibly because it requires TLS (set `ca` to the cluster's CA file)"
+            )
         if tls.cert is None or tls.key is None:
-            return "the node closed the connection, as those do that ask for a certificate (`cert` and `key`)"
+            return (
+                "the node closed the connection, possibly because it requires a client certificate (set `cert` "
+                "and `key`)"
+            )
         try:
-            flaw = flaw_of(tls.cert, tls.key) or "it may not know the authority that signed it"
-        except CertificateError as error:  # the files have changed since
+            flaw = flaw_of(tls.cert, tls.key) or "it may not trust the CA that signed it"
+        except CertificateError as error:  # The files have changed since they were loaded.
             flaw = str(error).replace(": ", ", ")
-        return f"the node closed the connection, and may not accept the certificate in {tls.cert} ({flaw})"
+        return f"the node closed the connection, possibly because it rejected the certificate in {tls.cert} ({flaw})"
     return details

@@ -42,11 +42,11 @@ def test_files_that_cannot_be_used_are_refused_by_name(certs: Path) -> None:
         Tls(ca=certs / "gone.crt").read()
     with pytest.raises(CertificateError, match=r"cannot read .*gone\.key: No such file"):
         Tls(cert=certs / "n1.crt", key=certs / "gone.key").read()
-    with pytest.raises(CertificateError, match=r"n1\.key holds no certificates in PEM"):
+    with pytest.raises(CertificateError, match=r"n1\.key contains no PEM certificate, or a truncated one"):
         Tls(ca=certs / "n1.key").read()
-    with pytest.raises(CertificateError, match=r"n1\.key holds no certificate in PEM"):
+    with pytest.raises(CertificateError, match=r"n1\.key contains no PEM certificate$"):
         Tls(cert=certs / "n1.key", key=certs / "n1.crt").read()
-    with pytest.raises(ValueError, match="cert and key belong together"):
+    with pytest.raises(ValueError, match="cert and key must be used together"):
         Tls(cert=certs / "n1.crt")
 
 
@@ -61,7 +61,7 @@ def test_what_is_made_of_files_is_made_anew_when_they_have_changed_and_fit(
     with caplog.at_level(logging.WARNING, "ostraka"):
         (certs.with_name("new") / "n1.key").replace(key)
         assert present.get() is before and present.get() is before
-        assert len(caplog.records) == 1 and "are used on" in caplog.text, "said once"
+        assert len(caplog.records) == 1 and "continuing to use the previous certificates" in caplog.text, "said once"
         (certs.with_name("new") / "n1.crt").replace(cert)
         assert present.get() != before and present.get() is present.get()
         cert.unlink()
@@ -70,7 +70,7 @@ def test_what_is_made_of_files_is_made_anew_when_they_have_changed_and_fit(
 
 @pytest.mark.parametrize("kind", [ostraka.Client, aio.Client])
 def test_a_client_is_told_at_once_of_files_that_make_no_sense(kind: type[ostraka.Client], certs: Path) -> None:
-    with pytest.raises(ValueError, match="belong together"):
+    with pytest.raises(ValueError, match="must be used together"):
         kind("db1", cert=certs / "shop.crt")
     with pytest.raises(ValueError, match="cannot read"):
         kind("db1", ca=certs / "gone")
@@ -111,19 +111,19 @@ OWN = Tls(Path("ca.crt"), Path("me.crt"), Path("me.key"))
         (
             UNVERIFIED + "unable to get local issuer certificate",
             OWN,
-            "no authority in ca.crt",
+            "not signed by a CA in ca.crt",
         ),
         (
             UNVERIFIED + "self signed certificate",
             Tls(),
-            "no authority that this machine trusts",
+            "not signed by a CA trusted by this system",
         ),
-        (UNVERIFIED + "certificate has expired", OWN, "refused (certificate has expired)"),
-        (GRPC + "Peer name db9 is not in peer certificate", OWN, "the node's certificate is not for db9"),
-        (HANDSHAKE + "WRONG_VERSION_NUMBER: Invalid certificate verification context", OWN, "does not speak TLS"),
-        (GRPC + "Socket closed", None, "speak only TLS"),
-        (GRPC + "Socket closed", Tls(), "ask for a certificate"),
-        (GRPC + "Socket closed", OWN, "may not accept the certificate in me.crt"),
+        (UNVERIFIED + "certificate has expired", OWN, "rejected (certificate has expired)"),
+        (GRPC + "Peer name db9 is not in peer certificate", OWN, "the node's certificate is not valid for db9"),
+        (HANDSHAKE + "WRONG_VERSION_NUMBER: Invalid certificate verification context", OWN, "does not use TLS"),
+        (GRPC + "Socket closed", None, "it requires TLS"),
+        (GRPC + "Socket closed", Tls(), "requires a client certificate"),
+        (GRPC + "Socket closed", OWN, "it rejected the certificate in me.crt"),
         ("Socket closed", None, "Socket closed"),
         (GRPC + "Connection refused", OWN, "Connection refused"),
     ],

@@ -50,16 +50,16 @@ def test_only_who_shows_a_good_certificate_is_let_in(tmp_path: Path) -> None:
             for member in cluster:  # followers forward to the leader, with certificates of theirs
                 flags = ("--ca", f"{certs}/ca.crt", "--cert", f"{own['cert']}", "--key", f"{own['key']}")
                 assert output(OSTRAKA, "--endpoints", member.endpoint, *flags, "get", "key") == "value\n"
-        assert "ask for a certificate" in await refusal(cluster)
-        unknown, expired = "it may not know the authority that signed it", "certificate has expired"
+        assert "requires a client certificate" in await refusal(cluster)
+        unknown, expired = "it may not trust the CA that signed it", "certificate has expired"
         for directory, name, why in ((foreign, "shop", unknown), (late, "late", expired)):
             said = await refusal(cluster, cert=directory / f"{name}.crt", key=directory / f"{name}.key")
-            assert f"may not accept the certificate in {directory}/{name}.crt" in said
+            assert f"it rejected the certificate in {directory}/{name}.crt" in said
             assert why in said
         cluster.ca = foreign / "ca.crt"
-        assert f"no authority in {foreign}/ca.crt has signed the node's certificate" in await refusal(cluster, **own)
+        assert f"the node's certificate is not signed by a CA in {foreign}/ca.crt" in await refusal(cluster, **own)
         cluster.ca = None
-        assert "speak only TLS" in await refusal(cluster)
+        assert "it requires TLS" in await refusal(cluster)
 
     with configured(tmp_path / "cluster", settings=settings(certs), certs=certs) as cluster:
         cluster.start()

@@ -85,25 +85,31 @@ def test_parts_that_are_left_out_are_zero_or_today(utc: None) -> None:
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("01/02/2024", "may begin with the day or the month: write 10m (ago), or 2026-03-01T12:30"),
-        ("1.2.2024 12:30", "may begin with the day or the month"),
-        ("01-02-24", "may begin with the day or the month"),
-        ("2024", "is a whole year"),
+        (
+            "01/02/2024",
+            (
+                "could start with the day or the month: use a duration such as 10m (ago), or a timestamp such as "
+                "2026-03-01T12:30"
+            ),
+        ),
+        ("1.2.2024 12:30", "could start with the day or the month"),
+        ("01-02-24", "could start with the day or the month"),
+        ("2024", "could be a year"),
         ("10", "has no unit"),
         ("17092926000", "has no unit"),
-        ("5M", "may mean minutes or months"),
-        ("2024-03-01 12.5", "is no moment"),
-        ("2024-03-01-05:00", "is no moment"),
-        ("2024-03", "is no moment"),
-        ("2024-W09", "is no moment"),
-        ("2024-W09-5+01:00", "is no moment"),
+        ("5M", "could mean minutes or months"),
+        ("2024-03-01 12.5", "is not a valid time"),
+        ("2024-03-01-05:00", "is not a valid time"),
+        ("2024-03", "is not a valid time"),
+        ("2024-W09", "is not a valid time"),
+        ("2024-W09-5+01:00", "is not a valid time"),
         ("2024-13-01", "month must be in 1..12"),
         ("2024-03-01 13:30 pm", "from 1 to 12, not 13"),
-        ("2024-03-01 12:30 CST", "CST may be the name of several zones"),
-        ("2024-03-01 12:30 Europe/Atlantis", "no zone Europe/Atlantis is known here"),
-        ("yesterday", "is no moment"),
-        ("", "is no moment"),
-        ("999999d", "before the first year"),
+        ("2024-03-01 12:30 CST", "the time zone abbreviation CST is ambiguous"),
+        ("2024-03-01 12:30 Europe/Atlantis", "unknown time zone Europe/Atlantis"),
+        ("yesterday", "is not a valid time"),
+        ("", "is not a valid time"),
+        ("999999d", "before the year 1"),
         ('"10m"', "leave them out"),
     ],
 )
@@ -115,13 +121,13 @@ def test_what_has_no_or_several_meanings_is_refused(utc: None, text: str, says: 
 
 @pytest.mark.parametrize("text", ["2024-12-18T05:00", "05:00", "2025-01-01", "1734499000", "2024-12-18T04:11Z"])
 def test_what_is_yet_to_come_is_refused(utc: None, text: str) -> None:
-    with pytest.raises(ValueError, match=r"is yet to come: it means .* write its offset too"):
+    with pytest.raises(ValueError, match=r"is in the future: it means .* add its offset"):
         moment(text, NOW)
 
 
 def test_an_hour_in_which_clocks_were_set_needs_its_offset(berlin: None) -> None:
     for text in ("2024-10-27 02:30", "2024-03-31 02:30"):
-        with pytest.raises(ValueError, match="its offset is needed"):
+        with pytest.raises(ValueError, match="add a UTC offset"):
             moment(text, NOW)
     assert moment("2024-10-27 02:30 CET", NOW) == datetime(2024, 10, 27, 1, 30, tzinfo=UTC)
     assert moment("2024-10-27 02:30+02:00", NOW).tzinfo == timezone(timedelta(hours=2))

@@ -43,9 +43,9 @@ def test_blanks_around_it_and_a_scheme_are_left_out() -> None:
         ('"/data"', 'the quotes of "/data" are part of the value: leave them out'),
         ("'~/data'", "leave them out"),
         ("“/data”", "leave them out"),
-        ("$HOME/data", "$HOME is not replaced here: write the path itself"),
-        ("/data/${NODE}", "${NODE} is not replaced here"),
-        ("~nobody-of-this-name/data", "there is no such user's home"),
+        ("$HOME/data", "$HOME is not expanded here: write the full path"),
+        ("/data/${NODE}", "${NODE} is not expanded here"),
+        ("~nobody-of-this-name/data", "cannot find that user's home directory"),
     ],
 )
 def test_what_would_name_a_directory_that_nobody_means_is_refused(text: str, says: str) -> None:

@@ -1,5 +1,6 @@
-"""Values as people type them, on the command line, in configurations and in programs: one module a kind of value.
+"""Parsers for values that users type on the command line, in configuration files and in programs.
 
-Each function takes every spelling that has one meaning and raises ValueError for the others, with the reason and what
-to write instead. SDK, command line and nodes share them. Imports nothing but the standard library.
+There is one module for each kind of value. Each parser accepts every unambiguous spelling. For any other input it
+raises ValueError with the reason and the expected format. The SDK, the command line and the nodes share these parsers,
+which import only the standard library.
 """

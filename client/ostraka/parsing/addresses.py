@@ -1,4 +1,4 @@
-"""Addresses: `db1:7401`, `[::1]:7401`, also as URLs, and lists of them."""
+"""Parses addresses such as `db1:7401` and `[::1]:7401`, their URL forms, and lists of addresses."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 from ostraka.parsing.text import check_unquoted
 
 _SCHEMES: Final = ("ostraka", "http", "grpc", "tcp", "dns")
-"""Of URLs that say no more than host and port."""
+"""The URL schemes that are accepted and ignored, because they add nothing to the host and port."""
 
 _ADDRESS: Final = re.compile(
     r"(?:(?P<scheme>[a-z][a-z0-9+.-]*):/{2,3})?"
@@ -18,8 +18,10 @@ _ADDRESS: Final = re.compile(
 
 
 def host_and_port(text: str, default_port: int | None = None) -> tuple[str, int]:
-    """An IPv6 address comes without its brackets. The port may be 0; without `default_port` it has to be there.
-    Raises ValueError."""
+    """Parse an address into its host and port. An IPv6 host is returned without brackets.
+
+    The port may be 0. It is required unless `default_port` is given. Raises ValueError if the address is invalid.
+    """
     check_unquoted(text)
     match = _ADDRESS.fullmatch(text.strip())
     port = None if match is None else _port(match, default_port)
@@ -28,22 +30,22 @@ def host_and_port(text: str, default_port: int | None = None) -> tuple[str, int]
             f"{text!r} is not of the form host:port, an IPv6 address in brackets: 127.0.0.1:7401 or [::1]:7401"
         )
     if match["scheme"] is not None and match["scheme"].lower() not in _SCHEMES:
-        raise ValueError(f"{text!r} asks for {match['scheme']}, which nodes do not speak: write host:port alone")
+        raise ValueError(f"{text!r} has the unsupported scheme {match['scheme']}: write only host:port")
     return match["ip"] or match["host"], port
 
 
 def _port(match: re.Match[str], default: int | None) -> int | None:
-    """None where there is none, and for a number alone, which is a port without its host."""
+    """Return the port, or None if it is missing or out of range, or if the address is a bare number without a host."""
     if match["port"] is not None:
         return int(match["port"]) if int(match["port"]) <= 65535 else None
     return None if match["host"] is not None and match["host"].isdecimal() else default
 
 
 def written(host: str, port: int) -> str:
-    """`host:port`, with brackets around an IPv6 address."""
+    """Format an address as `host:port`, with brackets around an IPv6 host."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def several(text: str) -> list[str]:
-    """What stands between commas, semicolons and blanks; a comma at the end names nothing more."""
+    """Split a list at commas, semicolons and whitespace, ignoring empty items."""
     return [part for part in re.split(r"[,;\s]+", text) if part]

@@ -1,4 +1,4 @@
-"""Durations: `500ms`, `5s`, `10 min`, `1h30m`, and bare numbers."""
+"""Parses durations such as `500ms`, `5s`, `10 min` and `1h30m`, and bare numbers."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ _PART: Final = re.compile(r"(\d+(?:_\d+)*(?:\.\d+)?|\.\d+)\s*([a-z]+)\s*", re.IG
 
 
 def duration(text: str, bare: timedelta = timedelta(seconds=1)) -> timedelta:
-    """The length of time that `text` names; `bare` is the unit of a number without one. Raises ValueError."""
+    """Parse a duration. `bare` is the unit of a number that has none. Raises ValueError if `text` is invalid."""
     check_unquoted(text)
     text = " ".join(text.split())
     try:
         return _of_number(text, bare) if re.fullmatch(r"[\d_.+eE-]+", text) else _of_parts(text)
     except OverflowError:
-        raise ValueError(f"{text} is too long") from None
+        raise ValueError(f"the duration {text} is too long") from None
 
 
 def _of_number(text: str, unit: timedelta) -> timedelta:
@@ -48,7 +48,9 @@ def _of_parts(text: str) -> timedelta:
         if part is None:
             raise _no_duration(text)
         if part[2] == "M":
-            raise ValueError(f"{text!r} may mean minutes or months: write {part[1]}min, or so many days")
+            raise ValueError(
+                f"{text!r} could mean minutes or months: write {part[1]}min for minutes, or give a number of days"
+            )
         if part[2].lower() not in _LENGTHS:
             raise _no_duration(text)
         total += float(part[1]) * _LENGTHS[part[2].lower()]
@@ -57,4 +59,4 @@ def _of_parts(text: str) -> timedelta:
 
 
 def _no_duration(text: str) -> ValueError:
-    return ValueError(f"{text!r} is no duration: write 500ms, 30s, 10min, 1h30m or 2d")
+    return ValueError(f"{text!r} is no duration: use a form such as 500ms, 30s, 10min, 1h30m or 2d")

@@ -1,4 +1,4 @@
-"""Moments of the past: `10m`, `2026-03-01T12:30Z`, `2026-03-01 12.30`, `1772368200`, the output of `date`."""
+"""Parses past times such as `10m`, `2026-03-01T12:30Z`, `2026-03-01 12.30`, `1772368200` and the output of `date`."""
 
 from __future__ import annotations
 
@@ -10,10 +10,13 @@ from typing import Final
 from ostraka.parsing.durations import duration
 from ostraka.parsing.text import check_unquoted
 
-_HOW: Final = "write 10m (ago), or 2026-03-01T12:30 (local time; or with Z or +01:00 at its end)"
+_HOW: Final = (
+    "use a duration such as 10m (ago), or a timestamp such as 2026-03-01T12:30 (local time unless it ends in Z "
+    "or an offset such as +01:00)"
+)
 
 _NUMBER_AND_UNIT: Final = r"(?!\d+e\d|\d{8}t|\d{4}w\d|\d\d? [a-z]+\.?,? \d{4}\b)[\d_.]+ ?[a-z]"
-"""How a duration begins, and no date does."""
+"""Matches the start of a duration, but not the start of any date."""
 
 _MONTHS: Final = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 _WEEKDAY: Final = r"^(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*\.?,?\s+"
@@ -21,12 +24,12 @@ _MONTH: Final = rf"(?P<month>{'|'.join(_MONTHS)})[a-z]*\.?"
 _WITH_MONTHS: Final = (
     rf"(?P<day>\d\d?)[\s-]+{_MONTH}[\s,-]+(?P<year>\d{{4}})(?P<rest>|[\s,].*)",  # 18 Dec 2026 04:10 +0000
     rf"{_MONTH}\s+(?P<day>\d\d?),?\s+(?P<year>\d{{4}})(?P<rest>|[\s,].*)",  # Dec 18, 2026
-    rf"{_MONTH}\s+(?P<day>\d\d?)(?P<rest>\s.*:.*)\s(?P<year>\d{{4}})",  # what date(1) prints
+    rf"{_MONTH}\s+(?P<day>\d\d?)(?P<rest>\s.*:.*)\s(?P<year>\d{{4}})",  # The output of date(1).
 )
 
 _DATE_AND_TIME: Final = re.compile(
     r"(?P<date>\d{4}([-/.])\d\d?\2\d\d?|\d{8}|\d{4}-?W\d\d-?\d)"
-    r"(?:(?:\s*[T_,]\s*|\s+|-(?!(?:0\d|1[0-4])(?::?\d\d)?$))"  # a date and -05:00 may be a day there
+    r"(?:(?:\s*[T_,]\s*|\s+|-(?!(?:0\d|1[0-4])(?::?\d\d)?$))"  # After a date, -05:00 could be a UTC offset.
     r"(?P<hour>\d\d?)(?:[:.](?P<minute>\d\d)(?:[:.](?P<second>\d\d)(?:[.,](?P<fraction>\d+))?)?)?"
     r"(?:\s*(?P<half>[ap])\.?m\b\.?)?"
     r"(?:\s*(?P<zone>Z|[+-]\d\d(?::?\d\d){0,2}|[A-Z]{2,5}|[A-Z][\w+-]+(?:/[\w+-]+)+))?)?",
@@ -43,30 +46,33 @@ _DIGITS: Final[dict[int, Callable[[str], datetime]]] = {
     16: lambda text: _EPOCH + timedelta(microseconds=int(text)),
     19: lambda text: _EPOCH + timedelta(microseconds=int(text) // 1000),
 }
-"""Numbers by how many digits they have: dates without signs between, and Unix time from 2001 on in its four units."""
+"""Parsers for plain numbers, by digit count: dates without separators, and Unix time since 2001 in s, ms, µs or ns."""
 
 
 def moment(text: str, now: datetime) -> datetime:
-    """The moment that `text` names: so long before `now`, or a date with or without a time. Raises ValueError, also for
-    what is yet to come."""
+    """Parse a past time, given as a duration before `now` or as a date with an optional time of day.
+
+    Raises ValueError if `text` is invalid, is ambiguous or lies in the future.
+    """
     check_unquoted(text)
     plain = " ".join(text.split())
     if (ago := _ago(plain)) is not None:
         try:
             return now - ago
         except OverflowError:
-            raise ValueError(f"{text} ago is before the first year") from None
+            raise ValueError(f"{text} ago is before the year 1: use a shorter duration") from None
     then = _absolute(_with_numbered_month(plain), now)
     if then > now:
         raise ValueError(
-            f"{text!r} is yet to come: it means {_shown(then)}, and it is {_shown(now.astimezone(then.tzinfo))}. For "
-            f"the time of another zone write its offset too, such as +01:00, or Z for UTC"
+            f"{text!r} is in the future: it means {_shown(then)}, and the current time is "
+            f"{_shown(now.astimezone(then.tzinfo))}. For another time zone, add its offset, such as +01:00, "
+            "or Z for UTC"
         )
     return then
 
 
 def _ago(text: str) -> timedelta | None:
-    """Of `10m`, `10 min ago`, `-10m`, `now-10m` and `now`; None for what is no duration with a unit."""
+    """Parse `10m`, `10 min ago`, `-10m`, `now-10m` or `now`. Return None if `text` is not a duration with a unit."""
     text = text.lower() if text.lower().startswith("now") else text
     length = re.sub(r"^(now\s*)?-\s*|\s+ago$", "", text)
     if text == "now":
@@ -75,7 +81,7 @@ def _ago(text: str) -> timedelta | None:
 
 
 def _with_numbered_month(text: str) -> str:
-    """`18 Dec 2026 04:10` as `2026-12-18 04:10`."""
+    """Convert a date with a month name, such as `18 Dec 2026 04:10`, to the form `2026-12-18 04:10`."""
     bare = re.sub(_WEEKDAY, "", text, flags=re.IGNORECASE)
     for pattern in _WITH_MONTHS:
         if match := re.fullmatch(pattern, bare, re.IGNORECASE):
@@ -97,22 +103,22 @@ def _absolute(text: str, now: datetime) -> datetime:
         if match := _DATE_AND_TIME.fullmatch(text):
             return _certain(_naive(match), match["zone"], text)
     except (ValueError, OverflowError) as error:
-        raise ValueError(f"{text!r} is no moment ({error}): {_HOW}") from None
+        raise ValueError(f"{text!r} is not a valid time ({error}): {_HOW}") from None
     raise ValueError(f"{text!r} {_problem(text)}: {_HOW}")
 
 
 def _with_colons(time: re.Match[str]) -> str:
-    """`1230` as `12:30`."""
+    """Convert `1230` to `12:30`."""
     return ":".join(part for part in time.groups() if part)
 
 
 def _problem(text: str) -> str:
-    """Why it names no moment."""
+    """Explain why `text` is not a valid time."""
     if re.match(r"\d\d?([/.-])\d\d?\1\d\d(\d\d)?\b", text):
-        return "may begin with the day or the month"
+        return "is ambiguous, because it could start with the day or the month"
     if re.fullmatch(r"\d{4}", text):
-        return "is a whole year, or a number without a unit"
-    return "has no unit" if text.isdecimal() else "is no moment"
+        return "is ambiguous, because it could be a year or a number without a unit"
+    return "has no unit" if text.isdecimal() else "is not a valid time"
 
 
 def _naive(match: re.Match[str]) -> datetime:
@@ -124,7 +130,7 @@ def _naive(match: re.Match[str]) -> datetime:
         midnight = datetime.fromisoformat(date.upper())
     if match["half"]:
         if not 1 <= hour <= 12:
-            raise ValueError(f"hours before and after noon go from 1 to 12, not {hour}")
+            raise ValueError(f"with am or pm, the hour must be from 1 to 12, not {hour}")
         hour = hour % 12 + 12 * (match["half"].lower() == "p")
     microsecond = int((match["fraction"] or "0")[:6].ljust(6, "0"))
     return midnight.replace(
@@ -133,27 +139,30 @@ def _naive(match: re.Match[str]) -> datetime:
 
 
 def _certain(naive: datetime, zone: str | None, text: str) -> datetime:
-    """`naive` in its zone, by default this machine's, unless clocks were set in that very hour."""
+    """Interpret `naive` in `zone`, by default the local time zone.
+
+    Raises ValueError if the zone is unknown or ambiguous, or if a clock change skips or repeats that time.
+    """
     known: tzinfo | None = None
     if zone is not None and zone.upper() in ("Z", "UTC", "GMT"):
         return naive.replace(tzinfo=UTC)
     if zone is not None and zone[0] in "+-":
         return datetime.fromisoformat(f"{naive.isoformat()}{zone}")
     if zone is not None and "/" in zone:
-        from zoneinfo import ZoneInfo  # takes longer to import than the rest to run
+        from zoneinfo import ZoneInfo  # Deferred because the import takes longer than the parsing.
 
         try:
             known = ZoneInfo(zone)
         except KeyError:
-            raise ValueError(f"no zone {zone} is known here") from None
+            raise ValueError(f"unknown time zone {zone}") from None
     folds = [naive.replace(tzinfo=known, fold=fold) for fold in (0, 1)]
     readings = {each.utcoffset(): each for each in (fold if known else fold.astimezone() for fold in folds)}
-    if zone is not None and known is None:  # CST is the name of three zones: only this machine's own is certain
+    if zone is not None and known is None:  # CST names three zones, so accept only the local abbreviation.
         readings = {offset: each for offset, each in readings.items() if each.tzname() == zone.upper()}
         if not readings:
-            raise ValueError(f"{zone} may be the name of several zones")
+            raise ValueError(f"the time zone abbreviation {zone} is ambiguous")
     if len(readings) > 1:
-        raise ValueError("clocks were set in that hour, so its offset is needed")
+        raise ValueError("a clock change skips or repeats this time, so add a UTC offset")
     return next(iter(readings.values()))
 
 

@@ -1,4 +1,4 @@
-"""Whole numbers, `1_000_000`, and sizes in bytes, `64MiB`."""
+"""Parses integers such as `1_000_000` and sizes such as `64MiB`."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ _SIZE: Final = re.compile(r"(\d+(?:_\d+)*(?:\.\d+)?)\s*(?:([kmgt])(i?)(b?)|b|byt
 
 
 def whole_number(text: str) -> int:
-    """Raises ValueError."""
+    """Parse an integer, which may contain underscores between digits. Raises ValueError if `text` is invalid."""
     check_unquoted(text)
     if re.fullmatch(r"\s*[+-]?\d+(_\d+)*\s*", text, re.ASCII):
         return int(text)
-    raise ValueError(f"{text!r} is no whole number: write digits alone, or 1_000_000")
+    raise ValueError(f"{text!r} is not an integer: use only digits and optional underscores, such as 1_000_000")
 
 
 def size(text: str) -> int:
-    """A number of bytes, with a unit or without. Raises ValueError."""
+    """Parse a size in bytes, with an optional binary unit. Raises ValueError if `text` is invalid or ambiguous."""
     check_unquoted(text)
     match = _SIZE.fullmatch(text.strip())
     if match is None:
@@ -34,5 +34,5 @@ def size(text: str) -> int:
         binary, decimal = f"{match[1]}{prefix.upper()}iB", number * 1000**power
         raise ValueError(f"{text!r} may count in 1000s or 1024s: write {binary}, or {decimal:f} for the former")
     if (number := number * 1024**power) % 1:
-        raise ValueError(f"{text!r} is no whole number of bytes")
+        raise ValueError(f"{text!r} is not a whole number of bytes")
     return int(number)

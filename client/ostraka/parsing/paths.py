@@ -1,7 +1,8 @@
-"""Paths. Shells expand `~` and `$HOME` and remove quotes; env-files, TOML and `--data-dir=~/x` leave them as they are.
+"""Parses paths that no shell has expanded.
 
-A path taken literally would make a directory named `~` wherever the process runs. But where such a directory holds data
-already, that is what is meant.
+A shell expands `~` and `$HOME` and removes quotes, but environment files, TOML and `--data-dir=~/x` do not. Using such
+a path literally would create a directory named `~` in the working directory. However, if that directory already
+contains data, the literal path is used, so that the data is still found.
 """
 
 from __future__ import annotations
@@ -14,8 +15,11 @@ from ostraka.parsing.text import check_unquoted
 
 
 def path(text: str, *holds: str) -> Path:
-    """The path that `text` means. It is taken literally where that path exists and has one of the files `holds`, if any
-    are given. Raises ValueError."""
+    """Return the path that `text` refers to, with `~` expanded.
+
+    The path is used literally if it exists and, if `holds` is given, contains one of those files. Otherwise, raises
+    ValueError if it contains quotes, an unexpanded variable or the home directory of an unknown user.
+    """
     literal = Path(text).absolute() if text.startswith("./~") else Path(text)
     if literal_reason(literal) is None and text == text.strip():
         return literal
@@ -25,24 +29,26 @@ def path(text: str, *holds: str) -> Path:
     plain = re.sub("^file://(localhost)?(?=/)", "", text.strip())
     variable = re.search(r"\$(\w+|\{.*?\})[^/]*", plain)
     if variable and not os.path.exists(plain[: variable.end()]):
-        raise ValueError(f"{plain!r}: ${variable[1]} is not replaced here: write the path itself")
+        raise ValueError(f"{plain!r}: the variable ${variable[1]} is not expanded here: write the full path")
     expanded = os.path.expanduser(plain)
     if expanded.startswith("~"):
-        raise ValueError(f"{plain!r}: there is no such user's home: write the whole path, or ./{plain}")
+        raise ValueError(
+            f"{plain!r}: cannot find that user's home directory: write the full path, or ./{plain} for a literal ~"
+        )
     return Path(expanded)
 
 
 def literal_reason(path: Path) -> str | None:
-    """What in `path` looks as if it was to be replaced; None where it is a plain path."""
+    """Explain why `path` looks as if it should have been expanded, or return None for an ordinary path."""
     text = str(path)
     if text.startswith("~"):
         return "~ usually stands for a home directory"
     if re.match("file:/", text):
-        return "it begins like a URL"
+        return "it looks like a URL"
     if re.search(r"\$(\w+|\{)", text):
-        return "$ usually begins a variable"
+        return "$ usually starts a variable"
     try:
         check_unquoted(text)
     except ValueError:
-        return "it has quotes around it"
-    return "it ends in a blank" if text != text.strip() else None
+        return "it is enclosed in quotes"
+    return "it starts or ends with whitespace" if text != text.strip() else None

@@ -1,4 +1,4 @@
-"""Words from a handful: `true`, `INFO`."""
+"""Parses booleans and values from a fixed set of choices, such as `true` and `INFO`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _SYNONYMS: Final[Mapping[str, str]] = {"warn": "warning", "err": "error"}
 
 
 def boolean(text: str) -> bool:
-    """Raises ValueError."""
+    """Parse a boolean such as `true`, `no`, `on` or `0`, ignoring case. Raises ValueError for any other text."""
     check_unquoted(text)
     try:
         return _BOOLEANS[text.strip().lower()]
@@ -24,7 +24,7 @@ def boolean(text: str) -> bool:
 
 
 def choice(text: str, choices: Collection[str]) -> str:
-    """The one of `choices`, which are in small letters, that `text` names in any. Raises ValueError."""
+    """Return the item of the lowercase `choices` that matches `text`, ignoring case. Raises ValueError if none does."""
     check_unquoted(text)
     word = text.strip().lower()
     for known in (word, _SYNONYMS.get(word, word)):
