@@ -1,4 +1,4 @@
-"""docs/commands.md: what every command of `ostraka` says of itself."""
+"""Generates the command reference in docs/commands.md from the help texts of `ostraka`."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from ostraka.cli.app import ostraka as group
 from scripts.tables import table
 
 SETTINGS = "serve"
-"""Its options are the settings of a node, which have tables of their own."""
+"""The command whose options are the node settings. They are documented in separate tables."""
 
 
 def commands() -> str:
-    """A section for each."""
-    # With the settings of the group: click keeps the help option that it makes for the first context of a command.
+    """Return the reference as Markdown, with one section for each command."""
+    # Pass the group's settings, because click caches the help option that it creates for a command's first context.
     above = click.Context(group, info_name="ostraka", **group.context_settings)
     of_all: set[str | None] = {parameter.name for parameter in group.params}
     sections = [f"## Options of every command\n\n{_options(above, set())}"]
@@ -30,7 +30,7 @@ def commands() -> str:
 
 
 def _sections(context: click.Context, of_all: set[str | None]) -> Iterator[str]:
-    """Of the context's command, and of those below it."""
+    """Yield the section of the context's command, followed by those of its subcommands."""
     command, title = context.command, context.command_path.removeprefix("ostraka ")
     usage = " ".join([context.command_path, *command.collect_usage_pieces(context)])
     options = "" if title == SETTINGS else _options(context, of_all)
@@ -41,7 +41,7 @@ def _sections(context: click.Context, of_all: set[str | None]) -> Iterator[str]:
 
 
 def _paragraphs(help_text: str) -> Iterator[str]:
-    """Prose as it is, and as text what is set in lines."""
+    """Yield the paragraphs of a help text as Markdown. Preformatted paragraphs become code blocks."""
     for paragraph in re.split(r"\n\s*\n|\n(?=\x08\n)", inspect.cleandoc(help_text)):
         lines = [line.strip() for line in paragraph.split("\n")]
         if lines[0] != "\b":

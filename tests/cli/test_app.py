@@ -185,7 +185,7 @@ def test_an_option_with_a_typographic_dash_is_no_key(
 ) -> None:
     outcome = ostraka(*arguments)
     assert (outcome.code, client.calls) == (2, [])
-    assert f"begins with a typographic dash: write {written}, or put -- before it".encode() in outcome.err
+    assert f"starts with a typographic dash: write {written}, or put -- before it".encode() in outcome.err
     assert ostraka("get", "--", "\u2013prefix").code == 1
     assert ostraka("put", "\u2013", "\u2013 a thought").code == 0
 
@@ -196,7 +196,7 @@ def test_typographic_quotes_are_pointed_out_to_people(
     assert ostraka("put", "“lock”", "ada").err == b""
     monkeypatch.setattr("sys.stderr.isatty", lambda: True)
     outcome = ostraka("put", "“lock”", "ada")
-    assert "the typographic quotes of “lock” are part of the text" in outcome.err.decode()
+    assert "the typographic quotes in “lock” are treated as part of the text" in outcome.err.decode()
     assert outcome.code == 0 and client.calls[0] == ("put", "“lock”".encode(), b"ada")
 
 
@@ -234,7 +234,7 @@ def test_without_the_extra_the_command_says_how_to_install_it(
         main()
     assert caught.value.code == 6
     assert capfd.readouterr().err == (
-        "Error: no_such_module not found; to install what this needs: pip install 'ostraka[cli]'\n"
+        "Error: no_such_module not found; install the missing packages with: pip install 'ostraka[cli]'\n"
     )
 
 

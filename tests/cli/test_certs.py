@@ -50,14 +50,14 @@ def test_a_second_run_keeps_the_authority_and_renews_what_it_names(ostraka: Runn
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
-        ((), "name nodes with --node"),
-        (("--node", "a/b"), "'a/b' is not a name"),
+        ((), "specify at least one --node or --client"),
+        (("--node", "a/b"), "'a/b' is not a valid name"),
         (("--node", "n1=db 1/x"), "is neither a host name nor an IP address"),
         (("--node", "n1=db1:7401"), "is neither a host name nor an IP address"),
         (("--node", "n1=10.0.0.300"), "is neither a host name nor an IP address"),
-        (("--node", "n1=a", "--node", "n1=b"), "n1 is named twice"),
-        (("--node", "n1", "--client", "n1"), "n1 is named twice"),
-        (("--node", "ca"), "ca is the name of an authority here"),
+        (("--node", "n1=a", "--node", "n1=b"), "n1 is specified twice"),
+        (("--node", "n1", "--client", "n1"), "n1 is specified twice"),
+        (("--node", "ca"), "the name ca is reserved for a CA"),
         (("--node", "n1", "--days", "0"), "0 is not in the range"),
     ],
 )
@@ -72,7 +72,7 @@ def test_files_of_somebody_else_are_not_written_over(ostraka: Runner, tmp_path: 
     assert refused.code != 0 and b"ca.key" in refused.err
     (tmp_path / "ca.key").write_text("not a key")
     refused = ostraka("certs", str(tmp_path), "--node", "n1")
-    assert refused.code == 4 and b"are no authority of `ostraka certs`" in refused.err
+    assert refused.code == 4 and b"are not a CA created by `ostraka certs`" in refused.err
     assert (tmp_path / "ca.crt").read_text() == "not a certificate"
 
 
@@ -84,7 +84,7 @@ def test_a_certificate_of_another_authority_stays(ostraka: Runner, tmp_path: Pat
         (ours / file).write_bytes((tmp_path / "other" / file).read_bytes())
     before = (ours / "web.key").read_bytes()
     refused = ostraka("certs", str(ours), "--node", "web")
-    assert refused.code == 4 and b"are not of this authority" in refused.err
+    assert refused.code == 4 and b"were not issued by the CA in this directory" in refused.err
     assert (ours / "web.key").read_bytes() == before
     assert ostraka("certs", str(ours), "--client", "n1").code == 4, "it is a node's"
 

@@ -204,5 +204,5 @@ def test_without_a_leader_no_transaction_is_said_to_have_ended(cluster: Runner, 
     del client.statuses["h:7401"]
     told = cluster("txn-status", "1-4-6e-33")
     assert (told.code, told.out) == (3, b"")
-    assert b"no leader answers for shard 1" in told.err
-    assert b"no leader answers for shard 1" in cluster("txns").err
+    assert b"no leader responded for shard 1" in told.err
+    assert b"no leader responded for shard 1" in cluster("txns").err

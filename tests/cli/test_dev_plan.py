@@ -67,7 +67,7 @@ def test_cluster_json_tells_addresses_and_processes(nodes: list[Node], tmp_path:
 def test_a_cluster_json_that_is_none_is_named(content: bytes, tmp_path: Path) -> None:
     file = tmp_path / "cluster.json"
     file.write_bytes(content)
-    with pytest.raises(ValueError, match=r"cluster\.json is not what `ostraka dev` writes"):
+    with pytest.raises(ValueError, match=r"cluster\.json is damaged or was not written by `ostraka dev`"):
         nodes_in(file)
 
 
@@ -87,4 +87,4 @@ def test_another_number_of_nodes_than_before_is_refused(ostraka: Runner, nodes: 
     write_cluster_json(tmp_path / "cluster.json", nodes, {node.name: None for node in nodes}, supervisor=1)
     outcome = ostraka("dev", "--nodes", "5", "--data-dir", str(tmp_path))
     assert outcome.code == 2
-    assert b"holds a cluster of 3 nodes: --nodes 3, or another --data-dir" in outcome.err
+    assert b"contains a cluster of 3 nodes: use --nodes 3 or another --data-dir" in outcome.err

@@ -25,7 +25,7 @@ def test_ports_that_others_have_are_named_with_their_program_and_the_remedy(ostr
     assert outcome.code == Exit.REFUSED
     said = outcome.err.decode()
     assert str(free.client_port) in said and f"\n  process {os.getpid()}: " in said
-    assert "--base-port 0 for free ones" in said
+    assert "--base-port 0 to pick free ports" in said
     assert outcome.out == b""
     assert not (tmp_path / "d" / "n1").exists()
     assert taken([free]) == []

@@ -71,7 +71,7 @@ def ended(pid_file: int) -> bool:
 def test_a_killed_child_comes_back_under_another_pid(cluster: Cluster) -> None:
     before = cluster.pids()
     os.kill(before[1], signal.SIGKILL)
-    assert "n2 was ended by SIGKILL; it is started again" in cluster.read_until("n2")
+    assert "n2 was killed by SIGKILL; restarting it" in cluster.read_until("n2")
     os.kill(cluster.process.pid, signal.SIGTERM)
     assert cluster.end() == 0
     assert cluster.pids() == [None, None]
@@ -111,5 +111,5 @@ def test_a_refusal_is_shown_with_the_end_of_the_log_and_stops_everything(
     cluster = Cluster(tmp_path, "4")
     started.append(cluster)
     said = cluster.read_until("the directory belongs to another node")
-    assert "exited with code 4: it cannot run like this, so everything stops" in said
+    assert "exited with code 4: restarting it would not help, so the cluster is stopping" in said
     assert cluster.end() == 4

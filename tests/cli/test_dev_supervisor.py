@@ -84,7 +84,7 @@ def test_all_start_at_once_and_ready_comes_when_the_last_one_is() -> None:
 
 def test_a_dead_child_starts_again_at_once(table: Table) -> None:
     table.die("n2", -9)
-    assert table.advance(0) == [Say("n2", "was ended by SIGKILL; it is started again"), Start("n2")]
+    assert table.advance(0) == [Say("n2", "was killed by SIGKILL; restarting it"), Start("n2")]
 
 
 def test_ready_is_announced_one_time(table: Table) -> None:

@@ -106,7 +106,9 @@ def test_exports_without_keys() -> None:
 def test_keys_taken_out_of_an_answer_of_etcd_are_not_guessed() -> None:
     lines = "\n".join(map(json.dumps, ETCD_KEYS)).encode()
     assert read(lines, "etcd") == PAIRS
-    with pytest.raises(BadFile, match=r"line 1: may be of etcd.* --format etcd or --format json"):
+    with pytest.raises(
+        BadFile, match=r"line 1: cannot tell whether this is an etcd record.* --format etcd or --format json"
+    ):
         read(lines)
 
 
@@ -126,7 +128,7 @@ def test_keys_taken_out_of_an_answer_of_etcd_are_not_guessed() -> None:
         ("key,value_base64\nprices/bread,MTIuNTA=\n", []),
         ("key,value,value_base64\nprices/bread,12.50,\n", []),
         ("key,value,mod revision\nprices/bread,12.50,7\n", []),
-        ("key,value,Remarks\nprices/bread,12.50,checked\n", ["left out, as only key and value are loaded: Remarks"]),
+        ("key,value,Remarks\nprices/bread,12.50,checked\n", ["ignoring columns other than key and value: Remarks"]),
     ],
 )
 def test_tables_as_spreadsheets_save_them(changed: str, told: list[str]) -> None:
@@ -139,33 +141,39 @@ def test_tables_as_spreadsheets_save_them(changed: str, told: list[str]) -> None
 @pytest.mark.parametrize(
     ("data", "problem"),
     [
-        (b"key,value\na,1\nb,2,3\n", "line 3: '3' is in no column: put a value that has ',' in it into quotes"),
-        (b"key,value\na,1\n\nb\n", "line 4: 'b' stands alone"),
-        (b'key,value\n"a\nb",1\nc,"2\n', "line 4: not CSV: unexpected end of data"),
-        (b"key,value\na,1\nkey,value\n", "line 3: the header stands here again"),
+        (
+            b"key,value\na,1\nb,2,3\n",
+            "line 3: '3' is not in a named column: if a value contains ',', enclose it in quotes",
+        ),
+        (b"key,value\na,1\n\nb\n", "line 4: the row that starts with 'b' has too few columns"),
+        (b'key,value\n"a\nb",1\nc,"2\n', "line 4: invalid CSV: unexpected end of data"),
+        (b"key,value\na,1\nkey,value\n", "line 3: the header is repeated"),
         (b"key,value,value\n", "line 1: two columns are named 'value'"),
-        (b"a,1\nkey,value\n", "line 1: 'a,1' stands above the header, which is line 2"),
-        (b"\na,1\n", "line 2: 'a,1' is neither JSON nor a header of CSV, which names the columns key and value"),
+        (b"a,1\nkey,value\n", "line 1: 'a,1' comes before the header on line 2"),
+        (
+            b"\na,1\n",
+            "line 2: 'a,1' is neither JSON nor a CSV header; a CSV file needs a header with the columns key and value",
+        ),
         (b"KEY  VALUE  VERSION\na    1            1\n", "line 1: 'KEY  VALUE  VERSION' is neither JSON nor"),
         (b"key,value\na,caf\xe9\n", r"line 2: 'value': byte 0xe9 in 'caf\xe9' is not UTF-8"),
         (
             b'{"key":"a","value":"1"}\n{"key":"b"\n{"key":"c","value":"3"}\n',
-            "line 2: not JSON: Expecting ',' delimiter",
+            "line 2: invalid JSON: Expecting ',' delimiter",
         ),
-        (b'[\n{"key":"a","value":"1"},\n]', "line 3: not JSON: nothing stands between a comma and ']'"),
-        (b'{"key":"a",\n"value":"1",}', "line 2: not JSON: "),
-        (b'[{"key":"a","value":"1"}', "line 1: not JSON: ',' or ']' is missing before the end of the file"),
+        (b'[\n{"key":"a","value":"1"},\n]', "line 3: invalid JSON: trailing comma before ']'"),
+        (b'{"key":"a",\n"value":"1",}', "line 2: invalid JSON: "),
+        (b'[{"key":"a","value":"1"}', "line 1: invalid JSON: expected ',' or ']' before the end of the file"),
         (b'\n{"key":"a","value":"1', "the file ends in the middle of a record"),
-        (b'{"key":"a","value":1250}', "line 1: 'value' is not a string, but 1250: put it in quotes"),
+        (b'{"key":"a","value":1250}', "line 1: 'value' must be a string, not 1250: put it in quotes"),
         (b'[["a","1"]]', "line 1: not a JSON object"),
         (b"[" * 100_000, "nested too deeply"),
         (b'{"key":"a","value":"1"}\n7\n', "line 2: not a JSON object"),
         (b'{"key":"a","value":"\xff"}', "line 1: 'value': byte 0xff in "),
-        (b'{"key":"\\ud800","value":""}', "line 1: 'key': \\ud800 is half a character"),
+        (b'{"key":"\\ud800","value":""}', "line 1: 'key': \\ud800 is an unpaired surrogate"),
         (b'{"header":{},"responses":[]}', "line 1: unknown field 'responses'"),
         (b'{"header":{},"kvs":[{"key":"?"}]}', "line 1: 'key': '?' is not base64"),
         (b'[{"key":"a","flags":0,"value":"?"}]', "line 1: 'value': '?' is not base64"),
-        (b"\x1f\x8b\x08\x00", "line 1: the file is compressed: zcat FILE | ostraka load"),
+        (b"\x1f\x8b\x08\x00", "line 1: the file is compressed; use: zcat FILE | ostraka load"),
         (b"PK\x03\x04", "line 1: the file is a spreadsheet or an archive"),
         ("{}".encode("utf-16") + b"x", "line 1: "),
     ],

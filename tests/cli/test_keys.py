@@ -47,7 +47,7 @@ def test_put_takes_a_value_from_a_file_to_the_last_byte(ostraka: Runner, client:
 
 def test_of_a_value_that_no_node_takes_only_the_beginning_is_read(ostraka: Runner, client: FakeClient) -> None:
     outcome = ostraka("put", "k", "--file", "/dev/zero")
-    assert outcome.code == 2 and b"the value is longer than 8 MiB" in outcome.err
+    assert outcome.code == 2 and b"the value is larger than 8 MiB" in outcome.err
     assert client.calls == []
 
 
@@ -82,7 +82,7 @@ def test_a_value_may_begin_with_a_dash_behind_two(ostraka: Runner, client: FakeC
 def test_put_needs_one_value(ostraka: Runner, arguments: tuple[str, ...]) -> None:
     outcome = ostraka(*arguments)
     assert outcome.code == 2
-    assert b"give either a VALUE or --file" in outcome.err
+    assert b"specify either VALUE or --file" in outcome.err
 
 
 def test_get_may_ask_any_node(ostraka: Runner, client: FakeClient) -> None:

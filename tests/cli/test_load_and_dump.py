@@ -47,7 +47,7 @@ def test_a_canonical_file_comes_back_bit_for_bit(ostraka: Runner, client: FakeCl
     source.write_bytes(records(2500) + encode_record("ü".encode(), b'"\n') + encode_record(b"\xff", b""))
     loaded = ostraka("load", str(source))
     assert loaded.code == 0
-    assert re.fullmatch(r"2,502 records in \d+\.\d s \([\d,]+ a second\)\n", loaded.out.decode())
+    assert re.fullmatch(r"2,502 records in \d+\.\d s \([\d,]+ per second\)\n", loaded.out.decode())
     assert len(client.rows) == 2502
     dumped = ostraka("dump", str(copy))
     assert (dumped.code, dumped.err) == (0, b"2,502 records\n")
@@ -105,7 +105,7 @@ def test_a_malformed_line_is_named_and_the_lines_before_it_are_loaded(
     file.write_bytes(records(5) + b'{"key":"k"}' + end)
     outcome = ostraka("load", str(file))
     assert outcome.code == 2
-    assert b"line 6: exactly one of 'value' and 'value_base64' is needed; the records before it are loaded" in (
+    assert b"line 6: exactly one of 'value' and 'value_base64' is required; the preceding records were loaded" in (
         outcome.err
     )
     assert outcome.out.startswith(b"5 records")

@@ -127,11 +127,11 @@ def test_compact_says_what_can_still_be_read(ostraka: Runner, client: FakeClient
 def test_a_position_stands_for_the_revisions_of_all_shards(ostraka: Runner, client: FakeClient) -> None:
     text = ostraka("position").out.decode().strip()
     assert json.loads(ostraka("position", "--json").out) == {"position": text, "revisions": [1]}
-    assert ostraka("compact", text).out == b"compacted: what was before this position is given up\n"
+    assert ostraka("compact", text).out == b"compacted: the history before this position was discarded\n"
     assert json.loads(ostraka("compact", f" {text} ", "--json").out) == {"compact_position": text}
     assert ("compact", Position.parse(text)) in client.calls
     assert ostraka("compact", text[:-2]).code == Exit.USAGE
-    assert b"neither a number nor a position" in ostraka("compact", "").err
+    assert b"neither a revision number nor a position" in ostraka("compact", "").err
     ostraka("get", "k", "--revision", text)
     assert client.calls[-2][-1] == {"revision": Position.parse(text)}
 

@@ -120,12 +120,12 @@ def test_by_hand_each_paragraph_is_asked_for_and_a_bad_line_once_more(
     assert outcome.out.startswith(b"succeeded, revision 2\n")
     asked = outcome.err.decode().splitlines()
     assert asked == [
-        "compares; an empty line ends them:",
+        "Enter the compares (finish with an empty line):",
         '  absent needs a key in parentheses: absent("key")',
-        "operations if they all hold; an empty line ends them:",
-        "  write put KEY VALUE [--prev], with quotes around a text that has blanks, and no empty key",
-        "operations otherwise; an empty line ends them:",
-        "not every line was understood. Do the transaction without those? [y/N]",
+        "Enter the operations to run if all compares are true (finish with an empty line):",
+        "  expected put KEY VALUE [--prev]; quote arguments that contain spaces, and do not use an empty key",
+        "Enter the operations to run otherwise (finish with an empty line):",
+        "Some lines were invalid. Run the transaction without them? [y/N]",
     ]
 
 
@@ -136,7 +136,7 @@ def test_a_pasted_text_with_a_bad_compare_is_not_done_without_it(
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(Terminal(pasted)))
     outcome = ostraka("txn")
     assert (outcome.code, client.calls) == (Exit.USAGE, [])
-    assert outcome.err.endswith(b"nothing was done\n")
+    assert outcome.err.endswith(b"nothing was changed\n")
 
 
 @pytest.mark.parametrize(
@@ -170,23 +170,23 @@ ABOVE = "write `then:` or `otherwise:` on a line above it"
 @pytest.mark.parametrize(
     ("text", "line", "says"),
     [
-        ("absent(a)\n\n\nput a 1\n", 4, f"Empty lines alone do not tell: {ABOVE}\n  put a 1"),
-        ("absent(a)\n\n# then: take it\n\nput a 1\n", 5, f"Empty lines alone do not tell: {ABOVE}"),
-        ("\n\nput a 1\n", 3, "Empty lines alone do not tell"),
-        ("absent(a)\n\n\n\nput a 1\n", 5, f"If there are more empty lines, {ABOVE}"),
-        ("absent(a)\n\nput a 1\n\n\nput b 1\n", 6, "the transaction has ended"),
-        ("absent(a)\n\nthen:\nput a 1\n\nput b 1\n", 6, "Empty lines alone do not tell"),
-        ("absent(a)\n\n# otherwise\nget a\n", 4, "the comment above calls this list another one than it is"),
-        ("absent(a)\n\nput a 1\n# else:\nget a\n", 5, "the comment above calls this list another one"),
-        ("absent(a)\n\nput a 1\n\nthen:\nput b 1\n", 5, "'then:' comes too late"),
-        ("otherwise:\nget a\nthen:\nput a 1\n", 3, "'then:' comes too late"),
-        ("absent(a)\nput a 1\n", 2, "An empty line ends the compares"),
-        ("absent(“a”)\n\nput a 1\n", 1, "“a” has typographic quotes, which would be part of the text"),
+        ("absent(a)\n\n\nput a 1\n", 4, f"when the compares succeed or when they fail: {ABOVE}\n  put a 1"),
+        ("absent(a)\n\n# then: take it\n\nput a 1\n", 5, f"when the compares succeed or when they fail: {ABOVE}"),
+        ("\n\nput a 1\n", 3, "when the compares succeed or when they fail"),
+        ("absent(a)\n\n\n\nput a 1\n", 5, f"Remove the extra empty lines, or {ABOVE}"),
+        ("absent(a)\n\nput a 1\n\n\nput b 1\n", 6, "unexpected operation after the end of the transaction"),
+        ("absent(a)\n\nthen:\nput a 1\n\nput b 1\n", 6, "when the compares succeed or when they fail"),
+        ("absent(a)\n\n# otherwise\nget a\n", 4, "the comment above names a different list, but this line is among"),
+        ("absent(a)\n\nput a 1\n# else:\nget a\n", 5, "the comment above names a different list"),
+        ("absent(a)\n\nput a 1\n\nthen:\nput b 1\n", 5, "'then:' is repeated or out of order"),
+        ("otherwise:\nget a\nthen:\nput a 1\n", 3, "'then:' is repeated or out of order"),
+        ("absent(a)\nput a 1\n", 2, "To start the operations, add an empty line first"),
+        ("absent(“a”)\n\nput a 1\n", 1, "“a” has typographic quotes, which would become part of the text"),
         ("value(a) = “x y”\n\nput a 1\n", 1, "“x has typographic quotes"),
         ("absent(a)\n\nput a »1«\n", 3, "»1« has typographic quotes"),
         ("absent(`a`)\n\nput a 1\n", 1, "`a` has typographic quotes"),
-        ('absent("a\u200b")\n\nput a 1\n', 1, "a character that nobody sees, U+200B"),
-        ("\nrange \u2013prefix a/\n", 2, "begins with a typographic dash: write --prefix"),
+        ('absent("a\u200b")\n\nput a 1\n', 1, "the invisible character U+200B"),
+        ("\nrange \u2013prefix a/\n", 2, "starts with a typographic dash: write --prefix"),
     ],
 )
 def test_what_might_do_the_opposite_is_refused_with_line_text_and_remedy(
@@ -212,16 +212,16 @@ def test_typographic_marks_inside_a_word_or_straight_quotes_are_text() -> None:
 def test_a_list_that_can_never_be_done_is_pointed_out(ostraka: Runner, tmp_path: Path) -> None:
     outcome = written(ostraka, tmp_path, "\nput a 1\n\nput b 1\n")
     assert outcome.code == 0
-    assert b"what stands under `otherwise` is never done" in outcome.err
+    assert b"the `otherwise` operations will never run" in outcome.err
 
 
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("put a 1\n", 'line 1: \'put\' begins no compare: write value("a") = "1"'),
-        ("absent(a)\n\nput a\n", "line 3: write put KEY VALUE [--prev]"),
-        ("# a\n\nput a 1\n\n\nput b 2\n", "line 6: the transaction has ended"),
-        ('\nput a "1\n', "line 2: cannot read on at '\"1': is a quote missing?"),
+        ("put a 1\n", 'line 1: expected a compare, not \'put\'. Examples: value("a") = "1"'),
+        ("absent(a)\n\nput a\n", "line 3: expected put KEY VALUE [--prev]"),
+        ("# a\n\nput a 1\n\n\nput b 2\n", "line 6: unexpected operation after the end of the transaction"),
+        ('\nput a "1\n', "line 2: syntax error at '\"1': check for a missing quote"),
     ],
 )
 def test_a_bad_line_is_named_and_nothing_is_sent(
@@ -270,23 +270,23 @@ def test_compares(
 @pytest.mark.parametrize(
     ("line", "says"),
     [
-        ("values(a) = 1", "begins no compare"),
-        ("= 1", "begins no compare"),
+        ("values(a) = 1", "expected a compare"),
+        ("= 1", "expected a compare"),
         ("value = 1", "needs a key in parentheses"),
-        ("value() = 1", 'write value("key")'),
-        ('value("") = 1', "no empty text"),
-        ("value(a, b, c) = 1", 'write value("key")'),
-        ('value(suffix="a") = 1', 'write value("key")'),
+        ("value() = 1", 'expected value("key")'),
+        ('value("") = 1', "non-empty arguments"),
+        ("value(a, b, c) = 1", 'expected value("key")'),
+        ('value(suffix="a") = 1', 'expected value("key")'),
         ("value(a)", "after the parenthesis"),
         ("value(a) =", "after the parenthesis"),
         ("value(a) = 1 2", "after the parenthesis"),
         ("value(a) = =", "after the parenthesis"),
-        ("version(a) = x", "a whole number from 0, not 'x'"),
-        ("version(a) = 18446744073709551616", "a whole number from 0"),
+        ("version(a) = x", "a non-negative integer, not 'x'"),
+        ("version(a) = 18446744073709551616", "a non-negative integer"),
         ("version(a) >= 1", "after the parenthesis"),
-        ("absent(a) = 1", "compared with nothing"),
-        ('value("a = 1', "is a quote missing"),
-        ('value("\\q") = 1', "\\q is no escape"),
+        ("absent(a) = 1", "takes no operator or operand"),
+        ('value("a = 1', "check for a missing quote"),
+        ('value("\\q") = 1', "unknown escape \\q"),
     ],
 )
 def test_bad_compares(line: str, says: str) -> None:
@@ -298,21 +298,21 @@ def test_bad_compares(line: str, says: str) -> None:
 @pytest.mark.parametrize(
     ("line", "says"),
     [
-        ("putt a 1", "'putt' is no operation: there are put, get, del, range"),
-        ("put a 1 2", "write put KEY VALUE"),
-        ('put "" 1', "no empty key"),
-        ("put a -5", "-5 is no option here: write put KEY VALUE [--prev], or quote it"),
-        ("put a 1 --keys-only", "--keys-only is no option here"),
-        ("get a --revision", "--revision needs something behind it"),
-        ("get a --revision 0", "no whole number from 1"),
+        ("putt a 1", "unknown operation 'putt': use one of put, get, del, range"),
+        ("put a 1 2", "expected put KEY VALUE"),
+        ('put "" 1', "do not use an empty key"),
+        ("put a -5", "unknown option -5: expected put KEY VALUE [--prev]. If it is a key or value, quote it"),
+        ("put a 1 --keys-only", "unknown option --keys-only"),
+        ("get a --revision", "--revision requires a value"),
+        ("get a --revision 0", "expected a positive integer"),
         ("del", "either a KEY or --prefix"),
         ("del a --prefix b", "either a KEY or --prefix"),
         ("del --range-end b", "either a KEY or --prefix"),
         ('del --prefix ""', "must not be empty"),
-        ("range a --prefix b", "either START and END or --prefix"),
-        ("range --count --limit 1", "leave out the other options"),
-        ("range --sort-by size", "not by 'size'"),
-        ('get "a"b', "is a quote missing"),
+        ("range a --prefix b", "cannot combine --prefix with START or END"),
+        ("range --count --limit 1", "only with --prefix and --revision"),
+        ("range --sort-by size", "mod or value, not 'size'"),
+        ('get "a"b', "check for a missing quote"),
     ],
 )
 def test_bad_operations(line: str, says: str) -> None:

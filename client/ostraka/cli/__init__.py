@@ -1,4 +1,4 @@
-"""The command line `ostraka`. It needs the extra `cli`; `serve` and `dev` need the extra `server` too."""
+"""The `ostraka` command. It requires the `cli` extra; `serve`, `dev` and `certs` also require the `server` extra."""
 
 from __future__ import annotations
 
@@ -10,23 +10,23 @@ from ostraka.cli.extras import FOR_CLIENTS, FOR_NODES, missing
 
 
 def main() -> None:
-    """Runs the command given on the command line and exits with its code (see `exits.py`)."""
+    """Run the command given on the command line, and exit with its exit code (see `exits.py`)."""
     _open_standard_streams()
     if missing(FOR_CLIENTS):
-        # Whoever wants a node is told at once of all that it needs.
+        # For commands that run nodes, report all missing packages in one message.
         needed = FOR_NODES if sys.argv[1:2] in (["serve"], ["dev"]) else FOR_CLIENTS
         print(f"Error: {missing(needed)}", file=sys.stderr)
         sys.exit(Exit.NOT_INSTALLED)
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # what it says of handshakes, errors of ours say in words
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # Our own errors explain failed handshakes.
     from ostraka.cli.app import run
 
     sys.exit(run())
 
 
 def _open_standard_streams() -> None:
-    """Where some are closed, as `>&-` and some daemons leave them, nothing is read and output is dropped.
+    """Open /dev/null for each standard stream that is closed, as after `>&-` or under some daemons.
 
-    Else the next file or connection would take the number, and receive what is printed.
+    Otherwise the next file or socket to be opened would get that descriptor and receive the command's output.
     """
     while (descriptor := os.open(os.devnull, os.O_RDWR)) < 3:
         pass

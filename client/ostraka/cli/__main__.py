@@ -1,4 +1,4 @@
-"""`python -m ostraka.cli` is `ostraka`."""
+"""Makes `python -m ostraka.cli` equivalent to `ostraka`."""
 
 from __future__ import annotations
 

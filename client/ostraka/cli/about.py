@@ -1,4 +1,4 @@
-"""`version` and `completion`: the command itself."""
+"""The `version` and `completion` commands."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from ostraka.cli.session import Session, global_options
 @global_options
 @click.pass_obj
 def version(session: Session) -> None:
-    """Print the version of this command.
+    """Print the version of the command-line tool.
 
-    `ostraka status` shows the version of each node.
+    To see the version of each node, run `ostraka status`.
 
     \b
     Example:
@@ -31,7 +31,7 @@ def version(session: Session) -> None:
 @click.command()
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def completion(shell: str) -> None:
-    """Print a script that completes commands in SHELL.
+    """Print the tab-completion script for SHELL.
 
     \b
     Examples:

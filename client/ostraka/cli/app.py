@@ -1,4 +1,4 @@
-"""The group `ostraka`: its commands, imported when they are named, and its exit code."""
+"""The top-level `ostraka` command, which loads its subcommands lazily and turns errors into exit codes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from ostraka.cli.exits import MEANINGS, Exit
 from ostraka.cli.session import Failure, Session, global_options
 from ostraka.parsing.text import TYPOGRAPHIC_DASHES, TYPOGRAPHIC_QUOTES
 
-# Where each command stands, in the order of --help. A module is imported when its command is named.
+# The location of each command, in the order of --help. A module is imported only when its command is needed.
 COMMANDS = {
     "serve": "ostraka.cli.serve:serve",
     "dev": "ostraka.cli.dev:dev",
@@ -59,13 +59,13 @@ SYNONYMS = {
     "list": "range",
     "scan": "range",
 }
-"""What people try first, and what it is called here."""
+"""Maps names that users commonly try to the command to suggest instead."""
 
 EPILOG = "\b\nExit codes:\n" + "\n".join(f"  {code:>3}  {meaning}" for code, meaning in MEANINGS.items())
 
 
 class Commands(click.Group):
-    """A group that knows its commands by name only."""
+    """A command group that imports each subcommand on first use."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
@@ -95,22 +95,29 @@ class Commands(click.Group):
             code = super().invoke(ctx)
             sys.stdout.flush()
         except BrokenPipeError:
-            # The interpreter flushes once more at exit, which must not fail loudly again.
+            # The interpreter flushes standard output again at exit. Redirect it so that this prints no error.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
             return Exit.BROKEN_PIPE
         return code if isinstance(code, int) else Exit.OK
 
 
 def _check_pasted(ctx: click.Context, command: click.Command, arguments: Sequence[str]) -> None:
-    """Refuse options whose dashes a word processor has replaced: they would be keys. Point out such quotes."""
+    """Reject options with typographic dashes, which would be taken as keys, and warn about typographic quotes."""
     options = {option for parameter in command.params for option in parameter.opts}
     for argument in takewhile(lambda argument: argument != "--", arguments):
         option = "--" + argument.lstrip(TYPOGRAPHIC_DASHES + "-").partition("=")[0]
         if argument.startswith(tuple(TYPOGRAPHIC_DASHES)) and option in options:
-            ctx.fail(f"{argument} begins with a typographic dash: write {option}, or put -- before it if it is a text")
+            ctx.fail(
+                f"{argument} starts with a typographic dash: write {option}, or put -- before it to use it as a "
+                "key or value"
+            )
         if argument.startswith(tuple(TYPOGRAPHIC_QUOTES)) and sys.stderr.isatty():
             click.echo(
-                f"Note: the typographic quotes of {argument} are part of the text; shells know \" and '", err=True
+                (
+                    f"Note: the typographic quotes in {argument} are treated as part of the text; to quote an "
+                    "argument, use \" or '"
+                ),
+                err=True,
             )
 
 
@@ -121,24 +128,24 @@ def ostraka() -> None:
     """Ostraka, a strongly consistent, replicated key-value store.
 
     \b
-    A cluster of three nodes on this machine, and a first key:
+    Start a local three-node cluster, then write and read a key in another terminal:
       ostraka dev
       ostraka put greeting hello
       ostraka get greeting
     \b
-    Another cluster, and output for programs:
+    Connect to another cluster, or print JSON for scripts:
       ostraka --endpoints db1:7401,db2:7401 status
       ostraka range --prefix user/ --json | jq .value
 
-    Keys and values are bytes: arguments are taken as they come, and JSON shows what is not UTF-8 in base64. Every
-    command explains itself: ostraka COMMAND --help.
+    Keys and values are byte strings, and arguments are used unchanged. In JSON output, data that is not valid UTF-8 is
+    encoded in base64. Run `ostraka COMMAND --help` for help on a command.
     """
 
 
 def run(arguments: Sequence[str] | None = None, session: Session | None = None) -> int:
-    """Runs a command (by default the process's own arguments) and returns the exit code. Never raises."""
+    """Run a command, by default the one in `sys.argv`, and return its exit code. Errors are printed, not raised."""
     try:
-        # Not standalone: click would use 1 for Ctrl-C and others, and 1 says here that a key is absent.
+        # In standalone mode click exits with 1 after Ctrl-C and some errors, but 1 is reserved for "not found".
         code = ostraka.main(arguments, prog_name="ostraka", standalone_mode=False, obj=session or Session())
         return int(code)
     except click.ClickException as error:
@@ -146,7 +153,7 @@ def run(arguments: Sequence[str] | None = None, session: Session | None = None) 
         return error.code if isinstance(error, Failure) else Exit.USAGE
     except click.Abort:
         return Exit.INTERRUPTED
-    except OSError as error:  # of a file: the SDK turns those of the network into its own
+    except OSError as error:  # A file error. The SDK converts network errors into its own exceptions.
         click.echo(f"Error: {error}", err=True)
         return Exit.USAGE
     except Exception:

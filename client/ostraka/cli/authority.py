@@ -1,4 +1,4 @@
-"""Authorities that sign certificates, for clusters that have none of their own."""
+"""A minimal certificate authority (CA) for clusters that have no CA of their own."""
 
 from __future__ import annotations
 
@@ -25,20 +25,22 @@ from ostraka.cli.output_file import replacing
 
 AUTHORITY_DAYS: Final = 3650
 CLOCKS_APART: Final = timedelta(hours=1)
-"""A certificate holds from so long ago on, for machines whose clocks are behind."""
+"""Certificates are backdated by this much, so that machines whose clocks are behind accept them."""
 
 
 @dataclass(frozen=True, slots=True)
 class Authority:
-    """A certificate and its key, which sign others."""
+    """A CA certificate and its private key, used to sign other certificates."""
 
     certificate: x509.Certificate
     key: ec.EllipticCurvePrivateKey
 
     @classmethod
     def in_files(cls, crt: Path, key: Path, name: str) -> Authority:
-        """The one that these files hold; a new one, written to them, where there are none. Raises OSError, and
-        ValueError for files that hold something else."""
+        """Load the CA from `crt` and `key`. If neither file exists, create a CA and write it to them.
+
+        Raises OSError if a file cannot be read or written, and ValueError if the files do not contain a usable CA.
+        """
         if not crt.exists() and not key.exists():
             made = cls._made(name)
             _write_pair(crt, key, made.certificate, made.key)
@@ -47,11 +49,18 @@ class Authority:
             private = load_pem_private_key(key.read_bytes(), None)
             certificate = x509.load_pem_x509_certificate(crt.read_bytes())
         except (ValueError, TypeError) as error:
-            raise ValueError(f"{crt} and {key} are no authority of `ostraka certs` ({error})") from error
+            raise ValueError(
+                f"{crt} and {key} are not a CA created by `ostraka certs` ({error}); use another directory"
+            ) from error
         if private.public_key() != certificate.public_key():
-            raise ValueError(f"{key} is not the key of {crt}")
+            raise ValueError(
+                f"{key} does not match the certificate {crt}; restore the matching key or use another directory"
+            )
         if not isinstance(private, ec.EllipticCurvePrivateKey):
-            raise ValueError(f"{crt} and {key} are no authority of `ostraka certs`: it signs with ECDSA alone")
+            raise ValueError(
+                f"{crt} and {key} are not a CA created by `ostraka certs`, which supports only ECDSA keys; use "
+                "another directory"
+            )
         return cls(certificate, private)
 
     @classmethod
@@ -64,17 +73,22 @@ class Authority:
         return cls(builder.sign(key, hashes.SHA256()), key)
 
     def check_own(self, crt: Path, key: Path) -> None:
-        """Raises ValueError where these files hold something that this authority has not signed."""
+        """Raise ValueError if the files exist and the certificate was not signed by this CA."""
         if not crt.exists() and not key.exists():
             return
         try:
             x509.load_pem_x509_certificate(crt.read_bytes()).verify_directly_issued_by(self.certificate)
         except (OSError, ValueError, TypeError, InvalidSignature) as error:
-            raise ValueError(f"{crt} and {key} are not of this authority: move them, or take another name") from error
+            raise ValueError(
+                f"{crt} and {key} were not issued by the CA in this directory; move them or choose another name"
+            ) from error
 
     def sign(self, crt: Path, key_file: Path, name: str, hosts: Sequence[str], days: float) -> datetime:
-        """Write a new key and its certificate, for a node where there are `hosts`, else for a client; when it expires.
-        Raises OSError."""
+        """Write a new private key and a certificate for it, and return the certificate's expiry time.
+
+        The certificate is for a node if `hosts` is not empty, and for a client otherwise. Raises OSError if a file
+        cannot be written.
+        """
         key = ec.generate_private_key(ec.SECP256R1())
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         builder = _builder(subject, self.certificate.subject, key, days, self.certificate.not_valid_after_utc)
@@ -95,7 +109,7 @@ class Authority:
 def _builder(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, days: float, until: datetime
 ) -> x509.CertificateBuilder:
-    """`until`: it is valid no longer than what signs it."""
+    """Start a certificate that is valid for `days`, but not beyond `until`, the expiry time of its issuer."""
     now = datetime.now(UTC)
     return (
         x509.CertificateBuilder()
@@ -131,7 +145,7 @@ def _name(host: str) -> x509.GeneralName:
 
 
 def _write_pair(crt: Path, key_file: Path, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> None:
-    """Each replaced as a whole. Nodes that use them go on with the old pair until both are there."""
+    """Replace each file atomically. Running nodes keep using the old pair until both new files are in place."""
     with replacing(key_file, mode=0o600) as out:
         out.write(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
     with replacing(crt, mode=0o644) as out:

@@ -1,4 +1,4 @@
-"""`balance`: how reads are spread over the nodes, live."""
+"""The `balance` command, which shows how the client-side load balancer distributes reads."""
 
 from __future__ import annotations
 
@@ -24,27 +24,32 @@ if TYPE_CHECKING:
 POLICIES = ("round_robin", "random", "weighted", "least_loaded")
 HEADS = ("ENDPOINT", "NODE", "STATE", "READS/S", "SHARE", "LATENCY", "LOAD", "EJECTED", "WHY")
 KEY = b"\0"
-"""That is read. It need not be there."""
+"""The key that the command reads. It does not need to exist."""
 SHOWN_EVERY_S = 1.0
 
 
 @click.command()
-@click.option("--balancer", type=click.Choice(POLICIES), default="weighted", show_default=True, help="Spread them so.")
-@click.option("--rate", type=click.IntRange(1, 10_000), default=50, show_default=True, help="Reads a second.")
+@click.option(
+    "--balancer", type=click.Choice(POLICIES), default="weighted", show_default=True, help="Load-balancing policy."
+)
+@click.option("--rate", type=click.IntRange(1, 10_000), default=50, show_default=True, help="Reads to send per second.")
 @click.option(
     "--seconds",
     type=Seconds(min=0, min_open=True),
     metavar="SECONDS",
-    help="Stop after so long. [default: never on a terminal, else after 3 seconds]",
+    help="Stop after this duration. [default: run until interrupted on a terminal; 3 seconds otherwise or with --json]",
 )
-@click.option("--zone", default="", help="Where this client is: of nodes that are alike, those there are preferred.")
+@click.option(
+    "--zone", default="", help="Zone of this client. Among otherwise equal nodes, those in this zone are preferred."
+)
 @global_options
 @click.pass_obj
 def balance(session: Session, balancer: str, rate: int, seconds: float | None, zone: str) -> None:
-    """Show how reads are spread over the nodes.
+    """Show how reads are balanced across the nodes.
 
-    It makes small reads of its own, as a program with this balancer would, and shows each second where they went: how
-    long each node takes, how busy it says it is (100 % is full), and which one is left out, and why.
+    The command sends small reads, as an application with the chosen policy would, and shows which nodes served them.
+    For each node it shows the latency, the load that the node reports (100 % is full capacity), and whether and why the
+    balancer ejected it. On a terminal, the table is refreshed every second.
 
     \b
     Examples:
@@ -56,7 +61,7 @@ def balance(session: Session, balancer: str, rate: int, seconds: float | None, z
     lasts = seconds if seconds is not None else math.inf if is_live else 3.0
 
     async def work(client: Client) -> None:
-        await client.get(KEY)  # which fails with the cause where the cluster cannot be reached
+        await client.get(KEY)  # Fail early, with the cause, if the cluster is unreachable.
         reading = asyncio.create_task(_read(client, rate))
         clock, began, counted = BootClock(), BootClock().now(), _picks(client)
         try:
@@ -77,7 +82,7 @@ def balance(session: Session, balancer: str, rate: int, seconds: float | None, z
 
 
 async def _read(client: Client, rate: int) -> None:
-    """So many reads a second, whatever becomes of them."""
+    """Start `rate` reads per second, regardless of whether earlier reads have finished or failed."""
     clock, reads = BootClock(), set[asyncio.Task[None]]()
 
     async def read() -> None:

@@ -1,4 +1,4 @@
-"""`certs`: certificates for a cluster that has no authority of its own."""
+"""The `certs` command, which creates TLS certificates for a cluster that has no CA of its own."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from ostraka.cli.session import Failure
 from ostraka.parsing.addresses import several
 
 LOCAL = ("localhost", "127.0.0.1", "::1")
-"""Names of every node to itself."""
+"""Loopback names, which are included in every node certificate."""
 
 DAYS = 365
 
@@ -26,14 +26,14 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 
 class Wanted(NamedTuple):
-    """Whom a certificate is for."""
+    """The subject of a requested certificate: its name and, for a node, its host names and IP addresses."""
 
     name: str
     hosts: tuple[str, ...] = ()
 
 
 class NamedHosts(click.ParamType[Wanted]):
-    """`n1=db1.example,10.0.0.1`"""
+    """Parses a name with optional hosts, such as `n1=db1.example,10.0.0.1`."""
 
     name = "name"
 
@@ -42,7 +42,14 @@ class NamedHosts(click.ParamType[Wanted]):
             return value
         name, _, hosts = str(value).partition("=")
         if not _NAME.fullmatch(name.strip()):
-            self.fail(f"{name!r} is not a name: 1 to 63 of A-Z a-z 0-9 . _ -, first a letter or digit", param, ctx)
+            self.fail(
+                (
+                    f"{name!r} is not a valid name: use 1 to 63 characters from A-Z a-z 0-9 . _ -, starting with a "
+                    "letter or digit"
+                ),
+                param,
+                ctx,
+            )
         for host in several(hosts):
             if not _is_host(host):
                 self.fail(f"{host!r} is neither a host name nor an IP address", param, ctx)
@@ -65,39 +72,54 @@ def _is_host(text: str) -> bool:
     type=NamedHosts(),
     metavar="NAME=HOST,...",
     multiple=True,
-    help="For this node, as clients reach it.",
+    help=(
+        "Create a certificate for node NAME, valid for the host names or IP addresses that clients connect to. "
+        "May be repeated."
+    ),
 )
-@click.option("--client", "clients", type=NamedHosts(), metavar="NAME", multiple=True, help="For this client.")
 @click.option(
-    "--days", metavar="DAYS", type=click.IntRange(1, 3650), default=DAYS, show_default=True, help="How long they hold."
+    "--client",
+    "clients",
+    type=NamedHosts(),
+    metavar="NAME",
+    multiple=True,
+    help="Create a certificate for client NAME. May be repeated.",
 )
-@click.option("--json", is_flag=True, help="Print JSON, for programs.")
+@click.option(
+    "--days",
+    metavar="DAYS",
+    type=click.IntRange(1, 3650),
+    default=DAYS,
+    show_default=True,
+    help="Validity period of the certificates, in days.",
+)
+@click.option("--json", is_flag=True, help="Print the result as JSON.")
 def certs(directory: Path, nodes: tuple[Wanted, ...], clients: tuple[Wanted, ...], days: int, json: bool) -> None:
-    """Make certificates in DIRECTORY, and what signs them.
+    """Create TLS certificates and their CAs in DIRECTORY.
 
-    For development, and for clusters of people who run no authority. ca.crt signs the certificates of nodes, and
-    client-ca.crt those of clients; each is made with the first that it signs. Their keys sign whatever you like: keep
-    ca.key and client-ca.key away from the nodes.
+    Use this command for development, or if you do not operate a certificate authority (CA). The CA in ca.crt signs node
+    certificates, and the CA in client-ca.crt signs client certificates. Each CA is created when it is first needed.
+    Anyone who has ca.key or client-ca.key can issue certificates, so do not copy these files to the nodes.
 
-    Run it again with the same arguments for new certificates, before the old ones expire. Nodes and clients take them
-    up without a restart, once the files are in place.
+    To renew certificates, run the command again with the same arguments before they expire. Nodes and clients reload
+    the certificates without a restart once the new files are in place.
 
     \b
     Examples:
       ostraka certs certs --node n1=db1 --node n2=db2 --node n3=db3
       ostraka certs certs --client shop
     \b
-    A node then has, in its configuration:
+    Then add this to the configuration of node n1:
       [tls]
       ca = "ca.crt"
       cert = "n1.crt"
       key = "n1.key"
-      client_ca = "client-ca.crt"  # where clients need a certificate
+      client_ca = "client-ca.crt"  # only to require client certificates
     """
     if problem := missing(FOR_NODES):
         raise Failure(problem, Exit.NOT_INSTALLED)
     if not nodes and not clients:
-        raise click.UsageError("name nodes with --node, or clients with --client")
+        raise click.UsageError("specify at least one --node or --client")
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         made = make(directory, nodes, clients, days)
@@ -114,11 +136,14 @@ def certs(directory: Path, nodes: tuple[Wanted, ...], clients: tuple[Wanted, ...
 def make(
     directory: Path, nodes: Sequence[Wanted], clients: Sequence[Wanted] = (), days: float = DAYS
 ) -> list[tuple[Path, str, datetime]]:
-    """Each certificate's file, whom it is for, and when it expires. Raises OSError, and ValueError for a directory that
-    holds other files of these names."""
+    """Create the certificates, and return the file, subject name and expiry time of each.
+
+    Raises OSError if a file cannot be written. Raises ValueError if a name is repeated or reserved, or if the directory
+    contains unrelated files with the same names.
+    """
     names = [name for name, _ in (*nodes, *clients)]
     if twice := [name for name in names if names.count(name) > 1]:
-        raise ValueError(f"{twice[0]} is named twice: each certificate has files of its own")
+        raise ValueError(f"{twice[0]} is specified twice; each node and client needs a unique name")
     made = []
     from ostraka.cli.authority import Authority
 
@@ -128,7 +153,7 @@ def make(
         signing = Authority.in_files(directory / f"{authority}.crt", directory / f"{authority}.key", subject)
         for name, hosts in wanted:
             if name in ("ca", "client-ca"):
-                raise ValueError(f"{name} is the name of an authority here: choose another one")
+                raise ValueError(f"the name {name} is reserved for a CA; choose another name")
             crt, key = directory / f"{name}.crt", directory / f"{name}.key"
             signing.check_own(crt, key)
             local = LOCAL if wanted is nodes else ()

@@ -1,4 +1,4 @@
-"""`compact`: gives up old history."""
+"""The `compact` command, which discards old revisions."""
 
 from __future__ import annotations
 
@@ -19,12 +19,13 @@ if TYPE_CHECKING:
 @global_options
 @click.pass_obj
 def compact(session: Session, revision: int | Position) -> None:
-    """Give up the history before REVISION.
+    """Discard the history before REVISION.
 
-    REVISION itself and what came later can still be read with --revision; keys as they are now are never touched.
-    Servers do this by themselves, for what is older than they are told to keep: by hand it frees space sooner. It is
-    refused (exit code 4) for a revision that was given up already or was not made yet. Where there are several shards,
-    REVISION is a position, which `ostraka position` prints.
+    REVISION and later revisions remain readable with --revision. Current values are never affected. Nodes automatically
+    compact history that is older than their retention setting; run this command to free space sooner.
+
+    The command fails with exit code 4 if REVISION has already been compacted or does not exist yet. In a cluster with
+    several shards, pass a position from `ostraka position` as REVISION.
 
     \b
     Examples:
@@ -37,7 +38,7 @@ def compact(session: Session, revision: int | Position) -> None:
         if session.json:
             write_json({"compact_position": str(revision)})
         else:
-            write(b"compacted: what was before this position is given up\n")
+            write(b"compacted: the history before this position was discarded\n")
     elif session.json:
         write_json({"compact_revision": revision})
     else:

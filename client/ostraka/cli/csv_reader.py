@@ -1,4 +1,4 @@
-"""Records of a table in CSV, as spreadsheets save it: `key` and `value` are columns that a header names."""
+"""Reads records from CSV files, as exported by spreadsheets. A header row names the `key` and `value` columns."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ from ostraka.cli.records import FIELDS, TOLD_FIELDS, BadFile
 
 DELIMITERS = ",;\t|"
 FIELD_CHARACTERS_MAX = 8 * 1024 * 1024
-"""Of a key or value. A message to a node has 8 MiB at most."""
-LINES_ABOVE_MAX = 10  # above the header, such as a title
+"""The maximum length of a key or value. A message to a node is limited to 8 MiB."""
+LINES_ABOVE_MAX = 10  # Lines allowed before the header, such as a title.
 LINE_CHARACTERS_MAX = 2 * FIELD_CHARACTERS_MAX + 1024
-"""A quote in a value is written twice."""
+"""Twice the field limit, because CSV doubles each quote in a value."""
 
 
 def csv_documents(text: TextIO, tell: Callable[[str], None]) -> Iterator[tuple[int, dict[str, object]]]:
-    """The line and the fields of each row, as a JSON record has them. Raises BadFile.
+    """Yield the line number and the fields of each row, in the form of a JSON record.
 
-    `tell` is called with a sentence for people about columns that are left out.
+    `tell` is called with a warning if columns are ignored. Raises BadFile if the input is malformed.
     """
     csv.field_size_limit(FIELD_CHARACTERS_MAX)
     lines = _Lines(text)
     header = _Header(lines)
     if header.others:
-        tell(f"left out, as only key and value are loaded: {', '.join(header.others)}")
+        tell(f"ignoring columns other than key and value: {', '.join(header.others)}")
     rows = csv.reader(lines, delimiter=header.delimiter, skipinitialspace=header.spaced, strict=True)
     while True:
         line = lines.count + 1
@@ -33,7 +33,8 @@ def csv_documents(text: TextIO, tell: Callable[[str], None]) -> Iterator[tuple[i
             cells = next(rows, None)
         except csv.Error as error:
             raise BadFile(
-                line, f"not CSV: {error}; a value with quotes in it stands in quotes, its own doubled"
+                line,
+                (f"invalid CSV: {error}; if a value contains quotes, enclose it in quotes and double the inner ones"),
             ) from None
         if cells is None:
             return
@@ -42,7 +43,7 @@ def csv_documents(text: TextIO, tell: Callable[[str], None]) -> Iterator[tuple[i
 
 
 class _Lines:
-    """The lines of a text, none too long. Counts them."""
+    """Iterates over the lines of a text, counting them and enforcing the maximum line length."""
 
     def __init__(self, text: TextIO) -> None:
         self._text = text
@@ -57,15 +58,18 @@ class _Lines:
             raise StopIteration
         self.count += 1
         if len(line) == LINE_CHARACTERS_MAX:
-            raise BadFile(self.count, f"longer than {LINE_CHARACTERS_MAX >> 20} MiB: no record can be so long")
+            raise BadFile(
+                self.count,
+                f"the line is longer than {LINE_CHARACTERS_MAX >> 20} MiB, which exceeds the maximum record size",
+            )
         return line.removeprefix("\ufeff")
 
 
 class _Header:
-    """Which column is what."""
+    """The header row, which determines the delimiter and the meaning of each column."""
 
     def __init__(self, lines: _Lines) -> None:
-        """Reads up to the header. Raises BadFile where there is none."""
+        """Consume lines up to and including the header. Raises BadFile if there is no header."""
         self.delimiter, self.spaced, self.others = DELIMITERS[0], False, list[str]()
         above: dict[int, str] = {}
         for line in filter(str.strip, lines):
@@ -83,39 +87,50 @@ class _Header:
                 break
         for number, text in above.items():
             raise BadFile(
-                number, f"{text[:40]!r} is neither JSON nor a header of CSV, which names the columns key and value"
+                number,
+                (
+                    f"{text[:40]!r} is neither JSON nor a CSV header; a CSV file needs a header with the columns "
+                    "key and value"
+                ),
             )
 
     def _check(self, line: int, above: Mapping[int, str]) -> None:
         for number, title in above.items():
             if sum(map(bool, _cells(title, self.delimiter))) > 1 and not title.startswith("sep="):
-                raise BadFile(number, f"{title[:40]!r} stands above the header, which is line {line}: remove it")
+                raise BadFile(number, f"{title[:40]!r} comes before the header on line {line}: remove it")
         for name in FIELDS:
             if self.names.count(name) > 1:
                 raise BadFile(line, f"two columns are named {name!r}: remove one")
 
     def document(self, line: int, cells: Sequence[str]) -> dict[str, object]:
-        """The fields of a row. Raises BadFile."""
+        """Return the key and value fields of a row. Raises BadFile if the row is malformed."""
         if list(map(_name, cells)) == self.names:
-            raise BadFile(line, "the header stands here again: remove it, or write a record of that name as JSON")
+            raise BadFile(line, "the header is repeated: remove this line, or use JSON if it is meant as a record")
         beyond = [
             cell for cell, name in zip(cells, [*self.names, *[""] * len(cells)], strict=False) if cell and not name
         ]
         if beyond:
             raise BadFile(
-                line, f"{beyond[0]!r} is in no column: put a value that has {self.delimiter!r} in it into quotes"
+                line,
+                (
+                    f"{beyond[0]!r} is not in a named column: if a value contains {self.delimiter!r}, enclose it "
+                    "in quotes"
+                ),
             )
         fields = {name: cell for name, cell in zip(self.names, cells, strict=False) if name in FIELDS}
         for plain, coded in (FIELDS[:2], FIELDS[2:]):
-            if plain in fields and coded in fields:  # of which each row fills one
+            if plain in fields and coded in fields:  # Each row fills only one of the two columns.
                 fields = {name: cell for name, cell in fields.items() if name != (plain if fields[coded] else coded)}
         if len(fields) < 2:
-            raise BadFile(line, f"{cells[0][:40]!r} stands alone: a row has a key and a value")
+            raise BadFile(
+                line,
+                f"the row that starts with {cells[0][:40]!r} has too few columns: each row needs a key and a value",
+            )
         return dict(fields)
 
 
 def _name(cell: str) -> str:
-    """A column's, as people spell it."""
+    """Normalize a column name, so that case and spacing do not matter."""
     return cell.strip().casefold().replace(" ", "_")
 
 

@@ -1,4 +1,4 @@
-"""`dev`: a cluster on this machine, as child processes of this one."""
+"""The `dev` command, which runs a local cluster as child processes."""
 
 from __future__ import annotations
 
@@ -28,29 +28,34 @@ CLUSTER = "dev"
 
 
 @click.command()
-@click.option("--nodes", type=click.IntRange(1, 9), default=3, show_default=True, help="How many nodes.")
+@click.option("--nodes", type=click.IntRange(1, 9), default=3, show_default=True, help="Number of nodes.")
 @click.option(
     "--data-dir",
     type=paths.Path("cluster.json", file_okay=False, path_type=Path),
     default="data",
     show_default=True,
-    help="Directory of the cluster; made where absent, gone on with where it holds one.",
+    help="Directory for the cluster's data. It is created if missing. An existing cluster in it is restarted.",
 )
 @click.option(
     "--base-port",
     type=click.IntRange(0, 63_000),
     default=7400,
     show_default=True,
-    help="Node i listens on this + i for clients, + 100 + i for replicas, + 2000 + i for HTTP. 0: on free ports.",
+    help=(
+        "Node i uses this port + i for clients, + 100 + i for replication, and + 2000 + i for HTTP. Use 0 to "
+        "choose free ports."
+    ),
 )
-@click.option("--split-at", metavar="KEY", multiple=True, help="Have a shard begin with this key. May be repeated.")
-@click.option("--tls", is_flag=True, help="With certificates that it makes in the data directory.")
+@click.option("--split-at", metavar="KEY", multiple=True, help="Start a shard at this key. May be repeated.")
+@click.option("--tls", is_flag=True, help="Enable TLS, with certificates generated in the data directory.")
 def dev(nodes: int, data_dir: Path, base_port: int, split_at: tuple[str, ...], tls: bool) -> int:
-    """Run a cluster on this machine, until Ctrl-C or SIGTERM.
+    """Run a local cluster for development.
 
-    The nodes n1, n2, ... are child processes. One that dies is started again within a second; all end with this
-    command. Each has a directory in the data directory, with its node.toml and node.log; cluster.json tells
-    addresses and process ids. Environment variables such as OSTRAKA_LOGGING_LEVEL reach the nodes.
+    The nodes n1, n2, ... run as child processes until you press Ctrl-C or send SIGTERM. A node that crashes is
+    restarted within a second. All nodes exit when this command exits.
+
+    Each node has a subdirectory of the data directory that contains its node.toml and node.log. The file cluster.json
+    lists the addresses and process IDs. Environment variables such as OSTRAKA_LOGGING_LEVEL are passed on to the nodes.
 
     \b
     Examples:
@@ -63,7 +68,7 @@ def dev(nodes: int, data_dir: Path, base_port: int, split_at: tuple[str, ...], t
     if problem := missing(FOR_NODES):
         raise Failure(problem, Exit.NOT_INSTALLED)
     if any(not key or key != os.fsencode(key).decode(errors="replace") for key in split_at):
-        raise click.UsageError("--split-at takes keys that are text; `ostraka split` takes any")
+        raise click.UsageError("--split-at requires a non-empty UTF-8 key; use `ostraka split` for binary keys")
     data_dir = data_dir.absolute()
     with _owned(data_dir):
         try:
@@ -72,7 +77,7 @@ def dev(nodes: int, data_dir: Path, base_port: int, split_at: tuple[str, ...], t
             raise click.UsageError(str(error)) from error
         if before not in (None, nodes):
             raise click.UsageError(
-                f"{data_dir} holds a cluster of {before} nodes: --nodes {before}, or another --data-dir"
+                f"{data_dir} contains a cluster of {before} nodes: use --nodes {before} or another --data-dir"
             )
         planned = plan(nodes, data_dir, base_port, data_dir / "certs" if tls else None)
         if busy := taken(planned):
@@ -83,7 +88,7 @@ def dev(nodes: int, data_dir: Path, base_port: int, split_at: tuple[str, ...], t
 def run_cluster(
     nodes: Sequence[Node], data_dir: Path, command: Callable[[Node], Sequence[str]], split_at: Sequence[str] = ()
 ) -> int:
-    """Writes the configurations, runs `command` for each node until told to stop, and returns the exit code."""
+    """Write the configuration files, run `command` for each node until stopped, and return the exit code."""
     for node in nodes:
         node.directory.mkdir(parents=True, exist_ok=True)
         node.config_file.write_text(node_toml(node, nodes, CLUSTER, split_at), "utf-8")
@@ -111,7 +116,7 @@ def run_cluster(
 
 
 def environment(environ: Mapping[str, str], nodes: Sequence[Node], split_at: Sequence[str] = ()) -> dict[str, str]:
-    """The environment of the nodes: ours, without the variables that would override what each node.toml says."""
+    """Return the nodes' environment: `environ` without the variables that would override node.toml."""
     tls = ("tls.cert", "tls.key", "tls.ca", "tls.client_ca", "tls.http_ca")
     names = ("members", *settings(nodes[0], CLUSTER), *(("split_at",) if split_at else ()), *tls)
     written = {variable_of(name) for name in names}
@@ -119,7 +124,7 @@ def environment(environ: Mapping[str, str], nodes: Sequence[Node], split_at: Seq
 
 
 def banner(endpoints: Sequence[str], data_dir: Path, certs: Path | None = None) -> str:
-    """What to do with the cluster that is ready now."""
+    """Return the message that announces a ready cluster and suggests first commands."""
     program = _program()
     if list(endpoints) != Session().endpoints:
         program += f" --endpoints {endpoints[0]}"
@@ -128,17 +133,17 @@ def banner(endpoints: Sequence[str], data_dir: Path, certs: Path | None = None) 
     return "\n".join(
         (
             f"ready: {', '.join(endpoints)}",
-            "try, in another terminal:",
+            "Try these commands in another terminal:",
             f"  {program} put greeting hello",
             f"  {program} get greeting",
             f"  {program} status",
-            "Ctrl-C stops the cluster; what it holds stays in " + str(data_dir),
+            "Ctrl-C stops the cluster; its data is kept in " + str(data_dir),
         )
     )
 
 
 def _program() -> str:
-    """How this command was called, so that the examples work as they stand."""
+    """Return the way this program was invoked, so that the suggested commands can be pasted unchanged."""
     called = Path(sys.argv[0])
     if called.name != "ostraka":
         return f"{shlex.quote(sys.executable)} -m ostraka.cli"
@@ -153,14 +158,16 @@ def _node_command(node: Node) -> list[str]:
 
 @contextmanager
 def _owned(data_dir: Path) -> Iterator[None]:
-    """Holds the directory against a second `ostraka dev`, which would write over node.toml and cluster.json."""
+    """Lock the directory, so that a second `ostraka dev` cannot overwrite node.toml and cluster.json."""
     data_dir.mkdir(parents=True, exist_ok=True)
     directory = os.open(data_dir, os.O_RDONLY)
     try:
         try:
             fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
-            raise click.UsageError(f"another `ostraka dev` runs in {data_dir}") from error
+            raise click.UsageError(
+                f"another `ostraka dev` is already running in {data_dir}: stop it or use another --data-dir"
+            ) from error
         yield
     finally:
         os.close(directory)

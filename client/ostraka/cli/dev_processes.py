@@ -1,7 +1,7 @@
-"""The processes of a development cluster: starts, signals and reaps them as `dev_supervisor` decides.
+"""Starts, signals and reaps the processes of a development cluster, as directed by `dev_supervisor`.
 
-One thread that waits for signals. SIGCHLD, SIGTERM, SIGINT and SIGHUP are blocked and taken one at a time with
-`sigtimedwait`, so there are no handlers, nothing is polled, and no signal falls between two looks.
+A single thread blocks SIGCHLD, SIGTERM, SIGINT and SIGHUP, and receives them one at a time with `sigtimedwait`. This
+needs no handlers and no polling, and no signal can be lost between a check and the next wait.
 """
 
 from __future__ import annotations
@@ -27,10 +27,11 @@ _LOG_TAIL_LINES = 8
 
 
 class Processes:
-    """Runs a command for each node until it is told to stop.
+    """Runs one child process for each node until a signal requests a stop.
 
-    `command` gives a node's argument list; `environment` is its environment. `say` takes lines for the user,
-    `changed` is called with the pids (None: not running) at each start and end, `ready` once all have been ready.
+    `command` returns a node's argument list, and `environment` is the environment of every node. `say` prints a message
+    for the user. `changed` is called whenever a process starts or exits, with the process ID of each node or None if it
+    is not running. `ready` is called once, when all nodes are first ready.
     """
 
     def __init__(
@@ -56,13 +57,13 @@ class Processes:
         self._mask: set[signal.Signals | int] = set()
 
     def run(self) -> int:
-        """Returns the exit code once everything has ended. Call it in the main thread: it takes its signals."""
+        """Run until all children have exited, and return the exit code. Must be called in the main thread."""
         self._mask = set(signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS))
         try:
             while True:
                 for action in self._supervisor.actions(self._clock.now()):
                     self._do(action)
-                if (code := self._supervisor.exit_code) is not None:  # after what it says of the last ones to end
+                if (code := self._supervisor.exit_code) is not None:  # Checked after the last exits are reported.
                     return code
                 self._wait()
         finally:
@@ -82,7 +83,7 @@ class Processes:
             case Say(node, text, with_log):
                 self._say(f"{node} {text}")
                 if with_log:
-                    self._say(f"the end of {self._nodes[node].log_file}:\n{_tail(self._nodes[node].log_file)}")
+                    self._say(f"last lines of {self._nodes[node].log_file}:\n{_tail(self._nodes[node].log_file)}")
 
     def _start(self, node: Node) -> None:
         with node.log_file.open("ab") as log:
@@ -92,7 +93,7 @@ class Processes:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                # Ctrl-C in the terminal goes to this process alone, which then stops its children in order.
+                # Ctrl-C in the terminal must reach only the supervisor, which then stops its children gracefully.
                 process_group=0,
                 preexec_fn=self._in_child(),
             )
@@ -100,29 +101,29 @@ class Processes:
         self._tell_pids()
 
     def _in_child(self) -> Callable[[], None]:
-        """What a child does before its program begins. (Safe between fork and exec: this process has one thread.)
+        """Return the function that a child runs between fork and exec. This is safe because there is only one thread.
 
-        The kernel kills the child when this process dies, also by SIGKILL, so no node outlives its supervisor and
-        keeps its ports and directory. It is SIGKILL because nodes lose nothing by it, and cannot ignore it.
+        The function asks the kernel to kill the child when the supervisor dies, even by SIGKILL, so that no orphaned
+        node keeps its ports and directory. The child gets SIGKILL because a node cannot ignore it and loses no data.
         """
         prctl, mask, parent = ctypes.CDLL(None, use_errno=True).prctl, self._mask, os.getpid()
 
         def prepare() -> None:
             prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-            if os.getppid() != parent:  # died before the line above
+            if os.getppid() != parent:  # The parent died before prctl took effect.
                 os._exit(1)
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
         return prepare
 
     def _wait(self) -> None:
-        """Until a signal comes or the supervisor has something to do."""
-        # A signal that nobody sends bounds the wait by a minute: sigtimedwait cannot wait for ever.
+        """Wait until a signal arrives or the supervisor's next deadline passes."""
+        # The deadline may be infinite, which sigtimedwait does not accept, so wait for at most a minute.
         seconds = min(max(0.0, self._supervisor.deadline() - self._clock.now()), 60.0)
         taken = signal.sigtimedwait(_SIGNALS, seconds)
         if taken is not None and taken.si_signo != signal.SIGCHLD:
             self._supervisor.stop(self._clock.now())
-        # Signals of one kind merge while they wait, so each look is at every child.
+        # Pending signals of the same kind are merged, so check every child.
         for node, child in list(self._children.items()):
             if (code := child.poll()) is not None:
                 del self._children[node]
@@ -157,4 +158,4 @@ def _tail(file: Path) -> str:
     with file.open("rb") as log:
         log.seek(-min(_LOG_TAIL_BYTES, file.stat().st_size), os.SEEK_END)
         lines = log.read().decode(errors="replace").splitlines()
-    return "\n".join(f"  {line}" for line in lines[-_LOG_TAIL_LINES:]) or "  (it is empty)"
+    return "\n".join(f"  {line}" for line in lines[-_LOG_TAIL_LINES:]) or "  (the log is empty)"

@@ -1,10 +1,12 @@
-"""What the supervisor of a development cluster decides. Nothing here starts a process or reads a clock.
+"""The decision logic of the development cluster's supervisor. This module starts no process and reads no clock.
 
 Rules:
-1. A dead child is started again within a second: at once if it ran for a second, else a second after its last start.
-2. A child that exits with a code of `REFUSALS` would only do so again: everything stops, and with that code.
-3. A child that was started is probed until it is ready. Once every child has been, `Ready` comes, one time.
-4. Stopping sends SIGTERM to all, after `GRACE_S` or at a second request SIGKILL, and starts nothing any more.
+1. A child that exits is restarted within a second: immediately if it ran for at least `RESTART_S`, and otherwise
+   `RESTART_S` after its last start.
+2. A child that exits with a code in `REFUSALS` would fail again, so the cluster stops and exits with that code.
+3. A started child is probed until it is ready. `Ready` is emitted once, when all children are first ready.
+4. A stop request sends SIGTERM to all children and disables restarts. SIGKILL follows after `GRACE_S`, or on a second
+   request.
 """
 
 from __future__ import annotations
@@ -19,13 +21,13 @@ PROBE_S = 0.1
 SLOW_S = 15.0
 GRACE_S = 10.0
 
-# What a node exits with when its configuration, its ports or its data directory are refused.
+# The exit codes of a node that cannot use its configuration, its ports or its data directory.
 REFUSALS = (2, 4)
 
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """Start the process of `node`; answer with `started`."""
+    """Start the process of `node`, then call `Supervisor.started`."""
 
     node: str
 
@@ -40,19 +42,19 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """Ask `node` whether it is ready; answer with `probed`."""
+    """Check whether `node` is ready, then call `Supervisor.probed`."""
 
     node: str
 
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """Every node has been ready."""
+    """Announce that all nodes are ready."""
 
 
 @dataclass(frozen=True, slots=True)
 class Say:
-    """Tell the user about `node`; with the end of its log where that explains it."""
+    """Print a message about `node`, followed by the last lines of its log if `with_log` is set."""
 
     node: str
     text: str
@@ -68,12 +70,12 @@ class _Child:
     ready: bool = False
     started_at: float = -math.inf
     act_at: float = -math.inf
-    """When it is to be started, or probed next."""
+    """The time of the next start or probe."""
     slow_at: float = math.inf
 
 
 class Supervisor:
-    """The children of one `ostraka dev`. Times are seconds of any one clock."""
+    """Tracks the children of one `ostraka dev` and decides what to do next. Times are seconds on a single clock."""
 
     def __init__(self, nodes: Iterable[str]) -> None:
         self._children = {node: _Child() for node in nodes}
@@ -85,32 +87,34 @@ class Supervisor:
 
     @property
     def exit_code(self) -> int | None:
-        """What to exit with, once every child has ended; None before."""
+        """The exit code once the cluster has stopped and every child has exited, or None until then."""
         running = any(child.running for child in self._children.values())
         return self._exit_code if self._stopping and not running else None
 
     def started(self, node: str, now: float) -> None:
-        """The process of `node` runs."""
+        """Record that the process of `node` has started."""
         self._children[node] = _Child(running=True, started_at=now, act_at=now + PROBE_S, slow_at=now + SLOW_S)
 
     def exited(self, node: str, code: int, now: float) -> None:
-        """The process of `node` ended, with this code or by the signal `-code`."""
+        """Record that the process of `node` has exited. A negative `code` means that signal `-code` killed it."""
         child = self._children[node]
         child.running = child.ready = False
         self._due = [action for action in self._due if not (isinstance(action, Send) and action.node == node)]
         if self._stopping:
             return
-        how = f"was ended by {signal.Signals(-code).name}" if code < 0 else f"exited with code {code}"
+        how = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"exited with code {code}"
         if code in REFUSALS:
-            self._due.append(Say(node, f"{how}: it cannot run like this, so everything stops", with_log=True))
+            self._due.append(
+                Say(node, f"{how}: restarting it would not help, so the cluster is stopping", with_log=True)
+            )
             self._exit_code = code
             self.stop(now)
             return
         child.act_at = max(now, child.started_at + RESTART_S)
-        self._due.append(Say(node, f"{how}; it is started again", with_log=code > 0))
+        self._due.append(Say(node, f"{how}; restarting it", with_log=code > 0))
 
     def probed(self, node: str, ready: bool, now: float) -> None:
-        """`node` was asked whether it is ready."""
+        """Record the result of a readiness probe of `node`."""
         child = self._children[node]
         child.ready = ready
         child.act_at = math.inf if ready else now + PROBE_S
@@ -122,13 +126,13 @@ class Supervisor:
             self._due.append(Ready())
 
     def stop(self, now: float) -> None:
-        """End all children; a second time: at once."""
+        """Stop all children gracefully. A second call kills them immediately."""
         self._due += self._to_running(signal.SIGKILL if self._stopping else signal.SIGTERM)
         self._kill_at = math.inf if self._stopping else now + GRACE_S
         self._stopping = True
 
     def actions(self, now: float) -> list[Action]:
-        """What to do now, in this order."""
+        """Return the actions that are due, in the order in which they must be performed."""
         due, self._due = self._due, []
         if now >= self._kill_at:
             self._kill_at = math.inf
@@ -142,7 +146,7 @@ class Supervisor:
         return due
 
     def deadline(self) -> float:
-        """When `actions` has something next, if nothing happens before; infinity: never."""
+        """Return the time at which the next action is due if no event occurs first, or infinity if there is none."""
         if self._due:
             return -math.inf
         return self._kill_at if self._stopping else min(child.act_at for child in self._children.values())

@@ -1,4 +1,4 @@
-"""`dump`: writes keys and values to a file that `load` takes."""
+"""The `dump` command, which exports keys and values in the format that `load` reads."""
 
 from __future__ import annotations
 
@@ -22,24 +22,24 @@ if TYPE_CHECKING:
 
 @click.command()
 @click.argument("file", type=paths.Path(dir_okay=False, path_type=Path, allow_dash=True), default="-")
-@click.option("--prefix", help="Only the keys that begin so.")
+@click.option("--prefix", help="Export only the keys with this prefix.")
 @global_options
 @click.pass_obj
 def dump(session: Session, file: Path, prefix: str | None) -> None:
-    """Write every key and value to FILE.
+    """Export keys and values to FILE.
 
-    In key order; to standard output where no FILE is named. One record a line: {"key":"k","value":"v"}, with
-    key_base64 or value_base64 instead for bytes that are not UTF-8. `ostraka load` takes it, and dumping the same keys
-    and values again gives the same file bit for bit.
+    Records are written in key order, to standard output if FILE is omitted. Each line is a JSON object such as
+    {"key":"k","value":"v"}. Data that is not valid UTF-8 is written as key_base64 or value_base64 instead. Use `ostraka
+    load` to import the file. Dumping the same keys and values again produces an identical file.
 
-    A file appears under its name only once it is complete, keeps its mode, and is found through links. A pipe or a
-    device is written into.
+    The dump is a consistent snapshot of one point in time, even if other clients write while it runs. If it takes
+    longer than the nodes retain history, it fails with exit code 4.
 
-    A picture of one moment, however long it takes and whatever others write meanwhile. A dump that takes longer than
-    the servers keep history fails with exit code 4.
+    A regular file is replaced only when the dump is complete, and keeps its permissions. Symbolic links are followed. A
+    pipe or device is written to directly.
 
-    Leases and locks are not part of it. A key with a ttl or lease is dumped as any other, and never expires once it is
-    loaded.
+    Leases and locks are not exported. A key with a TTL or a lease is exported like any other key, and does not expire
+    after it is loaded.
 
     \b
     Examples:
@@ -50,7 +50,7 @@ def dump(session: Session, file: Path, prefix: str | None) -> None:
     wanted = os.fsencode(prefix) if prefix is not None else None
 
     async def dumping(client: Client, out: BinaryIO) -> int:
-        # Counting the keys first takes a while, and only serves who is watching.
+        # Counting the keys takes time and is needed only for the progress bar.
         total = await client.count(prefix=wanted) if sys.stderr.isatty() else None
         line_of = _shown_record if out.isatty() else encode_record
         records = 0
@@ -67,5 +67,5 @@ def dump(session: Session, file: Path, prefix: str | None) -> None:
 
 
 def _shown_record(key: bytes, value: bytes) -> bytes:
-    """The same record, for a terminal."""
+    """Encode a record for a terminal, with control characters escaped."""
     return harmless_json(encode_record(key, value))

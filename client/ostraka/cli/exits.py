@@ -1,4 +1,4 @@
-"""What the exit codes of `ostraka` mean. Scripts may rely on them."""
+"""The exit codes of `ostraka`. They are stable, so scripts can rely on them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from enum import IntEnum
 
 
 class Exit(IntEnum):
-    """Exit codes. 1 is only ever an absent key: a crash of the command itself is 70."""
+    """Exit codes. Code 1 always means "not found"; a crash of the command itself exits with 70."""
 
     OK = 0
     ABSENT = 1
@@ -21,14 +21,14 @@ class Exit(IntEnum):
 
 
 MEANINGS = {
-    Exit.OK: "done",
-    Exit.ABSENT: "there is no such key, lock or lease",
-    Exit.USAGE: "wrong arguments or configuration, or a file that cannot be read or written",
-    Exit.UNAVAILABLE: "not done, nobody could answer in time: try again",
-    Exit.REFUSED: "not done, refused: the same request will not succeed later either",
-    Exit.UNKNOWN: "a write was sent but not answered: it may or may not have taken effect; the message says if it did",
-    Exit.NOT_INSTALLED: "an optional part is not installed; the message names the command that does",
-    Exit.FAULT: "a bug in this command; please report the traceback",
+    Exit.OK: "success",
+    Exit.ABSENT: "the key, lock or lease does not exist",
+    Exit.USAGE: "invalid arguments or configuration, or a file cannot be read or written",
+    Exit.UNAVAILABLE: "not applied: the cluster was unavailable or did not respond in time; retry",
+    Exit.REFUSED: "not applied: the request was rejected, and retrying it will not help",
+    Exit.UNKNOWN: "no response to a write: it may or may not have been applied; the message says so if it was",
+    Exit.NOT_INSTALLED: "an optional dependency is missing; the message shows how to install it",
+    Exit.FAULT: "internal error in this command; please report the traceback",
     Exit.INTERRUPTED: "interrupted (Ctrl-C)",
-    Exit.BROKEN_PIPE: "the reader of the output went away",
+    Exit.BROKEN_PIPE: "broken pipe: the program reading the output has exited",
 }

@@ -1,11 +1,11 @@
-"""Which optional parts of the distribution are installed. Imports nothing of them."""
+"""Checks which optional dependencies are installed, without importing them."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from importlib.util import find_spec
 
-# What each extra of pyproject.toml brings, by import name.
+# The import names of the packages that each extra in pyproject.toml installs.
 MODULES = {
     "cli": ("click", "rich"),
     "server": (
@@ -20,14 +20,16 @@ MODULES = {
 
 
 FOR_CLIENTS = ("cli",)
-"""What every command needs."""
+"""The extras that every command requires."""
 FOR_NODES = ("server", "cli")
-"""What the commands need that run nodes."""
+"""The extras required by the commands that run nodes."""
 
 
 def missing(extras: Sequence[str]) -> str | None:
-    """None where the extras are installed, else a sentence with the command that installs them."""
+    """Return None if the extras are installed, or else an error message with the command that installs them."""
     absent = [module for extra in extras for module in MODULES[extra] if find_spec(module) is None]
     if not absent:
         return None
-    return f"{', '.join(absent)} not found; to install what this needs: pip install 'ostraka[{','.join(extras)}]'"
+    return (
+        f"{', '.join(absent)} not found; install the missing packages with: pip install 'ostraka[{','.join(extras)}]'"
+    )

@@ -1,4 +1,4 @@
-"""The formats that `load` reads: Ostraka's own JSON, CSV, and what etcd and Consul export."""
+"""The input formats of `load`: Ostraka's JSON, CSV, and the exports of etcd and Consul."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from ostraka.cli.records import BadFile, BadRecord, bytes_of, record_of
 
 Format = Literal["json", "csv", "etcd", "consul"]
 
-# How the answer of etcd begins that has the keys in it, whoever has sorted its fields.
+# Matches the start of an etcd range response, whatever the order of its fields.
 _ETCD_ANSWER = re.compile(r'\{\s*"(header|kvs|count|more)"\s*:')
 _ETCD_FIELDS = {"key", "value", "create_revision", "mod_revision", "version", "lease"}
-_CONSUL_FIELDS = {"key", "value", "flags", "namespace", "partition"} | {  # the latter of its HTTP API
+_CONSUL_FIELDS = {"key", "value", "flags", "namespace", "partition"} | {  # The rest come from its HTTP API.
     "lockindex",
     "createindex",
     "modifyindex",
@@ -27,13 +27,13 @@ _CONSUL_FIELDS = {"key", "value", "flags", "namespace", "partition"} | {  # the 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """A key and its value, and where they stand."""
+    """A key and its value, with their location in the input."""
 
     line: int
     key: bytes
     value: bytes
     end: int
-    """So many bytes of the file were read with it."""
+    """The number of bytes of the file that had been read when this record was parsed."""
 
     @property
     def size(self) -> int:
@@ -41,11 +41,9 @@ class Record:
 
 
 def read_records(file: BinaryIO, format: Format | None, tell: Callable[[str], None]) -> Iterator[Record]:
-    """The records of `file`, which is read as they are asked for; None guesses the format.
+    """Yield the records of `file`, reading it incrementally. If `format` is None, the format is detected.
 
-    `tell` is called with a sentence for people about what is left out.
-
-    Raises BadFile before the first thing that is no record.
+    `tell` is called with a warning if data is ignored. Raises BadFile on reaching the first malformed record.
     """
     source = Input(file)
     if format is None and source.first not in ("", "{", "["):
@@ -62,12 +60,14 @@ def read_records(file: BinaryIO, format: Format | None, tell: Callable[[str], No
             yield Record(line, *convert(document), source.bytes_read)
     except BadRecord as error:
         raise BadFile(line, str(error)) from error
-    except UnicodeDecodeError as error:  # of UTF-16, which has no room for wrong bytes
-        raise BadFile(line, f"the text behind it is not {error.encoding.upper()}: {error.reason}") from error
+    except UnicodeDecodeError as error:  # UTF-16 cannot represent invalid bytes as surrogates.
+        raise BadFile(
+            line, f"the text after this line is not valid {error.encoding.upper()}: {error.reason}"
+        ) from error
 
 
 def _json_documents(reader: JsonReader, format: Format | None) -> Iterator[tuple[int, object]]:
-    """What stands one after the other or in arrays, with its line."""
+    """Yield each top-level JSON value, or each element of a top-level array, with its line number."""
     while reader.peek():
         if reader.peek() == "[":
             for line in reader.elements():
@@ -88,13 +88,13 @@ def _document(reader: JsonReader, line: int, format: Format | None) -> Iterator[
             reader.value()
         else:
             raise BadFile(
-                reader.line, f"unknown field {name!r}: expected what `etcdctl get --prefix '' -w json` prints"
+                reader.line, f"unknown field {name!r}: expected the output of `etcdctl get --prefix '' -w json`"
             )
 
 
 @dataclass(frozen=True, slots=True)
 class _OfEtcd:
-    """A key that stands in an answer of etcd."""
+    """Marks a document that was found inside an etcd range response."""
 
     document: object
 
@@ -106,39 +106,42 @@ def _guessed(document: object) -> tuple[bytes, bytes]:
         names = list(document)
         if "flags" in map(str.lower, names):
             return _of_consul(document)
-        # A key that was taken out of an answer of etcd has the same fields in base64, and its value behind them or,
-        # where it is empty, not at all.
+        # A record extracted from an etcd response has the same field names as ours, but its data is in base64. Its
+        # value comes after the revisions, or is omitted if it is empty.
         value = names.index("value") if "value" in names else len(names)
         if "create_revision" in names[:value] and not any(name.endswith("_base64") for name in names):
-            raise BadRecord("may be of etcd, in base64, or of Ostraka: say which with --format etcd or --format json")
+            raise BadRecord(
+                "cannot tell whether this is an etcd record (base64) or an Ostraka record: use --format etcd or "
+                "--format json"
+            )
     return record_of(document)
 
 
 def _of_etcd(document: object) -> tuple[bytes, bytes]:
     fields = _fields(document.document if isinstance(document, _OfEtcd) else document, _ETCD_FIELDS, "etcd")
     if "key" not in fields:
-        raise BadRecord("'key' is missing: expected what `etcdctl get --prefix '' -w json` prints")
+        raise BadRecord("'key' is missing: expected the output of `etcdctl get --prefix '' -w json`")
     return _decoded(fields, "key"), _decoded(fields, "value")
 
 
 def _of_consul(document: object) -> tuple[bytes, bytes]:
     fields = _fields(document, _CONSUL_FIELDS, "Consul")
     if "key" not in fields:
-        raise BadRecord("'key' is missing: expected what `consul kv export` prints")
+        raise BadRecord("'key' is missing: expected the output of `consul kv export`")
     return bytes_of(fields, "key", coded=False), _decoded(fields, "value")
 
 
 def _fields(document: object, known: set[str], whose: str) -> dict[str, object]:
-    """By their names in small letters, as Consul's HTTP API has them in large ones."""
+    """Return the fields with lowercase names, because Consul's HTTP API capitalizes them. Reject unknown fields."""
     if not isinstance(document, dict):
         raise BadRecord("not a JSON object")
     fields = {name.lower(): value for name, value in document.items()}
     unknown = [name for name in document if name.lower() not in known]
     if unknown:
-        raise BadRecord(f"unknown field {unknown[0]!r}: a key of {whose} has {', '.join(sorted(known))}")
+        raise BadRecord(f"unknown field {unknown[0]!r}: {whose} records have the fields {', '.join(sorted(known))}")
     return fields
 
 
 def _decoded(fields: dict[str, object], name: str) -> bytes:
-    """Of base64; both leave out an empty value, or say null."""
+    """Decode a base64 field. Both etcd and Consul represent an empty value as a missing field or as null."""
     return b"" if fields.get(name) is None else bytes_of(fields, name, coded=True)

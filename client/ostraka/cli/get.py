@@ -1,4 +1,4 @@
-"""`get`: a key, or keys in order."""
+"""The `get` command, which reads one key or a range of keys."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
 
 @click.command()
 @click.argument("key", required=False)
-@click.option("--range-end", metavar="END", help="List every key from KEY on and before END.")
-@click.option("--prefix", help="List every key that begins so.")
-@click.option("--limit", type=LIMIT, help="List at most so many keys.")
-@click.option("--keys-only", is_flag=True, help="The keys alone, one a line.")
-@click.option("--count", is_flag=True, help="Only how many keys there are.")
+@click.option("--range-end", metavar="END", help="List the keys from KEY (inclusive) to END (exclusive).")
+@click.option("--prefix", help="List the keys with this prefix.")
+@click.option("--limit", type=LIMIT, help="Maximum number of keys to list.")
+@click.option("--keys-only", is_flag=True, help="Print only the keys, one per line.")
+@click.option("--count", is_flag=True, help="Print only the number of keys.")
 @read_options
 @global_options
 @click.pass_obj
@@ -42,11 +42,12 @@ def get(
     serializable: bool,
     max_staleness: timedelta | None,
 ) -> Exit:
-    """Print the value of KEY, as it is or as it was.
+    """Print the current or a past value of KEY.
 
-    The bytes as they are, and a newline. Where there is no such key: silence and exit code 1. With --range-end or
-    --prefix: a table of many keys, as `ostraka range` prints it. A terminal shows escapes, such
-    as \\x1b, for characters that it would obey.
+    The value is printed unchanged, followed by a newline. On a terminal, control characters are shown as escapes such
+    as \\x1b. If the key does not exist, the command prints nothing and exits with code 1.
+
+    With --range-end or --prefix, the command prints a table of keys, as `ostraka range` does.
 
     \b
     Examples:
@@ -60,18 +61,18 @@ def get(
       ostraka get --prefix user/ --count --at 2026-03-01T12:00
     """
     if (key is None) == (prefix is None) or (range_end is not None and key is None):
-        raise click.UsageError("give a KEY, a KEY and --range-end, or --prefix")
+        raise click.UsageError("specify exactly one of: KEY, KEY with --range-end, or --prefix")
     if range_end == "":
-        raise click.UsageError("END must not be empty; `ostraka range KEY` lists every key from KEY on")
+        raise click.UsageError("END must not be empty; use `ostraka range KEY` to list all keys starting at KEY")
     if limit is not None and prefix is None and range_end is None:
-        raise click.UsageError("--limit goes with --range-end or --prefix")
+        raise click.UsageError("--limit requires --range-end or --prefix")
     options = how(revision, at, serializable, max_staleness)
     if prefix is not None:
         show_range(session, Span(start=None, end=None, prefix=os.fsencode(prefix)), options, limit, keys_only, count)
         return Exit.OK
     name = os.fsencode(key or "")
     if range_end is not None or count:
-        end = name + b"\0" if range_end is None else os.fsencode(range_end)  # up to the next key there can be
+        end = name + b"\0" if range_end is None else os.fsencode(range_end)  # The range contains only KEY.
         show_range(session, Span(start=name, end=end, prefix=None), options, limit, keys_only, count)
         return Exit.OK
     kv = session.run(lambda client: client.get(name, **options))

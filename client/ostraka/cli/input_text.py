@@ -1,4 +1,4 @@
-"""The text of a file as people save it: in UTF-8, or in what its first bytes tell."""
+"""Decodes an input file as UTF-8, or in the encoding that its first bytes indicate."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from typing import BinaryIO, TextIO
 from ostraka.cli.records import BadFile
 
 READ_BYTES = 1 << 16
-READ_AHEAD_MAX = 1 << 20  # of blanks at the beginning
+READ_AHEAD_MAX = 1 << 20  # Limits the leading whitespace that is scanned to detect the format.
 
-_MARKS = {  # UTF-32's mark begins with UTF-16's
+_MARKS = {  # The order matters: the UTF-32 byte-order mark starts with the UTF-16 one.
     codecs.BOM_UTF8: "utf-8",
     codecs.BOM_UTF32_LE: "utf-32-le",
     codecs.BOM_UTF32_BE: "utf-32-be",
@@ -22,22 +22,22 @@ _MARKS = {  # UTF-32's mark begins with UTF-16's
 }
 
 _NO_TEXT = {
-    b"\x1f\x8b": "compressed: zcat FILE | ostraka load",
-    b"\x28\xb5\x2f\xfd": "compressed: zstdcat FILE | ostraka load",
-    b"\xfd7zXZ": "compressed: xzcat FILE | ostraka load",
-    b"BZh": "compressed: bzcat FILE | ostraka load",
-    b"PK\x03\x04": "a spreadsheet or an archive: save a spreadsheet as CSV in UTF-8, unpack an archive",
+    b"\x1f\x8b": "compressed; use: zcat FILE | ostraka load",
+    b"\x28\xb5\x2f\xfd": "compressed; use: zstdcat FILE | ostraka load",
+    b"\xfd7zXZ": "compressed; use: xzcat FILE | ostraka load",
+    b"BZh": "compressed; use: bzcat FILE | ostraka load",
+    b"PK\x03\x04": "a spreadsheet or an archive: export the spreadsheet as CSV in UTF-8, or unpack the archive",
 }
 
 
 class Input:
-    """The text of `file`, which is read as it is needed.
+    """The decoded text of `file`, read incrementally.
 
-    Bytes that are not UTF-8 become lone surrogates, so that they are found in the record where they stand.
+    Bytes that are not valid UTF-8 become lone surrogates, so that the error can name the record that contains them.
     """
 
     def __init__(self, file: BinaryIO) -> None:
-        """Raises BadFile for what is no text."""
+        """Detect the encoding. Raises BadFile if the file is compressed or is an archive."""
         read = _reader(file)
         head = b""
         while (len(head) < 4 or not head.strip(b" \t\r\n\0")) and len(head) < READ_AHEAD_MAX:
@@ -57,7 +57,7 @@ class Input:
             newline="",
         )
         self.first = head[len(mark) :].decode(encoding, "replace").strip("\ufeff \t\r\n")[:1]
-        """The first character that is no blank."""
+        """The first character that is not whitespace."""
 
     @property
     def bytes_read(self) -> int:
@@ -65,7 +65,7 @@ class Input:
 
 
 def _encoding(head: bytes) -> tuple[bytes, str]:
-    """The mark at the beginning, and the encoding. Without a mark, UTF-16 is told by the zeros of its first letters."""
+    """Return the byte-order mark and the encoding. Without a mark, UTF-16 is recognized by its zero bytes."""
     for mark, encoding in _MARKS.items():
         if head.startswith(mark):
             return mark, encoding
@@ -74,16 +74,17 @@ def _encoding(head: bytes) -> tuple[bytes, str]:
 
 
 def _reader(file: BinaryIO) -> Callable[[int], bytes]:
-    """Reads what there is, and waits where there is nothing yet.
+    """Return a function that reads the available bytes, and blocks only if there are none.
 
-    Without the buffer of standard input, where there is one: a process cannot end while a thread waits inside it.
+    It bypasses the file's buffer, because the interpreter cannot exit while a thread is blocked in buffered standard
+    input.
     """
     raw = getattr(file, "raw", None)
     if raw is None:
         return file.read1  # type: ignore[attr-defined, no-any-return]
 
     def read(size: int) -> bytes:
-        while (data := raw.read(size)) is None:  # another program has made the pipe non-blocking
+        while (data := raw.read(size)) is None:  # Another program has made the pipe non-blocking.
             select.select([raw], [], [])
         return bytes(data)
 
@@ -91,7 +92,7 @@ def _reader(file: BinaryIO) -> Callable[[int], bytes]:
 
 
 class _Counted(io.RawIOBase):
-    """A file whose beginning was read already. Counts what is read of it."""
+    """A stream that replays the bytes already read from a file, continues with the rest, and counts the bytes."""
 
     def __init__(self, head: bytes, read: Callable[[int], bytes]) -> None:
         self._head = head

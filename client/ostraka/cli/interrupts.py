@@ -1,7 +1,7 @@
-"""Ctrl-C ends a command once, and silently.
+"""Makes Ctrl-C stop a command cleanly, even if the signal arrives more than once.
 
-`timeout` and impatient people send the signal twice. A second KeyboardInterrupt could be raised anywhere: within gRPC's
-callbacks it is lost and the process hangs, at the interpreter's end it prints a traceback.
+The `timeout` program sends its signal twice, and so do impatient users. A second KeyboardInterrupt could be raised
+anywhere. Inside a gRPC callback it is lost and the process hangs; during interpreter shutdown it prints a traceback.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from types import FrameType
 
 @contextmanager
 def interrupted_once() -> Iterator[None]:
-    """Within a task of `asyncio.run`: the first SIGINT cancels it, as always. From then on the process ignores them."""
+    """Let the first SIGINT cancel the current `asyncio.run` task as usual, and ignore all later ones."""
     usual = signal.getsignal(signal.SIGINT)
     if not callable(usual) or threading.current_thread() is not threading.main_thread():
         yield

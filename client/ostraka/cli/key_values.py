@@ -1,4 +1,4 @@
-"""Keys and what is known of them, for people and for programs."""
+"""Formats keys, values and their metadata as tables and as JSON."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ COLUMNS = ("KEY", "VALUE", "VERSION", "MOD REVISION", "CREATE REVISION")
 
 
 def document(kv: KeyValue, *, keys_only: bool = False) -> dict[str, object]:
-    """A key and what is known of it, for JSON."""
+    """Return the JSON representation of a key, its value and its metadata."""
     fields: list[tuple[str, object]] = [text_field("key", kv.key)]
     if not keys_only:
         fields.append(text_field("value", kv.value))
@@ -27,6 +27,6 @@ def document(kv: KeyValue, *, keys_only: bool = False) -> dict[str, object]:
 
 
 def write_key_table(kvs: Iterable[KeyValue]) -> None:
-    """A table with a row for each."""
+    """Print a table with one row per key."""
     rows = [(printable(kv.key), printable(kv.value), kv.version, kv.mod_revision, kv.create_revision) for kv in kvs]
     write_table(COLUMNS, rows)

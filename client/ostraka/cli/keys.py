@@ -1,4 +1,4 @@
-"""`put` and `del`: writes."""
+"""The `put` and `del` commands."""
 
 from __future__ import annotations
 
@@ -16,16 +16,20 @@ from ostraka.cli.session import Session, global_options
 from ostraka.cli.ttl import TimeToLive
 
 VALUE_BYTES_MAX = 8 * 1024 * 1024
-"""As large as a message to a node may be; its own limit (`limits.value_bytes_max`) is lower."""
+"""The maximum size of a message to a node. The node's own limit, `limits.value_bytes_max`, is lower."""
 
 
 @click.command()
 @click.argument("key")
 @click.argument("value", required=False)
-@click.option("--file", type=File("rb"), help="Take the value from this file, to the last byte.")
-@click.option("--prev", is_flag=True, help="Print what was there before too.")
-@click.option("--ttl", type=TimeToLive(), metavar="SECONDS", help="Have the key expire after so long.")
-@click.option("--lease", type=ID, metavar="ID", help="Have the key go with this lease.")
+@click.option("--file", type=File("rb"), help="Use the exact contents of this file as the value.")
+@click.option("--prev", is_flag=True, help="Also print the previous value.")
+@click.option(
+    "--ttl", type=TimeToLive(), metavar="SECONDS", help="Delete the key after this duration, such as 90 or 30min."
+)
+@click.option(
+    "--lease", type=ID, metavar="ID", help="Attach the key to this lease. The key is deleted when the lease ends."
+)
 @global_options
 @click.pass_obj
 def put(
@@ -39,8 +43,8 @@ def put(
 ) -> None:
     """Set KEY to VALUE.
 
-    Prints the revision that this made. VALUE may be - for standard input, to the last byte (a newline at its end
-    included).
+    The command prints the revision of the write. If VALUE is -, the value is read from standard input, including any
+    trailing newline.
 
     \b
     Examples:
@@ -52,9 +56,9 @@ def put(
       ostraka put temperature -- -5
     """
     if (value is None) == (file is None):
-        raise click.UsageError("give either a VALUE or --file")
+        raise click.UsageError("specify either VALUE or --file")
     if ttl is not None and lease is not None:
-        raise click.UsageError("give either --ttl or --lease, which has a time to live of its own")
+        raise click.UsageError("--ttl and --lease cannot be combined, because a lease has its own TTL")
     source = file or (sys.stdin.buffer if value == "-" else None)
     data = _whole(source) if source else os.fsencode(value or "")
     result = session.run(lambda client: client.put(os.fsencode(key), data, prev=prev, ttl=ttl, lease=lease))
@@ -71,26 +75,29 @@ def put(
 
 
 def _whole(file: BinaryIO) -> bytes:
-    """The value that `file` holds. Of one that is too large for any node only the beginning is read."""
+    """Read a value from `file`. A file that exceeds the maximum size is rejected without being read to its end."""
     data = file.read(VALUE_BYTES_MAX + 1)
     if len(data) > VALUE_BYTES_MAX:
-        raise click.UsageError(f"the value is longer than {VALUE_BYTES_MAX >> 20} MiB, which no node takes")
+        raise click.UsageError(
+            f"the value is larger than {VALUE_BYTES_MAX >> 20} MiB, which no node accepts; split it across several keys"
+        )
     return data
 
 
 @click.command("del")
 @click.argument("key", required=False)
-@click.option("--range-end", metavar="END", help="Delete every key from KEY on and before END.")
-@click.option("--prefix", help="Delete every key that begins so.")
-@click.option("--prev", is_flag=True, help="Print what was there before too, as range does.")
+@click.option("--range-end", metavar="END", help="Delete the keys from KEY (inclusive) to END (exclusive).")
+@click.option("--prefix", help="Delete the keys with this prefix.")
+@click.option("--prev", is_flag=True, help="Also print the deleted keys and values, in the format of `ostraka range`.")
 @global_options
 @click.pass_obj
 def delete(session: Session, key: str | None, range_end: str | None, prefix: str | None, prev: bool) -> None:
-    """Delete KEY, or many keys at once.
+    """Delete KEY or a range of keys.
 
-    Prints how many there were; none is no error. All go at once, in however many shards. So one delete takes some
-    20,000 keys of 128 bytes in a shard at most; more are refused, and nothing is deleted: take smaller ranges, one
-    after the other.
+    The command prints the number of deleted keys. It is not an error if no key matches.
+
+    The delete is atomic, even across shards, so its size is limited to about 20,000 keys of 128 bytes per shard. A
+    larger delete is rejected and deletes nothing. In that case, delete several smaller ranges.
 
     \b
     Examples:
@@ -99,9 +106,9 @@ def delete(session: Session, key: str | None, range_end: str | None, prefix: str
       ostraka del --prefix session/ --prev
     """
     if (key is None) == (prefix is None) or (range_end is not None and key is None):
-        raise click.UsageError("give a KEY, a KEY and --range-end, or --prefix")
+        raise click.UsageError("specify exactly one of: KEY, KEY with --range-end, or --prefix")
     if "" in (key, range_end, prefix):
-        # An empty prefix would be every key: more likely a shell variable that was never set.
+        # An empty prefix would delete every key, and most likely comes from an unset shell variable.
         raise click.UsageError("KEY, END and the prefix must not be empty")
     if prefix is not None:
         result = session.run(lambda client: client.delete(prefix=os.fsencode(prefix), prev=prev))

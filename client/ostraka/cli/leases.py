@@ -1,4 +1,4 @@
-"""`lease`: grant, renew, revoke and list leases."""
+"""The `lease` commands, which grant, renew, revoke and list leases."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ if TYPE_CHECKING:
     from ostraka.aio import Client
 
 ID = click.IntRange(min=1, max=2**64 - 1)
-"""In JSON a string of the same digits: many readers round integers beyond 2**53."""
+"""A lease ID. JSON output shows it as a string, because many parsers round integers above 2**53."""
 
 
 @click.group()
 def lease() -> None:
     """Grant, renew, revoke and list leases.
 
-    Keys that are put with a lease go when it ends.
+    Keys that are attached to a lease are deleted when the lease expires or is revoked.
 
     \b
     Examples:
@@ -39,7 +39,10 @@ def lease() -> None:
 @global_options
 @click.pass_obj
 def grant(session: Session, ttl: float) -> None:
-    """Grant a lease that ends after so many SECONDS, unless it is renewed. Prints its id."""
+    """Create a lease and print its ID.
+
+    The lease expires after SECONDS unless it is renewed.
+    """
 
     async def granted(client: Client) -> int:
         lease = client.lease(ttl)
@@ -55,7 +58,10 @@ def grant(session: Session, ttl: float) -> None:
 @global_options
 @click.pass_obj
 def renew(session: Session, lease: int) -> int:
-    """Give LEASE its whole time again. Prints the seconds left; exits with 1 if it has ended."""
+    """Reset LEASE to its full TTL.
+
+    The command prints the remaining time in seconds. It exits with code 1 if the lease has expired or was revoked.
+    """
     left = session.run(lambda client: client.lease(id=lease).renew())
     _tell(session, {"remaining": left}, b"%.1f s\n" % left if left else b"there is no such lease\n")
     return Exit.OK if left else Exit.ABSENT
@@ -66,7 +72,10 @@ def renew(session: Session, lease: int) -> int:
 @global_options
 @click.pass_obj
 def revoke(session: Session, lease: int) -> int:
-    """End LEASE now, and delete its keys. Exits with 1 if it has ended already."""
+    """Revoke LEASE and delete its keys.
+
+    The command exits with code 1 if the lease has already expired or was revoked.
+    """
     revoked = session.run(lambda client: client.lease(id=lease).revoke())
     _tell(session, {"revoked": revoked}, b"revoked\n" if revoked else b"there is no such lease\n")
     return Exit.OK if revoked else Exit.ABSENT
@@ -76,7 +85,7 @@ def revoke(session: Session, lease: int) -> int:
 @global_options
 @click.pass_obj
 def list_(session: Session) -> None:
-    """List all leases, with their keys."""
+    """List all leases and their keys."""
     found = session.run(lambda client: client.leases())
     if session.json:
         write_json({"leases": [as_json(each) | {"lease": str(each.lease)} for each in found]})

@@ -1,4 +1,4 @@
-"""`load`: puts the records of a file, many at a time."""
+"""The `load` command, which imports the records of a file with many concurrent puts."""
 
 from __future__ import annotations
 
@@ -27,51 +27,63 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-BATCH_RECORDS, BATCH_BYTES = 1000, 1 << 20  # read by a thread at once
-QUEUED_RECORDS = 16  # ahead of each caller
+BATCH_RECORDS, BATCH_BYTES = 1000, 1 << 20  # Limits on one batch of the reader thread.
+QUEUED_RECORDS = 16  # The queue length of each worker.
 BYTES_AHEAD_MAX = 4 << 20
-"""Of keys and values that are queued or in flight. A node refuses a burst of more, and a turn has room for less."""
-TRIES = 10  # of a put; each of them lasts up to the timeout
-PAUSE_S = 0.2  # before the second try; n times as long before the n-th after it
+"""Limits the bytes of keys and values that are queued or in flight.
+
+A node rejects a larger burst, and processes less than this in one iteration of its event loop.
+"""
+TRIES = 10  # Attempts per put. Each attempt can take up to the timeout.
+PAUSE_S = 0.2  # The delay before retry n is n times this value.
 
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """What a load did."""
+    """The result of a load."""
 
     records: int
     repeated: int
     seconds: float
     problem: str | None = None
-    """What is wrong with the first malformed record, and where. The records before it were loaded."""
+    """The location and description of the first malformed record, if any. The records before it were loaded."""
 
 
 @click.command()
 @click.argument("file", type=File("rb"), default="-")
-@click.option("--callers", type=click.IntRange(1, 10_000), default=256, show_default=True, help="Puts in flight.")
 @click.option(
-    "--format", type=click.Choice(get_args(Format), case_sensitive=False), help="What FILE holds. [default: guessed]"
+    "--callers",
+    type=click.IntRange(1, 10_000),
+    default=256,
+    show_default=True,
+    help="Maximum number of concurrent puts.",
+)
+@click.option(
+    "--format",
+    type=click.Choice(get_args(Format), case_sensitive=False),
+    help="Format of FILE. [default: detected automatically]",
 )
 @global_options
 @click.pass_obj
 def load(session: Session, file: BinaryIO, callers: int, format: Format | None) -> None:
-    """Put every record of FILE.
+    """Import keys and values from FILE.
 
-    FILE is what `ostraka dump` writes; standard input where none is named. Of several records of one key the last one
-    stays.
+    FILE is the output of `ostraka dump`, or has one of the other formats below. If FILE is omitted, standard input is
+    read. If a key occurs more than once, its last value is kept.
 
     \b
     Formats:
-      json    {"key":"k","value":"v"}, one after the other or in an array. Bytes that
-              are not UTF-8 stand in base64, under key_base64 or value_base64.
-              `ostraka range --json` prints this too.
-      csv     A header names the columns key and value, or their twins in base64.
-      etcd    What `etcdctl get --prefix "" -w json` prints. Leases are left out.
-      consul  What `consul kv export` prints. Flags are left out.
+      json    {"key":"k","value":"v"} objects, in sequence or in an array. Use
+              key_base64 or value_base64 for data that is not valid UTF-8.
+              The output of `ostraka range --json` is also accepted.
+      csv     A header row must name the columns key (or key_base64) and value
+              (or value_base64).
+      etcd    The output of `etcdctl get --prefix "" -w json`. Leases are ignored.
+      consul  The output of `consul kv export`. Flags are ignored.
 
-    Whatever can be tried again is, also a put whose outcome is unknown: it sets the same key to the same value. So a
-    put may count twice in the key's version, and may undo what somebody else wrote to that key meanwhile. A load
-    that ends early has stored some of the records; start it again from the beginning.
+    A put is retried after a temporary error, even if its outcome is unknown. A retried put may therefore increase the
+    key's version twice, and may overwrite a concurrent write to the same key. A load is not atomic: if it stops early,
+    some records are already stored. Run it again from the beginning.
 
     \b
     Examples:
@@ -93,9 +105,9 @@ def load(session: Session, file: BinaryIO, callers: int, format: Format | None) 
         write_json(summary | {"records_per_second": rate})
     else:
         repeated = f", {done.repeated} repeated" if done.repeated else ""
-        write(f"{records_told(done.records)} in {done.seconds:.1f} s ({rate:,} a second){repeated}\n".encode())
+        write(f"{records_told(done.records)} in {done.seconds:.1f} s ({rate:,} per second){repeated}\n".encode())
     if done.problem is not None:
-        raise click.ClickException(f"{done.problem}; the records before it are loaded")
+        raise click.ClickException(f"{done.problem}; the preceding records were loaded")
 
 
 def _tell(sentence: str) -> None:
@@ -103,10 +115,10 @@ def _tell(sentence: str) -> None:
 
 
 class _Putter:
-    """Puts records through many callers at once.
+    """Writes records with many concurrent workers.
 
-    All records of one key go through the same caller, in the order of the file: so the last one stays, and a put
-    that is repeated never overtakes a later put of its key.
+    All records of one key go to the same worker, in file order. The last value therefore wins, and a retried put never
+    overtakes a later put of the same key.
     """
 
     def __init__(self, client: Client, callers: int, clock: Clock, advance: Callable[[int], None]) -> None:
@@ -116,7 +128,7 @@ class _Putter:
         self._queues: list[asyncio.Queue[Record | None]] = [asyncio.Queue(QUEUED_RECORDS) for _ in range(callers)]
         self._bytes_ahead = 0
         self._fewer_ahead = asyncio.Event()
-        self._told = 0  # bytes of the file
+        self._told = 0  # Bytes of the file already reported as progress.
         self.records = 0
         self.repeated = 0
 
@@ -160,14 +172,14 @@ class _Putter:
 
 
 class _Reader:
-    """Reads records in a thread: a slow pipe must not hold up the answers to puts in flight."""
+    """Reads records in a thread, so that a slow pipe does not delay the responses to puts in flight."""
 
     def __init__(self, records: Iterator[Record]) -> None:
         self._records = records
         self.problem: str | None = None
 
     async def records(self) -> AsyncIterator[Record]:
-        """Ends at the end of the file, or before the first malformed record, which `problem` then names."""
+        """Yield records until the end of the file or the first malformed record, which sets `problem`."""
         while batch := await _in_thread(self._batch):
             for record in batch:
                 yield record
@@ -187,7 +199,7 @@ class _Reader:
 
 
 async def _in_thread(work: Callable[[], T]) -> T:
-    """What `work` returns. The process may end before it does: in a pipe that stays open, it may wait for ever."""
+    """Run `work` in a daemon thread, so that the process can exit even if `work` is blocked on an open pipe."""
     done: Future[T] = Future()
     done.set_running_or_notify_cancel()
 
@@ -209,7 +221,7 @@ async def load_records(
     advance: Callable[[int], None],
     format: Format | None = None,
 ) -> Loaded:
-    """Puts the records of `file`; raises the first error of a put that trying again did not mend, its line noted."""
+    """Write the records of `file`. Raises the first error that retries did not resolve, with its line number."""
     began = clock.now()
     reader, putter = _Reader(read_records(file, format, _tell)), _Putter(client, callers, clock, advance)
     try:

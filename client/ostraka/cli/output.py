@@ -1,4 +1,4 @@
-"""What commands print: bytes as they are, JSON, and text that is safe to look at, on any terminal."""
+"""Writes the output of commands: raw bytes, JSON, and text that is safe to display on any terminal."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ import click
 
 from ostraka.cli.records import encode_json
 
-# What a terminal obeys instead of showing it: control characters, where C1 controls act like escape sequences; marks
-# that reverse the direction of what follows; separators of lines; and what is invisible.
+# Characters that a terminal interprets instead of displaying: control characters (including the C1 controls, which act
+# like escape sequences), bidirectional marks, line separators and invisible characters.
 _OBEYED = (
     "[\x00-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff\ufff9-\ufffb\U000e0000-\U000e007f]"
 )
@@ -23,27 +23,27 @@ _CONTROL_IN_LINES = re.compile(rf"(?!\r?\n|\t){_OBEYED}")
 
 
 def write(data: bytes) -> None:
-    """Bytes to standard output, as they are."""
+    """Write bytes to standard output unchanged."""
     sys.stdout.buffer.write(data)
 
 
 def write_value(data: bytes) -> None:
-    """What a user stored, and a newline: the bytes as they are, but on a terminal nothing that acts on it."""
+    """Write a value and a newline. Control characters are escaped only if the output is a terminal."""
     write((_for_terminal(_text(data, _CONTROL_IN_LINES)) if sys.stdout.isatty() else data) + b"\n")
 
 
 def write_key(data: bytes) -> None:
-    """As `write_value`, on one line of a terminal."""
+    """Write a key like `write_value`, but also escape newlines and tabs on a terminal."""
     write((_for_terminal(printable(data)) if sys.stdout.isatty() else data) + b"\n")
 
 
 def write_json(document: object) -> None:
-    """One line of JSON, in UTF-8."""
+    """Write `document` as one line of JSON in UTF-8."""
     write(harmless_json(encode_json(document)) + b"\n")
 
 
 def harmless_json(document: bytes) -> bytes:
-    """The same JSON without characters that a terminal obeys."""
+    """Return equivalent JSON in which the characters that a terminal would interpret are escaped."""
     text = document.decode()
     return document if text.isprintable() else _CONTROL.sub(_json_escape, text).encode()
 
@@ -53,7 +53,7 @@ def _json_escape(match: re.Match[str]) -> str:
 
 
 def printable(data: bytes) -> str:
-    """Text that shows `data` on one line, with escapes such as `\\x1b` for what a terminal obeys or is not UTF-8."""
+    """Return `data` as one line of text, with escapes such as `\\x1b` for control characters and invalid UTF-8."""
     return _text(data, _CONTROL)
 
 
@@ -73,9 +73,9 @@ def _for_terminal(text: str) -> bytes:
 def write_table(
     columns: Sequence[str], rows: Iterable[Sequence[object]], breakable: Collection[str] | None = None
 ) -> None:
-    """An aligned table. Cells are shown with `str`; a column of numbers and gaps stands right.
+    """Write an aligned table. Cells are formatted with `str`, and numeric columns are right-aligned.
 
-    In a narrow terminal, lines end between words; within words only in the `breakable` columns, by default all.
+    In a narrow terminal, cells wrap between words. Words are broken only in the `breakable` columns, by default all.
     """
     from ostraka.cli.table import Column, aligned, fitted
 

@@ -1,4 +1,4 @@
-"""The file that a command writes: replaced once it is whole, or written into where it is a pipe or a device."""
+"""Opens output files. A regular file is replaced atomically; a pipe or device is written to directly."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from typing import BinaryIO
 
 import click
 
-# Names of what the shell has opened already, perhaps a regular file to append to.
+# Paths of descriptors that the shell has already opened. They may refer to a regular file opened for appending.
 _OPEN_ALREADY = re.compile(r"/dev/(stdout|stderr|fd/\d+)|/proc/[\w-]+/fd/\d+")
 
 
 @contextmanager
 def opened(file: Path) -> Iterator[BinaryIO]:
-    """`file` to write into, or standard output for `-`. Raises ClickException if it cannot be written.
+    """Open `file` for writing, or standard output for `-`. Raises ClickException if it cannot be written.
 
-    A regular file is replaced at the end, and stays as it was if the block raises. It keeps its mode and owner, and
-    links to it go on leading to it.
+    A regular file is replaced when the block ends, and is left unchanged if the block raises. It keeps its mode and
+    owner, and symbolic links to it remain valid.
     """
     if str(file) == "-":
         yield sys.stdout.buffer
-        sys.stdout.buffer.flush()  # so that a full disk is told before success is
+        sys.stdout.buffer.flush()  # Detect a full disk before reporting success.
         return
     try:
         with _into(file) if _is_no_file(file) else replacing(Path(os.path.realpath(file))) as out:
@@ -37,14 +37,14 @@ def opened(file: Path) -> Iterator[BinaryIO]:
     except BrokenPipeError:
         raise
     except OSError as error:
-        # These are of the directory, or of a file that is a mount point: it may still be written into.
+        # These errors come from the directory, or from a file that is a mount point. The file may still be writable.
         fixed = error.errno in (errno.EACCES, errno.EBUSY, errno.EPERM)
-        hint = f"; it cannot be replaced, but perhaps written into: ostraka dump > {file}" if fixed else ""
+        hint = f"; the file cannot be replaced, so try writing to it directly: ostraka dump > {file}" if fixed else ""
         raise click.ClickException(f"cannot write {file}: {error.strerror}{hint}") from error
 
 
 def _is_no_file(file: Path) -> bool:
-    """Whether it is a pipe, a device, or open already. What does not exist yet will be a file."""
+    """Return whether `file` is a pipe, a device or an open descriptor. A missing path counts as a regular file."""
     try:
         return not stat.S_ISREG(file.stat().st_mode) or _OPEN_ALREADY.fullmatch(str(file)) is not None
     except FileNotFoundError:
@@ -57,8 +57,11 @@ def _into(file: Path) -> BinaryIO:
 
 @contextmanager
 def replacing(file: Path, mode: int | None = None) -> Iterator[BinaryIO]:
-    """To write what takes the place of a file at the end, or makes it: with the mode and owner that it had, or with
-    `mode`, less what the umask takes away. Raises OSError."""
+    """Yield a temporary file that atomically replaces or creates `file` when the block ends.
+
+    If `mode` is None, the file keeps its previous mode and owner. Otherwise it gets `mode`, restricted by the umask.
+    Raises OSError if the file cannot be written.
+    """
     partial, descriptor = _partial(file)
     with os.fdopen(descriptor, "wb") as out:
         try:
@@ -77,9 +80,9 @@ def replacing(file: Path, mode: int | None = None) -> Iterator[BinaryIO]:
 
 
 def _partial(file: Path) -> tuple[Path, int]:
-    """An empty file beside `file`, open and locked: two that write the same file at once have one each.
+    """Open and lock an empty temporary file next to `file`. Concurrent writers each get their own.
 
-    What a killed process left behind is taken again, so that leftovers do not add up.
+    A temporary file left by a killed process is reused, so that such files do not accumulate.
     """
     for number in count(1):
         partial = file.with_name(f"{file.name}.partial" if number == 1 else f"{file.name}.{number}.partial")
@@ -88,11 +91,11 @@ def _partial(file: Path) -> tuple[Path, int]:
                 os.ftruncate(descriptor, 0)
                 return partial, descriptor
             os.close(descriptor)
-    raise AssertionError("there is always a next number")
+    raise AssertionError("unreachable: count() never ends")
 
 
 def _locked(partial: Path) -> int | None:
-    """None where somebody else writes it, or may read it."""
+    """Open and lock `partial`. Return None if another process is writing it or another user owns it."""
     try:
         descriptor = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
     except PermissionError:
@@ -110,7 +113,7 @@ def _locked(partial: Path) -> int | None:
 
 
 def _is_still(path: Path, descriptor: int) -> bool:
-    """False once whoever held the lock before has renamed or removed the open file."""
+    """Return whether `path` still names the open file. The previous lock holder may have renamed or removed it."""
     try:
         return os.path.samestat(path.lstat(), os.fstat(descriptor))
     except FileNotFoundError:
@@ -118,7 +121,7 @@ def _is_still(path: Path, descriptor: int) -> bool:
 
 
 def _permit_as(file: Path, descriptor: int) -> None:
-    """Give an open file the mode and, as far as allowed, the owner of `file`, or the mode of a new file."""
+    """Copy the mode and, if permitted, the owner of `file` to an open file. Use the default mode if it is missing."""
     try:
         before = file.stat()
     except FileNotFoundError:

@@ -1,4 +1,4 @@
-"""Files and directories as arguments: with `~` expanded, which shells leave alone in `--file=~/x`."""
+"""Path parameter types that expand `~`, which shells leave unexpanded in `--file=~/x`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ostraka.parsing.paths import path
 
 
 class Path(click.Path):
-    """As click's. A path is taken literally where it exists and has one of the files `holds`."""
+    """A `click.Path` that expands `~`, unless the literal path exists and contains one of the files in `holds`."""
 
     def __init__(self, *holds: str, **options: Any) -> None:
         super().__init__(**options)
@@ -21,7 +21,7 @@ class Path(click.Path):
 
 
 class File(click.File):
-    """As click's; `-` is standard input or output."""
+    """A `click.File` that expands `~`. The name `-` means standard input or standard output."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> IO[Any]:
         return super().convert(_meant(value), param, ctx)

@@ -1,4 +1,4 @@
-"""`position`: where all shards are."""
+"""The `position` command, which identifies one point in time across all shards."""
 
 from __future__ import annotations
 
@@ -16,10 +16,11 @@ from ostraka.cli.session import Session, global_options
 @global_options
 @click.pass_obj
 def position(session: Session, at: datetime | None) -> None:
-    """Print a revision that holds for all shards.
+    """Print a position: a snapshot across all shards.
 
-    It stands for the present moment, or for one before. Revisions are each shard's own: where there are several, name
-    this text instead, which begins with @.
+    A position identifies the current state of the cluster or, with --at, an earlier state. It is a string that starts
+    with @. Each shard has its own revision numbers, so in a cluster with several shards, pass a position wherever a
+    command expects a revision.
 
     \b
     Examples:

@@ -1,4 +1,4 @@
-"""A progress bar on standard error, where that is a terminal."""
+"""Shows a progress bar on standard error if it is a terminal."""
 
 from __future__ import annotations
 
@@ -6,13 +6,16 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-# An update of the bar costs about as much as a put, so it is made once for so many.
+# Updating the bar costs about as much as a put, so updates are batched.
 CALLS_PER_UPDATE = 256
 
 
 @contextmanager
 def progress(label: str, total: int | None, unit: str) -> Iterator[Callable[[int], None]]:
-    """Yields a function to call with what was done since its last call, of `total` (None: unknown) in `unit`."""
+    """Show a progress bar, and yield a function that advances it by a given amount.
+
+    `total` is the expected amount in `unit`, or None if it is unknown.
+    """
     if not sys.stderr.isatty():
         yield lambda done: None
         return

@@ -1,4 +1,4 @@
-"""`range`: keys in order."""
+"""The `range` command, which lists keys in order."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from ostraka.position import Position
     from ostraka.values import KeyValue
 
-# A table is printed every so many keys, so that a long range neither fills the memory nor waits for its end.
+# Rows are printed in tables of this size, so that a long range uses bounded memory and output starts early.
 TABLE_ROWS = 1000
 
 SORTS = ("key", "version", "create", "mod", "value")
@@ -37,14 +37,18 @@ class Span(TypedDict):
 @click.command("range")
 @click.argument("start", required=False)
 @click.argument("end", required=False)
-@click.option("--prefix", help="The keys that begin so.")
-@click.option("--limit", type=LIMIT, help="At most so many keys.")
-@click.option("--keys-only", is_flag=True, help="The keys alone, one a line.")
-@click.option("--count", is_flag=True, help="Only how many keys there are.")
+@click.option("--prefix", help="List the keys with this prefix.")
+@click.option("--limit", type=LIMIT, help="Maximum number of keys to list.")
+@click.option("--keys-only", is_flag=True, help="Print only the keys, one per line.")
+@click.option("--count", is_flag=True, help="Print only the number of keys.")
 @click.option(
-    "--sort-by", type=click.Choice(SORTS, case_sensitive=False), default="key", show_default=True, help="In this order."
+    "--sort-by",
+    type=click.Choice(SORTS, case_sensitive=False),
+    default="key",
+    show_default=True,
+    help="Field to sort by.",
 )
-@click.option("--descending", is_flag=True, help="The last ones first.")
+@click.option("--descending", is_flag=True, help="Sort in descending order.")
 @read_options
 @global_options
 @click.pass_obj
@@ -63,12 +67,13 @@ def range_(
     serializable: bool,
     max_staleness: timedelta | None,
 ) -> None:
-    """List keys in order, as they are or as they were.
+    """List a range of keys with their values.
 
-    From START on and before END; without END to the last, without START from the first.
+    The range extends from START (inclusive) to END (exclusive). Without END it extends to the last key, and without
+    START it begins at the first key. Use --revision or --at to list an earlier state.
 
-    A table by default, in which unprintable bytes stand as \\x..; --json prints a line of JSON for each key. All keys
-    are shown as of one moment, however long the range; those of each shard, where there are several.
+    The default output is a table in which unprintable bytes are shown as \\xNN. With --json, each key is printed as one
+    line of JSON. However long the range is, the keys of each shard are read at a single point in time.
 
     \b
     Examples:
@@ -82,7 +87,7 @@ def range_(
       ostraka range --sort-by mod --descending --limit 10
     """
     if prefix is not None and start is not None:
-        raise click.UsageError("give either START and END or --prefix")
+        raise click.UsageError("--prefix cannot be combined with START or END")
     span = Span(start=_bytes(start), end=_bytes(end), prefix=_bytes(prefix))
     options = how(revision, at, serializable, max_staleness)
     show_range(session, span, options, limit, keys_only, count, sort_by, descending)
@@ -98,10 +103,10 @@ def show_range(
     sort_by: SortBy = "key",
     descending: bool = False,
 ) -> None:
-    """Print the keys of `span`, or how many there are."""
+    """Print the keys in `span`, or only their number if `count` is set."""
     if count:
         if limit or keys_only:
-            raise click.UsageError("--count counts the whole range: leave out --limit and --keys-only")
+            raise click.UsageError("--count cannot be combined with --limit or --keys-only")
         total = session.run(lambda client: client.count(**span, **how))
         write_json({"count": total}) if session.json else write(b"%d\n" % total)
         return

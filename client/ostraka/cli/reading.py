@@ -1,4 +1,4 @@
-"""The options that reads have in common: which state they are of, and how recent it has to be."""
+"""The options shared by read commands, which select the revision to read and the consistency level."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ LIMIT = click.IntRange(1, (1 << 64) - 1)
 
 
 class _Revision(click.IntRange):
-    """A number, or the position of several shards."""
+    """Parses a revision number, or a position that covers several shards."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if isinstance(value, str) and value.strip().startswith("@"):
@@ -33,7 +33,14 @@ class _Revision(click.IntRange):
         try:
             int(value)
         except ValueError:
-            self.fail(f"{value!r} is neither a number nor a position, which begins with @", param, ctx)
+            self.fail(
+                (
+                    f"{value!r} is neither a revision number nor a position (which starts with @; see `ostraka "
+                    "position`)"
+                ),
+                param,
+                ctx,
+            )
         return super().convert(value, param, ctx)
 
 
@@ -41,7 +48,7 @@ REVISION = _Revision(1, (1 << 64) - 1)
 
 
 class How(TypedDict):
-    """What the SDK's reads take."""
+    """The keyword arguments that the SDK's read methods share."""
 
     revision: int | Position | None
     at: datetime | None
@@ -54,40 +61,43 @@ def _parsed(parse: Callable[[str], Parsed]) -> Callable[[click.Context, click.Pa
 
 
 def at_option(command: Command) -> Command:
-    """Adds `--at`."""
+    """Add the `--at` option to a command."""
     return click.option(
         "--at",
         callback=_parsed(moment),
         metavar="MOMENT",
-        help="As it was so long ago (10m, 1h30m) or then (2026-03-01T12:00, local time; or with Z or +01:00).",
+        help=(
+            "Use the state at a past time: a duration ago (10m, 1h30m) or a timestamp (2026-03-01T12:00, in "
+            "local time unless it ends in Z or an offset such as +01:00)."
+        ),
     )(command)
 
 
 def read_options(command: Command) -> Command:
-    """Adds the options; `how` makes of their values what the SDK takes."""
+    """Add the read options to a command. `how` converts their values into arguments for the SDK."""
     command = click.option(
         "--max-staleness",
         callback=_parsed(duration),
         metavar="DURATION",
-        help="Let any node answer whose state is at most so old: 500ms, 10s, 5m.",
+        help="Allow any node to respond if its data is at most this stale, such as 500ms, 10s or 5m.",
     )(command)
     command = click.option(
         "--serializable",
         is_flag=True,
-        help="Let any node answer from what it has, perhaps stale, also without a leader.",
+        help="Allow any node to respond from its local data, which may be stale. This also works without a leader.",
     )(command)
     return click.option(
-        "--revision", type=REVISION, metavar="REVISION", help="As it was at this revision, or position."
+        "--revision", type=REVISION, metavar="REVISION", help="Read the state at this revision or position."
     )(at_option(command))
 
 
 def how(
     revision: int | Position | None, at: datetime | None, serializable: bool, max_staleness: timedelta | None
 ) -> How:
-    """The options' values, for the SDK."""
+    """Check the read options for conflicts, and return them as arguments for the SDK."""
     if revision is not None and at is not None:
-        raise click.UsageError("give either --revision or --at")
+        raise click.UsageError("--revision and --at cannot be combined")
     if serializable and max_staleness is not None:
-        raise click.UsageError("give either --serializable or --max-staleness")
+        raise click.UsageError("--serializable and --max-staleness cannot be combined")
     seconds = None if max_staleness is None else max_staleness.total_seconds()
     return How(revision=revision, at=at, serializable=serializable, max_staleness=seconds)

@@ -1,8 +1,8 @@
-"""Keys and values as JSON, binary-safe, in one canonical form.
+"""A canonical, binary-safe JSON encoding of keys and values.
 
-A record is one line: `{"key":"k","value":"v"}`, compact, UTF-8, in this order. Bytes that are not UTF-8 stand in
-base64 under `key_base64` or `value_base64` instead. So every record has exactly one canonical line, and a file of
-such lines in key order comes back bit for bit from `load` and `dump`.
+A record is one line of compact JSON in UTF-8, with the fields in this order: `{"key":"k","value":"v"}`. Data that is
+not valid UTF-8 is encoded in base64 under `key_base64` or `value_base64` instead. Every record therefore has exactly
+one canonical line, and `load` followed by `dump` reproduces a sorted file of such lines byte for byte.
 """
 
 from __future__ import annotations
@@ -12,22 +12,22 @@ import json
 
 FIELDS = ("key", "key_base64", "value", "value_base64")
 TOLD_FIELDS = ("create_revision", "mod_revision", "version")
-"""What `range --json` tells too, and a record does not keep."""
+"""Metadata fields that `range --json` prints and that are ignored when a record is loaded."""
 
 
 class BadRecord(ValueError):
-    """What is read is not a record; the message says why."""
+    """The input is not a valid record. The message gives the reason."""
 
 
 class BadFile(ValueError):
-    """A file cannot be read from some line on; the message names it and says why."""
+    """An input file is malformed. The message gives the line number and the reason."""
 
     def __init__(self, line: int, reason: str) -> None:
         super().__init__(f"line {line}: {reason}")
 
 
 def text_field(name: str, data: bytes) -> tuple[str, str]:
-    """`data` as a JSON member: under `name` where it is UTF-8, else in base64 under `name_base64`."""
+    """Return a JSON field name and value: `name` and text if `data` is UTF-8, or else `name_base64` and base64."""
     try:
         return name, data.decode()
     except UnicodeDecodeError:
@@ -35,31 +35,31 @@ def text_field(name: str, data: bytes) -> tuple[str, str]:
 
 
 def encode_json(document: object) -> bytes:
-    """Compact JSON in UTF-8, without a newline."""
+    """Encode `document` as compact JSON in UTF-8, without a trailing newline."""
     return json.dumps(document, ensure_ascii=False, separators=(",", ":")).encode()
 
 
 def encode_record(key: bytes, value: bytes) -> bytes:
-    """The canonical line of a record, with its newline."""
+    """Return the canonical line of a record, including its newline."""
     return encode_json(dict([text_field("key", key), text_field("value", value)])) + b"\n"
 
 
 def records_told(number: int) -> str:
-    """How many, for people."""
+    """Format a number of records, such as "1 record" or "1,200 records"."""
     return f"{number:,} record{'' if number == 1 else 's'}"
 
 
 def decode_record(line: bytes) -> tuple[bytes, bytes]:
-    """Key and value of a line, canonical or not. Raises BadRecord."""
+    """Return the key and value in a line of JSON, which need not be canonical. Raises BadRecord if it is invalid."""
     try:
         document = json.loads(line)
     except (ValueError, RecursionError) as error:
-        raise BadRecord(f"not JSON: {error}") from error
+        raise BadRecord(f"invalid JSON: {error}") from error
     return record_of(document)
 
 
 def record_of(document: object) -> tuple[bytes, bytes]:
-    """Key and value of a record, as `dump` and `range --json` write it. Raises BadRecord."""
+    """Return the key and value of a record written by `dump` or `range --json`. Raises BadRecord if it is invalid."""
     if not isinstance(document, dict):
         raise BadRecord("not a JSON object")
     unknown = [name for name in document if name not in FIELDS and name not in TOLD_FIELDS]
@@ -71,15 +71,15 @@ def record_of(document: object) -> tuple[bytes, bytes]:
 def _one_of(document: dict[str, object], name: str) -> bytes:
     given = [field for field in (name, f"{name}_base64") if field in document]
     if len(given) != 1:
-        raise BadRecord(f"exactly one of {name!r} and '{name}_base64' is needed")
+        raise BadRecord(f"exactly one of {name!r} and '{name}_base64' is required")
     return bytes_of(document, given[0], coded=given[0] != name)
 
 
 def bytes_of(document: dict[str, object], name: str, *, coded: bool) -> bytes:
-    """The bytes that a field holds as text or in base64. Raises BadRecord."""
+    """Return the bytes of a field, decoding base64 if `coded` is set. Raises BadRecord if the field is invalid."""
     text = document[name]
     if not isinstance(text, str):
-        raise BadRecord(f"{name!r} is not a string, but {json.dumps(text)[:40]}: put it in quotes")
+        raise BadRecord(f"{name!r} must be a string, not {json.dumps(text)[:40]}: put it in quotes")
     try:
         return base64.b64decode(text, validate=True) if coded else text.encode()
     except UnicodeEncodeError as error:
@@ -89,12 +89,12 @@ def bytes_of(document: dict[str, object], name: str, *, coded: bool) -> bytes:
 
 
 def _not_text(text: str, at: int) -> str:
-    """Why a lone surrogate is there: `input_text` makes them of bytes that are not UTF-8."""
+    """Explain a lone surrogate, which is either an invalid UTF-8 byte (see `input_text`) or an unpaired escape."""
     code = ord(text[at])
     if 0xDC80 <= code <= 0xDCFF:
         near = text[max(0, at - 10) : at + 10].encode("utf-8", "surrogateescape").decode("utf-8", "backslashreplace")
         return (
-            f"byte 0x{code - 0xDC00:02x} in '{near}' is not UTF-8. Save the file in UTF-8, or convert it from what it "
-            "is in: iconv -f WINDOWS-1252 -t UTF-8 FILE | ostraka load"
+            f"byte 0x{code - 0xDC00:02x} in '{near}' is not UTF-8. Save the file in UTF-8, or convert it from "
+            "its current encoding, for example: iconv -f WINDOWS-1252 -t UTF-8 FILE | ostraka load"
         )
-    return f"\\u{code:04x} is half a character"
+    return f"\\u{code:04x} is an unpaired surrogate; use key_base64 or value_base64 for binary data"

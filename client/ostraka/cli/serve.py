@@ -1,4 +1,4 @@
-"""`serve`: one node in this process. Its options are the settings that `ostraka_server.config` declares."""
+"""The `serve` command, which runs one node. Its options are the settings declared in `ostraka_server.config`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from ostraka_server.settings import Setting
 
 
 def _option(setting: Setting) -> click.Option:
-    # The texts go to the configuration as they are: one place checks them, whichever source they come from.
+    # Values are passed on as unparsed text, so that options, variables and the file are validated in one place.
     notes = f"[default: {setting.default_text}]" if not setting.required else "[required]"
     kind = "|".join(setting.choices) or setting.unit.upper() or "TEXT"
     return click.Option([setting.flag], metavar=kind, help=f"{setting.about.meaning} {notes}")
@@ -44,17 +44,18 @@ serve = click.Command(
             ["--config"],
             type=paths.Path(path_type=Path),
             envvar="OSTRAKA_CONFIG",
-            help="TOML file with settings. [env: OSTRAKA_CONFIG]",
+            help="Configuration file in TOML format. [env: OSTRAKA_CONFIG]",
         ),
         *(_option(setting) for setting in Config.describe()),
     ],
-    help="""Run one node.
+    help="""Run one node of a cluster.
 
-    SIGTERM or Ctrl-C stops it gracefully.
+    The node runs in the foreground. SIGTERM or Ctrl-C stops it gracefully.
 
-    Every setting can be given as an option, as an environment variable (OSTRAKA_ and the option's name, such as
-    OSTRAKA_DATA_DIR), or in the TOML file: an option goes before a variable, a variable before the file. In the
-    file, options such as --paxos-heartbeat-ms are keys of a section: heartbeat_ms in [paxos].
+    Each setting can be given as an option, as an environment variable, or in the configuration file. Options override
+    variables, and variables override the file. A variable's name is OSTRAKA_ followed by the option's name, such as
+    OSTRAKA_DATA_DIR. In the file, an option such as --paxos-heartbeat-ms is the key heartbeat_ms in the section
+    [paxos].
 
     \b
     Examples:

@@ -1,4 +1,4 @@
-"""What all commands share: the global options, the client, and how errors become exit codes."""
+"""Code shared by all commands: the global options, the client, and the mapping from errors to exit codes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ Command = TypeVar("Command", bound=Callable[..., object])
 
 
 class Failure(click.ClickException):
-    """A message and the exit code that goes with it."""
+    """An error that ends the command with a message and a specific exit code."""
 
     def __init__(self, message: str, code: Exit) -> None:
         super().__init__(message)
@@ -31,7 +31,7 @@ class Failure(click.ClickException):
 
 
 def sdk_client(endpoints: list[str], timeout: float, **options: Any) -> Client:
-    """The SDK's client. Imported here, since gRPC takes longer to import than most commands take to run."""
+    """Create an SDK client. The import is deferred because importing gRPC takes longer than most commands."""
     from ostraka.aio import Client
 
     return Client(endpoints, timeout=timeout, **options)
@@ -39,18 +39,17 @@ def sdk_client(endpoints: list[str], timeout: float, **options: Any) -> Client:
 
 @dataclass
 class Session:
-    """The global options of one invocation, and how to reach the cluster."""
+    """Holds the global options of one invocation, and connects to the cluster."""
 
     endpoints: list[str] = field(default_factory=lambda: list(LOCAL_ENDPOINTS))
     timeout: float = 5.0
     json: bool = False
     tls: dict[str, Path] = field(default_factory=dict)
-    """The client's options `ca`, `cert` and `key`, where they are given."""
+    """The client options `ca`, `cert` and `key`, if they were given."""
     connect: Callable[..., Client] = sdk_client
 
     def run(self, work: Callable[[Client], Awaitable[T]], **options: Any) -> T:
-        """The result of `work` with a connected client, made with these options. Raises Failure for what the SDK
-        raises."""
+        """Create a client with `options`, run `work` with it and return the result. SDK errors become Failure."""
         import asyncio
 
         from ostraka.cli.interrupts import interrupted_once
@@ -74,7 +73,7 @@ class Session:
 
 
 def exit_code_of(error: Exception) -> Exit:
-    """The exit code of an error of the SDK."""
+    """Return the exit code for an SDK error."""
     from ostraka.errors import AnswerLost, OutcomeUnknown, Retryable
 
     if isinstance(error, OutcomeUnknown | AnswerLost):
@@ -103,22 +102,23 @@ def _addresses(context: click.Context, parameter: click.Parameter, value: str | 
 
 
 _TLS = {
-    "key": "Its private key.",
-    "cert": "This client's certificate, where nodes ask for one.",
-    "ca": "Connect with TLS, to nodes whose certificates an authority of this file has signed.",
+    "key": "Private key of the client certificate.",
+    "cert": "Client certificate, for nodes that require one.",
+    "ca": "Connect with TLS, and verify the nodes' certificates with the CA certificates in this file.",
 }
 
 
 def global_options(command: Command, *, environment: bool = False) -> Command:
-    """Adds the global options, which go into the Session.
+    """Add the global options, whose values are stored in the Session.
 
-    The group has them, and each command that talks to a cluster too, so that they may also stand behind its name.
-    Only the group reads the environment: at the command it would override a flag given to the group.
+    Both the top-level group and each command that uses a cluster have these options, so they can appear before or after
+    the command name. Only the group reads environment variables. If a command read them too, a variable would override
+    an option given before the command name.
     """
     for name, meaning in _TLS.items():
         command = click.option(
             f"--{name}",
-            f"tls_{name}",  # `key` is an argument of many commands
+            f"tls_{name}",  # Many commands already have an argument named `key`.
             type=paths.Path(path_type=Path),
             envvar=f"OSTRAKA_{name.upper()}" if environment else None,
             expose_value=False,
@@ -127,7 +127,7 @@ def global_options(command: Command, *, environment: bool = False) -> Command:
             help=f"{meaning} [env: OSTRAKA_{name.upper()}]",
         )(command)
     command = click.option(
-        "--json", is_flag=True, default=None, expose_value=False, callback=_remember, help="Print JSON, for programs."
+        "--json", is_flag=True, default=None, expose_value=False, callback=_remember, help="Print the result as JSON."
     )(command)
     command = click.option(
         "--timeout",
@@ -136,7 +136,7 @@ def global_options(command: Command, *, environment: bool = False) -> Command:
         envvar="OSTRAKA_TIMEOUT" if environment else None,
         expose_value=False,
         callback=_remember,
-        help="Give up on a request after this long. [env: OSTRAKA_TIMEOUT; default: 5]",
+        help="Timeout for each request. [env: OSTRAKA_TIMEOUT; default: 5]",
     )(command)
     return click.option(
         "--endpoints",
@@ -144,7 +144,9 @@ def global_options(command: Command, *, environment: bool = False) -> Command:
         envvar="OSTRAKA_ENDPOINTS" if environment else None,
         expose_value=False,
         callback=_addresses,
-        help="Nodes to ask; one is enough, it names the others. ostrakas://HOST:PORT: with TLS, to nodes that this "
-        "machine's authorities vouch for. [env: OSTRAKA_ENDPOINTS; "
-        "default: 127.0.0.1:7401 to 7403, where `ostraka dev` starts them]",
+        help=(
+            "Addresses of nodes. One is enough, because the client discovers the others. Use "
+            "ostrakas://HOST:PORT for TLS with the system's trusted CAs. [env: OSTRAKA_ENDPOINTS; default: "
+            "127.0.0.1:7401 to 7403, the addresses of `ostraka dev`]"
+        ),
     )(command)

@@ -1,4 +1,4 @@
-"""`shards` and `split`: which shard has which keys, how much is in it and asked of it; and more of them."""
+"""The `shards` and `split` commands, which list and split shards."""
 
 from __future__ import annotations
 
@@ -24,10 +24,11 @@ MEASURED = ("keys", "bytes", "writes_per_s", "reads_per_s")
 @global_options
 @click.pass_obj
 def shards(session: Session) -> None:
-    """List the shards: their keys, size, load and leaders.
+    """List the shards with their ranges, leaders and load.
 
-    Keys and sizes are those of the leader's store at its last checkpoint, by default up to 10 s ago; sizes include the
-    history. For a while after a split both parts count the other's keys too. Rates are averages over some seconds.
+    Key counts and sizes come from the last checkpoint of the leader's store, which by default is up to 10 seconds old.
+    Sizes include history. For a while after a split, each of the two shards also counts the keys of the other. Rates
+    are averaged over a few seconds.
 
     \b
     Examples:
@@ -49,7 +50,7 @@ def shards(session: Session) -> None:
 
 
 def _measured(answers: Iterable[Answer]) -> dict[int, dict[str, int]]:
-    """By shard: what its leader says of it, with the reads that all replicas have answered."""
+    """Return each shard's statistics as reported by its leader, with the read rate summed over all replicas."""
     replicas = [each for *_, said in answers if not isinstance(said, OstrakaError) for each in said.replicas]
     reads = Counter[int]()
     for replica in replicas:
@@ -78,14 +79,17 @@ def _row(shard: Shard, measured: dict[str, int]) -> tuple[object, ...]:
 
 @click.command()
 @click.argument("key", required=False)
-@click.option("--shard", type=click.IntRange(1, 2**32 - 1), help="Split this one in the middle of its keys.")
+@click.option(
+    "--shard", type=click.IntRange(1, 2**32 - 1), help="Split this shard in the middle of its keys, instead of at KEY."
+)
 @global_options
 @click.pass_obj
 def split(session: Session, key: str | None, shard: int | None) -> None:
-    """Have a new shard begin with KEY.
+    """Split a shard so that a new shard starts at KEY.
 
-    It takes over the keys from KEY on, of the shard that has them now, while both go on serving. Where a shard begins
-    with KEY already, nothing is done. docs/shards.md tells what several shards mean for programs.
+    The new shard takes over KEY and all later keys of the shard that currently contains KEY. Both shards keep serving
+    requests during the split. If a shard already starts at KEY, nothing changes. See docs/shards.md for how sharding
+    affects applications.
 
     \b
     Examples:
@@ -93,7 +97,7 @@ def split(session: Session, key: str | None, shard: int | None) -> None:
       ostraka split --shard 1
     """
     if (key is None) == (shard is None):
-        raise click.UsageError("name the first key of the new shard, or --shard for the one that is to be split")
+        raise click.UsageError("specify either KEY, the first key of the new shard, or --shard, the shard to split")
     made = session.run(lambda client: client.split(None if key is None else os.fsencode(key), shard=shard))
     if session.json:
         write_json(as_json(made))

@@ -1,4 +1,4 @@
-"""How a table is laid out: aligned, no wider than it needs to be, and readable in a narrow terminal."""
+"""Lays out tables so that they are aligned, compact, and readable in a narrow terminal."""
 
 from __future__ import annotations
 
@@ -9,39 +9,40 @@ from itertools import zip_longest
 from rich.cells import cell_len, chop_cells
 
 GAP = "  "
-INDENT = "    "  # of what stands on a line of its own, as the terminal is too narrow for the whole row
-BROKEN_MIN = 10  # a column whose words may be broken is not made narrower
-ALIGNED_MAX = 4000  # behind a cell that is longer, nobody sees what lines up
+INDENT = "    "  # Indents the columns that move to a second line because the terminal is too narrow.
+BROKEN_MIN = 10  # The minimum width of a column whose words may be broken.
+ALIGNED_MAX = 4000  # Alignment after a cell that is wider than this would not help a reader.
 
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """A column with its head as the first cell."""
+    """A table column. The first cell is the heading."""
 
     cells: Sequence[str]
     right: bool = False
-    """Numbers stand right."""
+    """Whether the column is right-aligned, as numbers are."""
     breakable: bool = False
-    """Whether a long word may go on in the next line; if not, lines end between words only."""
+    """Whether a long word may be broken across lines. Otherwise lines break only between words."""
     width: int = 0
 
     def narrowest(self) -> int:
-        """The least width that it can be shown in."""
+        """Return the smallest width in which the column can be shown."""
         longest = max(cell_len(word) for cell in self.cells for word in cell.split(" "))
         return min(longest, BROKEN_MIN) if self.breakable else longest
 
 
 def aligned(columns: Sequence[Column]) -> Iterator[str]:
-    """The rows of a table for a file or pipe: one line each, whatever its length."""
+    """Yield the rows of a table for a file or pipe. Each row is one line, however long it is."""
     columns = [replace(column, width=_worth_while(column.cells)) for column in columns]
     for cells in zip(*(column.cells for column in columns), strict=True):
         yield _line(columns, cells)
 
 
 def _worth_while(cells: Sequence[str]) -> int:
-    """The width of the widest cell, or of a narrower one where that would be mostly blanks.
+    """Return the width of the widest cell, or a smaller width if the column would be mostly padding.
 
-    One value of 100 kB would make each line as long. Longer cells push what is behind them to the right.
+    Otherwise a single 100 kB value would make every line that long. A cell that exceeds the width shifts the rest of
+    its row to the right.
     """
     widths = sorted(map(cell_len, cells))
     blanks_max = 2 * sum(widths) + 40 * len(widths)
@@ -55,9 +56,9 @@ def _worth_while(cells: Sequence[str]) -> int:
 
 
 def fitted(columns: Sequence[Column], width: int) -> Iterator[str]:
-    """The rows of a table for a terminal of this width, each a line or several.
+    """Yield the rows of a table for a terminal of the given width. A row may span several lines.
 
-    Long cells go on in the next line. Where even so not all columns fit, the last ones stand below the first.
+    Long cells are wrapped. If the columns still do not fit, the last ones are placed below the first ones.
     """
     columns = [replace(column, width=max(map(cell_len, column.cells))) for column in columns]
     if _total(columns) > width:
@@ -76,7 +77,7 @@ def _total(columns: Sequence[Column]) -> int:
 
 
 def _narrowed(columns: Sequence[Column], width: int) -> list[Column]:
-    """The widest columns made narrower, as little as it takes and at most to what each can be shown in."""
+    """Narrow the widest columns just enough to fit `width`, but not below their minimum widths."""
     least = [min(column.width, column.narrowest()) for column in columns]
     low, high = 0, width
     while low < high:
@@ -96,7 +97,7 @@ def _capped(columns: Sequence[Column], least: Sequence[int], cap: int) -> list[C
 
 
 def _bands(columns: Sequence[Column], width: int) -> list[list[Column]]:
-    """The columns in groups that fit side by side."""
+    """Divide the columns into groups that each fit side by side in `width`."""
     bands = [[columns[0]]]
     for column in columns[1:]:
         if _total([*bands[-1], column]) + (len(INDENT) if len(bands) > 1 else 0) <= width:
@@ -107,7 +108,7 @@ def _bands(columns: Sequence[Column], width: int) -> list[list[Column]]:
 
 
 def _wrapped(cell: str, width: int) -> list[str]:
-    """The cell in lines of at most `width`, between words where there are some."""
+    """Wrap a cell into lines of at most `width` characters, breaking between words if possible."""
     if cell_len(cell) <= width:
         return [cell]
     lines = [""]

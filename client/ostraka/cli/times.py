@@ -1,4 +1,4 @@
-"""Times and durations as options take them."""
+"""Parses times and durations in command-line options."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ Parsed = TypeVar("Parsed")
 
 
 def duration(text: str) -> timedelta:
-    """`5s`, `10 min`, `1h30m`; a bare number counts seconds. Raises BadParameter."""
+    """Parse a duration such as `5s`, `10 min` or `1h30m`. A bare number means seconds. Raises BadParameter."""
     return _option(lambda: durations.duration(text))
 
 
 def moment(text: str) -> datetime:
-    """So long ago, or a date and time that has passed. Raises BadParameter."""
+    """Parse a past time, given as a duration before now or as a timestamp. Raises BadParameter."""
     return _option(lambda: moments.moment(text, datetime.now(UTC)))
 
 
 class Seconds(click.FloatRange):
-    """A duration, as seconds."""
+    """A parameter type that converts a duration to seconds."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         if isinstance(value, str):

@@ -1,4 +1,4 @@
-"""The time to live of a lease, as options and arguments take it."""
+"""Parses the time to live (TTL) of a lease or key in options and arguments."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from ostraka.cli.times import Seconds
 
 
 class TimeToLive(Seconds):
-    """A duration that leases may have, as seconds."""
+    """A parameter type that converts a duration to seconds and checks that it is a valid TTL."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        from ostraka._codec import ttl_of  # imports protobuf, which not even --help is to wait for
+        from ostraka._codec import ttl_of  # Deferred so that --help does not have to import protobuf.
 
         try:
             return ttl_of(super().convert(value, param, ctx))

@@ -1,4 +1,4 @@
-"""`txn`: compare, then do one list of operations or the other."""
+"""The `txn` command, which reads a conditional transaction from text and runs it."""
 
 from __future__ import annotations
 
@@ -26,34 +26,36 @@ if TYPE_CHECKING:
 @global_options
 @click.pass_obj
 def txn(session: Session, file: BinaryIO) -> None:
-    """Compare, then do one list or the other.
+    """Run a conditional transaction atomically.
 
-    FILE, or standard input, has three paragraphs, each ended by an empty line: compares, operations to do if all of
-    them hold, operations to do otherwise. The last ones may be missing. Typed by hand, each paragraph is asked for. All
-    is done at once and under one revision; a list may not change a key twice.
+    The transaction is read from FILE or standard input. It has three sections, each ended by an empty line: the
+    compares, the operations to run if all compares are true, and the operations to run otherwise. Trailing sections may
+    be omitted. On a terminal, the command prompts for each section. The operations are applied atomically, under one
+    revision. A list of operations must not modify the same key twice.
 
-    A line `then:` or `otherwise:` names the list below it. It is needed where only the list for `otherwise` has
-    operations, and lets empty lines stand anywhere above the list.
+    You can label a list with a line `then:` or `otherwise:`. Any number of empty lines may then precede the list. The
+    label is required if only the `otherwise` list has operations.
 
     \b
-    Compares, with =, !=, > and <:
+    Compares (the operators are =, !=, > and <):
       value("a") = "1"       version("a") = 2       create("a") < 40
       mod("a") > 41          absent("a")            exists("a")
       lease("a") = 0
-      version("a", "b") > 0, version(prefix="a/") > 0: of every key there
+      version("a", "b") > 0      must be true for every key in the range
+      version(prefix="a/") > 0   must be true for every key with the prefix
     \b
-    Operations, as the commands of these names; each sees what those before it wrote:
+    Operations work like the commands of the same name, and see earlier writes:
       put KEY VALUE [--prev]
       get KEY [--revision N]
       del KEY [--range-end END] [--prev]    del --prefix PREFIX [--prev]
       range [START [END]]          range --prefix PREFIX [--limit N] [--keys-only] [--count]
-      and for range --sort-by WHAT, --descending, --revision N
+      range also accepts --sort-by FIELD, --descending and --revision N
 
-    A text with blanks in it, or one that begins with a dash, stands in quotes; in double quotes \\n, \\", \\\\ and
-    \\xff are understood. A line that begins with # is a comment.
+    Quote a key or value that contains spaces or starts with a dash. Inside double quotes, you can use the escapes \\n,
+    \\", \\\\ and \\xff. A line that starts with # is a comment.
 
-    Prints whether the compares held, the revision, and what came of each operation. The exit code does not depend on
-    the compares: what they chose was done.
+    The command prints whether the compares succeeded, the revision, and the result of each operation. The exit code is
+    0 whichever of the two lists was run.
 
     \b
     Examples:
@@ -64,7 +66,7 @@ def txn(session: Session, file: BinaryIO) -> None:
     by_hand = file.isatty()
     draft = _typed(file) if by_hand else _read(file)
     if draft.otherwise and not draft.compares:
-        click.echo("Note: nothing is compared, so what stands under `otherwise` is never done", err=True)
+        click.echo("Note: the transaction has no compares, so the `otherwise` operations will never run", err=True)
     result = session.run(lambda client: client.txn(draft.compares, then=draft.then, otherwise=draft.otherwise))
     done = draft.then if result.succeeded else draft.otherwise
     if session.json:
@@ -79,7 +81,7 @@ def _read(file: BinaryIO) -> Draft:
     try:
         lines = as_utf8(file.read()).split(b"\n")
     except ValueError as error:
-        raise Failure(f"{file.name} is no text: {error}", Exit.USAGE) from None
+        raise Failure(f"{file.name} is not a valid text file: {error}; save it in UTF-8", Exit.USAGE) from None
     for number, line in enumerate(lines[:-1] if lines[-1] == b"" else lines, 1):
         try:
             draft.add(as_text(line))
@@ -89,12 +91,12 @@ def _read(file: BinaryIO) -> Draft:
 
 
 def _typed(terminal: BinaryIO) -> Draft:
-    """Ask for each paragraph. A line that means nothing is asked for again."""
+    """Prompt for each section on a terminal. An invalid line is reported and can be typed again."""
     draft, asked, refused = Draft(), -1, False
     while draft.paragraph < len(PARAGRAPHS):
         if draft.paragraph != asked:
             asked = draft.paragraph
-            click.echo(f"{PARAGRAPHS[asked]}; an empty line ends them:", err=True)
+            click.echo(f"Enter the {PARAGRAPHS[asked]} (finish with an empty line):", err=True)
         line = terminal.readline()
         if not line:
             break
@@ -103,10 +105,10 @@ def _typed(terminal: BinaryIO) -> Draft:
         except BadLine as problem:
             refused = True
             click.echo(f"  {problem}", err=True)
-    if refused:  # in a text that was pasted, nobody has typed the line again
-        click.echo("not every line was understood. Do the transaction without those? [y/N]", err=True)
+    if refused:  # If the text was pasted, the invalid lines have not been corrected.
+        click.echo("Some lines were invalid. Run the transaction without them? [y/N]", err=True)
         if terminal.readline().strip().lower() not in (b"y", b"yes"):
-            raise Failure("nothing was done", Exit.USAGE)
+            raise Failure("the transaction was cancelled; nothing was changed", Exit.USAGE)
     return draft
 
 
@@ -131,7 +133,7 @@ def _show(result: TxnResult, done: list[tuple[str, Operation[object]]]) -> None:
 
 
 def _rows(line: str, operation: Operation[object], result: object) -> list[tuple[str, str]]:
-    """A row for an operation, and for each key of a range one that stands in from it."""
+    """Return the table row of an operation, followed by an indented row for each key that it returned."""
     shown = printable(as_bytes(line))
     if isinstance(result, PutResult):
         before = f", before: {printable(result.prev.value)}" if result.prev else ""
@@ -147,5 +149,5 @@ def _rows(line: str, operation: Operation[object], result: object) -> list[tuple
 
 
 def _row(kv: KeyValue) -> tuple[str, str]:
-    """A key that an operation gave, below it."""
+    """Return the indented table row of a key that an operation returned."""
     return f"  {printable(kv.key)}", printable(kv.value)

@@ -1,4 +1,4 @@
-"""`value("a") = "1"`: a compare of a transaction, as a line."""
+"""Parses one compare of a transaction, such as `value("a") = "1"`."""
 
 from __future__ import annotations
 
@@ -28,17 +28,19 @@ EXAMPLES: Final = 'value("a") = "1", mod("a") > 41, version(prefix="a/") = 0, ab
 
 
 def begins_compare(line: str) -> bool:
-    """Whether the line can be nothing else: no operation begins so."""
+    """Return whether the line starts like a compare. No operation starts in the same way."""
     name, parenthesis, _ = line.partition("(")
     return parenthesis != "" and name.strip().lower() in (*_FIELDS, *_ALONE)
 
 
 def compare(line: str) -> Compare:
-    """Raises BadLine."""
+    """Parse a line as a compare. Raises BadLine if it is invalid."""
     found = words_and_signs(line)
     name = str(found[0]).lower()
     if name not in _FIELDS and name not in _ALONE:
-        raise BadLine(f"{name!r} begins no compare: write {EXAMPLES}. An empty line ends the compares")
+        raise BadLine(
+            f"expected a compare, not {name!r}. Examples: {EXAMPLES}. To start the operations, add an empty line first"
+        )
     try:
         close = found.index(Word(b")", "sign"))
     except ValueError:
@@ -46,15 +48,15 @@ def compare(line: str) -> Compare:
     where, rest = _where(name, found[1:close]), found[close + 1 :]
     if name in _ALONE:
         if rest:
-            raise BadLine(f"{name} is compared with nothing: leave out {str(rest[0])!r} and what follows")
+            raise BadLine(f"{name}(...) takes no operator or operand: remove {str(rest[0])!r} and the rest of the line")
         return _ALONE[name](**where)
     if len(rest) != 2 or rest[0].kind != "sign" or str(rest[0]) not in _OPERATORS or rest[1].kind == "sign":
-        raise BadLine(f"after the parenthesis come =, !=, > or < and what to compare with: {name}(...) = 1")
+        raise BadLine(f"expected =, !=, > or < and one operand after the parenthesis, such as {name}(...) = 1")
     return _OPERATORS[str(rest[0])](_FIELDS[name](**where), _operand(name, rest[1]))
 
 
 def _where(name: str, inside: list[Word]) -> dict[str, bytes]:
-    """The arguments that stand behind the opening parenthesis, for the SDK."""
+    """Convert the words in a compare's parentheses to keyword arguments for the SDK."""
     shape = "".join(str(word) if word.kind == "sign" else "w" for word in inside)
     texts = [word.text for word in inside if word.kind != "sign"]
     if shape == "(w=w" and texts[0].lower() == b"prefix" and texts[1]:
@@ -63,7 +65,9 @@ def _where(name: str, inside: list[Word]) -> dict[str, bytes]:
         return {"key": texts[0]}
     if shape == "(w,w" and all(texts):
         return {"key": texts[0], "end": texts[1]}
-    raise BadLine(f'write {name}("key"), {name}("first", "end") or {name}(prefix="begin"), with no empty text')
+    raise BadLine(
+        f'expected {name}("key"), {name}("start", "end") or {name}(prefix="prefix"), with non-empty arguments'
+    )
 
 
 def _operand(name: str, word: Word) -> bytes | int:
@@ -71,5 +75,5 @@ def _operand(name: str, word: Word) -> bytes | int:
         return word.text
     number = word.number
     if number is None:
-        raise BadLine(f"{name} is compared with a whole number from 0, not {str(word)!r}")
+        raise BadLine(f"{name} must be compared with a non-negative integer, not {str(word)!r}")
     return number

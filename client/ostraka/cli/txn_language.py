@@ -1,9 +1,10 @@
-"""A transaction as lines, in three paragraphs: compares, what is done if they all hold, what is done otherwise.
+"""Parses the text form of a transaction, which has three sections: compares, `then` and `otherwise` operations.
 
-Rule 1: an empty line ends a paragraph. Comments are no part of any.
-Rule 2: a line `compares:`, `then:` or `otherwise:` says what follows, however many empty lines stand around it.
-Rule 3: operations that only empty lines make those of `otherwise` are refused where there are none for `then`, and
-where headings are used: one empty line or comment too many would have the opposite done.
+Rules:
+1. An empty line ends a section. Comments do not belong to any section.
+2. A heading (`compares:`, `then:` or `otherwise:`) selects the section, regardless of the empty lines around it.
+3. If the `then` list is empty or headings are in use, the `otherwise` list needs its own heading. Without this rule,
+   one extra empty line or comment would invert the meaning of the transaction.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from ostraka.cli.txn_operations import operation
 from ostraka.cli.txn_words import BadLine
 from ostraka.txn import Compare, Operation
 
-PARAGRAPHS: Final = ("compares", "operations if they all hold", "operations otherwise")
+PARAGRAPHS: Final = ("compares", "operations to run if all compares are true", "operations to run otherwise")
 COMPARES, THEN, OTHERWISE, ENDED = range(4)
 
 _NAMES: Final = {"compares": COMPARES, "if": COMPARES, "then": THEN, "otherwise": OTHERWISE, "else": OTHERWISE}
@@ -27,23 +28,23 @@ _COMMENTED_HEADING: Final = re.compile(r"#+\s*(then|otherwise|else)\s*(?::.*)?",
 
 @dataclass
 class Draft:
-    """What has been read of it so far."""
+    """A transaction that is being parsed line by line."""
 
     compares: list[Compare] = field(default_factory=list)
     then: list[Operation[Any]] = field(default_factory=list)
     otherwise: list[Operation[Any]] = field(default_factory=list)
     lines: dict[Operation[Any], str] = field(default_factory=dict)
-    """Each operation as it was written."""
+    """The source line of each operation."""
     paragraph: int = COMPARES
-    """The one that is being read; after the last one ENDED."""
+    """The current section, or ENDED after the last one."""
     _headed: bool = False
-    """A heading has said what it is, and nothing has followed."""
+    """Whether the current section has a heading and no content yet."""
     _headings: set[int] = field(default_factory=set)
     _comment: int | None = None
-    """What a comment calls the list that begins below it."""
+    """The section named by a preceding comment such as `# then`, if any."""
 
     def add(self, line: str) -> None:
-        """The next line, with or without its end. Raises BadLine, and may then be given another."""
+        """Parse the next line, with or without its newline. After a BadLine error, parsing can continue."""
         line = line.strip()
         if line.startswith("#"):
             if called := _COMMENTED_HEADING.fullmatch(line):
@@ -62,7 +63,9 @@ class Draft:
     def _begin(self, paragraph: int, heading: str) -> None:
         begun = {COMPARES: self.compares, THEN: self.then, OTHERWISE: self.otherwise}
         if any(each >= paragraph for each, content in begun.items() if content or each in self._headings):
-            raise BadLine(f"{heading!r} comes too late: each list comes once, compares, then, otherwise")
+            raise BadLine(
+                f"{heading!r} is repeated or out of order: the order is compares, then, otherwise, each at most once"
+            )
         self._headings.add(paragraph)
         self.paragraph, self._headed, self._comment = paragraph, True, None
 
@@ -74,18 +77,20 @@ class Draft:
         self._headed, self._comment = False, None
 
     def _check_place(self) -> None:
-        """Raises BadLine where it is not certain to which list an operation belongs."""
+        """Raise BadLine if it is ambiguous which list the next operation belongs to."""
         remedy = "write `then:` or `otherwise:` on a line above it"
         if self.paragraph >= ENDED:
             raise BadLine(
-                f"the transaction has ended: it has three paragraphs, each ended by an empty line. If there are more "
-                f"empty lines, {remedy}"
+                "unexpected operation after the end of the transaction, which has three sections that each "
+                f"end with an empty line. Remove the extra empty lines, or {remedy}"
             )
         by_empty_lines = self.paragraph == OTHERWISE and OTHERWISE not in self._headings
         if by_empty_lines and not self.otherwise and (self._headings or not self.then):
-            raise BadLine(f"is this done if all compares hold, or otherwise? Empty lines alone do not tell: {remedy}")
+            raise BadLine(
+                f"it is ambiguous whether this operation runs when the compares succeed or when they fail: {remedy}"
+            )
         if self._comment not in (None, self.paragraph):
             raise BadLine(
-                f"the comment above calls this list another one than it is, which is {PARAGRAPHS[self.paragraph]!r}: "
-                f"{remedy}, without #"
+                "the comment above names a different list, but this line is among the "
+                f"{PARAGRAPHS[self.paragraph]}: {remedy}, without #"
             )

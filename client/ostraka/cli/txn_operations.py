@@ -1,4 +1,4 @@
-"""`put a 1`: an operation of a transaction, as a line; the words and options are those of the commands of that name."""
+"""Parses one operation of a transaction, such as `put a 1`. The syntax follows the command of the same name."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ class _Verb(NamedTuple):
     usage: str
     make: Callable[[list[bytes], dict[str, Any]], Operation[Any]]
     words: range
-    """How many stand behind it, options aside."""
+    """The permitted numbers of positional arguments."""
     options: Mapping[str, Callable[[Word], object] | None] = {}
-    """What makes a value of the word behind an option; None where it takes none."""
+    """The parser for each option's value, or None for a flag."""
 
 
 def _number(word: Word) -> int:
     if not word.number:
-        raise BadLine(f"{str(word)!r} is no whole number from 1")
+        raise BadLine(f"expected a positive integer, not {str(word)!r}")
     return word.number
 
 
@@ -34,13 +34,13 @@ def _revision(word: Word) -> int | Position:
 
 def _text(word: Word) -> bytes:
     if not word.text:
-        raise BadLine("a prefix or end must not be empty")
+        raise BadLine("--prefix and --range-end must not be empty")
     return word.text
 
 
 def _order(word: Word) -> str:
     if str(word).lower() not in ("key", "version", "create", "mod", "value"):
-        raise BadLine(f"keys are sorted by key, version, create, mod or value, not by {str(word)!r}")
+        raise BadLine(f"--sort-by must be key, version, create, mod or value, not {str(word)!r}")
     return str(word).lower()
 
 
@@ -52,11 +52,11 @@ def _delete(texts: list[bytes], options: dict[str, Any]) -> Operation[Any]:
 
 def _range(texts: list[bytes], options: dict[str, Any]) -> Operation[Any]:
     if texts and "prefix" in options:
-        raise BadLine("range needs either START and END or --prefix")
+        raise BadLine("range cannot combine --prefix with START or END")
     if not options.pop("count", False):
         return Range(*texts, **options)
     if options.keys() - {"prefix", "revision"}:
-        raise BadLine("--count counts the whole range: leave out the other options")
+        raise BadLine("--count can be combined only with --prefix and --revision")
     return Count(*texts, **options)
 
 
@@ -72,7 +72,7 @@ _VERBS: Final = {
         {"range-end": _text, "prefix": _text, "prev": None},
     ),
     "range": _Verb(
-        "range [START [END]] [--prefix PREFIX] [--limit N] [--keys-only] [--count] [--sort-by WHAT] [--descending] "
+        "range [START [END]] [--prefix PREFIX] [--limit N] [--keys-only] [--count] [--sort-by FIELD] [--descending] "
         "[--revision N]",
         _range,
         range(3),
@@ -92,14 +92,16 @@ USAGES: Final = tuple(verb.usage for verb in _VERBS.values())
 
 
 def operation(line: str) -> Operation[Any]:
-    """Raises BadLine."""
+    """Parse a line as an operation. Raises BadLine if it is invalid."""
     name, *rest = words(line)
     verb = _VERBS.get(str(name).lower())
     if verb is None:
-        raise BadLine(f"{str(name)!r} is no operation: there are {', '.join(_VERBS)}. An empty line ends a list")
+        raise BadLine(
+            f"unknown operation {str(name)!r}: use one of {', '.join(_VERBS)}, or end the list with an empty line"
+        )
     texts, options = _sorted_out(rest, verb)
     if len(texts) not in verb.words or (texts and not texts[0]):
-        raise BadLine(f"write {verb.usage}, with quotes around a text that has blanks, and no empty key")
+        raise BadLine(f"expected {verb.usage}; quote arguments that contain spaces, and do not use an empty key")
     return verb.make(texts, options)
 
 
@@ -113,9 +115,9 @@ def _sorted_out(rest: list[Word], verb: _Verb) -> tuple[list[bytes], dict[str, A
             continue
         name, equals, value = str(word).removeprefix("--").partition("=")
         if name not in verb.options or not str(word).startswith("--"):
-            raise BadLine(f"{word} is no option here: write {verb.usage}, or quote it if it is a text")
+            raise BadLine(f"unknown option {word}: expected {verb.usage}. If it is a key or value, quote it")
         if equals and (verb.options[name] is None or value[:1] in ("", '"', "'")):
-            raise BadLine(f"write --{name} without =, and what belongs to it behind a blank: {verb.usage}")
+            raise BadLine(f"write --{name} without =, and put a space before its value if it takes one: {verb.usage}")
         given = iter([Word(as_bytes(value), "bare")]) if equals else following
         options[name.replace("-", "_")] = _value_of(word, verb.options[name], given)
     return texts, options
@@ -126,5 +128,5 @@ def _value_of(option: Word, make: Callable[[Word], object] | None, following: An
         return True
     word = next(following, None)
     if word is None:
-        raise BadLine(f"{option} needs something behind it")
+        raise BadLine(f"{option} requires a value")
     return make(word)

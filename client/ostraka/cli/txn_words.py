@@ -1,4 +1,4 @@
-"""Lines of a transaction, cut into words."""
+"""Splits the lines of a transaction into tokens."""
 
 from __future__ import annotations
 
@@ -16,59 +16,62 @@ _AND_SIGNS: Final = re.compile(rf"(?:{_QUOTED}|(?P<sign>==|!=|[=<>(),])|(?P<bare
 
 
 class BadLine(ValueError):
-    """A line that means nothing; says why, and what would."""
+    """A line of a transaction is invalid. The message gives the reason and the expected syntax."""
 
 
 class Word(NamedTuple):
-    """A text, as it is after its quotes are gone; or a sign."""
+    """A token: a word with its quotes and escapes removed, or an operator or punctuation mark."""
 
     text: bytes
     kind: str
-    """bare, quoted, raw or sign."""
+    """One of "bare", "quoted" (double quotes), "raw" (single quotes) and "sign" (operator or punctuation)."""
 
     def __str__(self) -> str:
         return as_text(self.text)
 
     @property
     def number(self) -> int | None:
-        """Of digits, also as 1_000, below 2**64; None for any other text."""
+        """The token as an integer below 2**64, such as 1000 or 1_000, or None if it is not one."""
         digits = re.fullmatch(rb"\d+(_\d+)*", self.text)
         return int(self.text) if digits and int(self.text) < 1 << 64 else None
 
     @property
     def is_option(self) -> bool:
-        """Whether it begins with a dash and is not quoted."""
+        """Whether the token is unquoted and starts with a dash."""
         return self.kind == "bare" and self.text.startswith(b"-") and len(self.text) > 1
 
 
 def as_text(data: bytes) -> str:
-    """A line or word; bytes that are not UTF-8 come through."""
+    """Decode a line or word, preserving bytes that are not valid UTF-8 as surrogates."""
     return data.decode(errors="surrogateescape")
 
 
 def as_bytes(text: str) -> bytes:
-    """What `as_text` was given."""
+    """Reverse `as_text`."""
     return text.encode(errors="surrogateescape")
 
 
 def words(line: str) -> list[Word]:
-    """What stands between blanks, quotes respected. Raises BadLine."""
+    """Split a line at whitespace outside quotes. Raises BadLine if the line is malformed."""
     return _cut(line, _BETWEEN_BLANKS)
 
 
 def words_and_signs(line: str) -> list[Word]:
-    """The same, where =, !=, <, >, parentheses and commas stand by themselves. Raises BadLine."""
+    """Split a line like `words`, but also return =, !=, <, >, parentheses and commas as separate tokens."""
     return _cut(line, _AND_SIGNS)
 
 
 def _cut(line: str, pattern: re.Pattern[str]) -> list[Word]:
     found, place, line = [], 0, line.strip()
     if character := invisible(line):
-        raise BadLine(f"there is a character that nobody sees, {character}: type the line anew, or use \\x.. in quotes")
+        raise BadLine(
+            f"the line contains the invisible character {character}: retype the line, or use \\xNN escapes in "
+            "double quotes"
+        )
     while place < len(line):
         match = pattern.match(line, place)
         if match is None or match.lastgroup is None:
-            raise BadLine(f"cannot read on at {line[place:]!r}: is a quote missing?")
+            raise BadLine(f"syntax error at {line[place:]!r}: check for a missing quote")
         if match.lastgroup == "bare":
             _check_bare(match["bare"])
         text = as_bytes(match[match.lastgroup])
@@ -78,16 +81,16 @@ def _cut(line: str, pattern: re.Pattern[str]) -> list[Word]:
 
 
 def _check_bare(word: str) -> None:
-    """Raises BadLine where a word processor, wiki or chat has replaced the quotes or dashes that were typed."""
+    """Raise BadLine if a word processor, wiki or chat program has substituted typographic quotes or dashes."""
     if word[0] in TYPOGRAPHIC_QUOTES + "`":
-        raise BadLine(f"{word} has typographic quotes, which would be part of the text: write \" or '")
+        raise BadLine(f"{word} has typographic quotes, which would become part of the text: use \" or '")
     if word[0] in TYPOGRAPHIC_DASHES and word[1:2].isalpha():
-        raise BadLine(f"{word} begins with a typographic dash: write --{word[1:]}, or quote it if it is a text")
+        raise BadLine(f"{word} starts with a typographic dash: write --{word[1:]}, or quote it if it is a key or value")
 
 
 def _unescaped(match: re.Match[bytes]) -> bytes:
     if match[1] is not None:
         return bytes.fromhex(match[1].decode())
     if match[2] not in _ESCAPED:
-        raise BadLine(f'\\{as_text(match[2])} is no escape: there are \\n \\t \\r \\0 \\" \\\\ and \\x00 to \\xff')
+        raise BadLine(f'unknown escape \\{as_text(match[2])}: use \\n \\t \\r \\0 \\" \\\\ or \\x00 to \\xff')
     return _ESCAPED[match[2]]

@@ -1,4 +1,4 @@
-"""`txns` and `txn-status`: transactions over several shards that have not ended."""
+"""The `txns` and `txn-status` commands, which inspect unfinished cross-shard transactions."""
 
 from __future__ import annotations
 
@@ -19,20 +19,22 @@ if TYPE_CHECKING:
 
 
 SHOWN_BYTES = 60
-"""Of a key, in the table."""
+"""The number of bytes of a key that the table shows."""
 
 
 @click.command()
 @global_options
 @click.pass_obj
 def txns(session: Session) -> None:
-    """List transactions that have not ended.
+    """List unfinished cross-shard transactions.
 
-    Of those over several shards, the oldest first. Mostly there is none: they end in some milliseconds, and after the
-    death of a node in some seconds. One that stays waits for a shard that has no leader: see `ostraka shards`.
+    The oldest transaction is listed first. The list is usually empty, because a transaction finishes within
+    milliseconds, or within seconds after a node fails. A transaction that stays in the list is waiting for a shard that
+    has no leader; check `ostraka shards`.
 
-    A "staged" one waits for the shard of its lowest key, its anchor, to decide. A "committed" one is done, and waits
-    for other shards to show it.
+    A "staged" transaction is prepared and is waiting for the commit decision. The shard that contains its lowest key,
+    called its anchor, makes that decision. A "committed" transaction has been decided and is waiting for the other
+    shards to apply it.
 
     \b
     Examples:
@@ -53,11 +55,12 @@ def txns(session: Session) -> None:
 @global_options
 @click.pass_obj
 def txn_status(session: Session, id: str) -> Exit:
-    """Tell what became of a transaction.
+    """Show the state of a cross-shard transaction.
 
-    ID is one that `ostraka txns` has listed.
+    ID is a transaction ID from `ostraka txns`.
 
-    Exit code 1: it has ended, and nothing is left of it. 3: a shard that may know of it has no leader.
+    The command exits with code 1 if the transaction has finished and no shard has a record of it. It exits with code 3
+    if the state is unknown because a shard has no leader.
 
     \b
     Examples:
@@ -65,15 +68,15 @@ def txn_status(session: Session, id: str) -> Exit:
     """
     id = id.strip().lower()
     if not re.fullmatch(r"\d+-\d+-[\da-f]+-\d+", id):
-        raise click.UsageError(f"{id!r} is no ID of a transaction: take one from `ostraka txns`")
+        raise click.UsageError(f"{id!r} is not a valid transaction ID: use one listed by `ostraka txns`")
     listed, silent = _all(session)
     found = [each for each in listed if each.id == id]
     if silent and not found:
-        raise Failure(f"cannot tell whether it has ended: {_no_leader(silent)}", Exit.UNAVAILABLE)
+        raise Failure(f"cannot tell whether the transaction has finished: {_no_leader(silent)}", Exit.UNAVAILABLE)
     if session.json:
         write_json({"id": id, "transactions": [as_json(each) for each in found]})
     elif not found:
-        write(b"it has ended: no shard knows of it any more\n")
+        write(b"the transaction has finished: no shard has a record of it\n")
     for each in () if session.json else found:
         state, age = _state(each), each.age_ms / 1000
         write(f"{state} in shard {each.shard} for {age:.1f} s, waits for {_waits_for(each)}\n".encode())
@@ -81,7 +84,7 @@ def txn_status(session: Session, id: str) -> Exit:
 
 
 def _all(session: Session) -> tuple[list[UnfinishedTransaction], list[int]]:
-    """What the leaders say, and the shards for which none speaks."""
+    """Return the unfinished transactions, oldest first, and the shards for which no leader responded."""
     shards = session.run(lambda client: client.shards()).shards
     statuses = [status for *_, status in session.run(ask_all) if not isinstance(status, OstrakaError)]
     led = {each.shard for status in statuses for each in status.replicas if each.role == "leader"}
@@ -90,7 +93,7 @@ def _all(session: Session) -> tuple[list[UnfinishedTransaction], list[int]]:
 
 
 def _no_leader(shards: Sequence[int]) -> str:
-    return f"no leader answers for {_named(shards)}; see `ostraka status`"
+    return f"no leader responded for {_named(shards)}; see `ostraka status`"
 
 
 def _named(shards: Sequence[int]) -> str:

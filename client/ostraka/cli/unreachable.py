@@ -1,4 +1,4 @@
-"""What to say while a command waits for a cluster that is not there."""
+"""Prints a hint while a command is waiting for an unreachable cluster."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from ostraka._endpoints import checked
 from ostraka.parsing.addresses import host_and_port
 
 PATIENCE_S = 1.0
-"""Nothing is said of calls that end within this time."""
+"""No hint is printed for a command that finishes within this time."""
 CONNECT_S = 0.5
 
 
 @contextmanager
 def telling_unreachable(endpoints: Sequence[str], timeout: float) -> Iterator[None]:
-    """Say why none of `endpoints` can be connected to, if what is done meanwhile takes long; nothing where one can.
+    """If the block takes long and none of `endpoints` accepts connections, print the reason for each endpoint.
 
-    A thread, as looking up a name may block for longer than the call itself may take.
+    The check runs in a thread, because a DNS lookup can block for longer than the request's timeout.
     """
-    logging.getLogger("ostraka").addHandler(logging.NullHandler())  # the SDK would say it a second time
+    logging.getLogger("ostraka").addHandler(logging.NullHandler())  # Suppress the SDK's duplicate warning.
     ended, over = Condition(), False
 
     def watch() -> None:
@@ -48,17 +48,17 @@ def telling_unreachable(endpoints: Sequence[str], timeout: float) -> Iterator[No
 def _text(problems: dict[str, str | None], timeout: float) -> str:
     reasons = ", ".join(f"{endpoint} ({problem})" for endpoint, problem in problems.items())
     return (
-        f"No node can be reached at {reasons}; trying until {timeout:g} s are over. `ostraka dev` starts a cluster on "
-        f"this machine; --endpoints or OSTRAKA_ENDPOINTS names another one."
+        f"No node can be reached at {reasons}; retrying for up to {timeout:g} s. Start a local cluster with "
+        "`ostraka dev`, or select another cluster with --endpoints or OSTRAKA_ENDPOINTS."
     )
 
 
 def _problem(endpoint: str) -> str | None:
-    """Why there is no connection to it; None where there is one."""
+    """Try to connect to `endpoint`. Return the reason for the failure, or None on success."""
     try:
         socket.create_connection(host_and_port(checked(endpoint)), CONNECT_S).close()
     except TimeoutError:
-        return "no answer"
+        return "connection timed out"
     except OSError as error:
         return (error.strerror or str(error)).lower()
     return None

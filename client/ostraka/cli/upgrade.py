@@ -1,4 +1,4 @@
-"""`upgrade`: how far the cluster's upgrade to a newer release is, and its end."""
+"""The `upgrade` command, which shows the progress of a rolling upgrade and finishes it."""
 
 from __future__ import annotations
 
@@ -16,18 +16,23 @@ if TYPE_CHECKING:
     from ostraka.v1.cluster_pb2 import StatusResponse
 
 FIRST_LEVEL = 4
-"""Of releases that tell nothing of feature levels, and of their groups."""
+"""The feature level assumed for nodes and groups that do not report one."""
 
 
 @click.command()
-@click.option("--finish", is_flag=True, help="Use what the new release adds. Final: older releases cannot come back.")
+@click.option(
+    "--finish",
+    is_flag=True,
+    help="Enable the features of the new release. This is irreversible: nodes can no longer be downgraded.",
+)
 @global_options
 @click.pass_obj
 def upgrade(session: Session, finish: bool) -> None:
-    """Show the upgrade to a newer release, or finish it.
+    """Show the progress of an upgrade, or finish it.
 
-    Each release knows the features up to a level. A group uses the old level until all nodes know the new one and the
-    upgrade is finished; until then nodes can go back to the old release. docs/upgrading.md has the steps.
+    Each release supports features up to a certain feature level. A replication group keeps its old level until all
+    nodes support the new level and you run `ostraka upgrade --finish`. Until then, nodes can be downgraded to the old
+    release. See docs/upgrading.md for the procedure.
 
     \b
     Examples:
@@ -65,7 +70,7 @@ def _node(node: str, address: str, said: StatusResponse | OstrakaError) -> dict[
 
 
 def _groups(answers: Sequence[Answer]) -> list[dict[str, Any]]:
-    """Every group as its leader sees it, or another node where the leader's release knows less of levels."""
+    """Describe each group as its leader reports it, unless another replica supports a higher feature level."""
     statuses = [said for _, _, said in answers if not isinstance(said, OstrakaError)]
     replicas = [
         (said.feature_level, replica.role == "leader", replica) for said in statuses for replica in said.replicas
