@@ -26,6 +26,7 @@ from ostraka_server.node.surroundings import Surroundings
 from ostraka_server.paxos.formation import Announcement, Identity, Stage
 from ostraka_server.peers.connections import Handler, Peers
 from ostraka_server.peers.handshake import Handshake
+from ostraka_server.peers.links import Links
 from ostraka_server.peers.sockets import Sockets
 from ostraka_server.rpc.counting import Rpcs
 from ostraka_server.rpc.exchange_service import ExchangeService
@@ -149,7 +150,7 @@ class MeteredNode:
         handshake = Handshake(
             CONFIG, storage, clock, Random(1), on_refused=_nothing, on_waiting=_nothing, say_hello=lambda: None
         )
-        self.status = NodeStatus(CONFIG, self.peers, handshake, clock)
+        self.status = NodeStatus(CONFIG, self.peers, Links("n1", (), 1, self.peers, clock), handshake, clock)
         self.rpcs = Rpcs("unary")
         self.metrics = Metrics()
         metric_definitions.show_edges(

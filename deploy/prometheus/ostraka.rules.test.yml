@@ -135,6 +135,20 @@ tests:
           - {labels: '{alertname="OstrakaReplicaLost", instance="n1"}', value: 1}
           - {labels: '{alertname="OstrakaReplicaLagging", instance="n3"}', value: 1}
 
+  - name: a replica diverges and is rebuilt, while one of the nodes that report it restarts
+    interval: 15s
+    input_series:
+      - {series: 'ostraka_group_replica_diverged{job="ostraka", instance="n1", group="1", member="n2"}', values: "0x80"}
+      - {series: 'ostraka_group_replica_diverged{job="ostraka", instance="n1", group="1", member="n3"}', values: "0x9 1x9 0x60"}
+      - {series: 'ostraka_group_replica_diverged{job="ostraka", instance="n2", group="1", member="n3"}', values: "0x9 1x49 0x20"}
+    promql_expr_test:
+      - {eval_time: 1m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})'}
+      - expr: 'count by (alertname, group, member) (ALERTS{alertstate="firing"})'
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="OstrakaReplicaDiverged", group="1", member="n3"}', value: 1}
+      - {eval_time: 20m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})'}
+
   - name: damage, repaired and not
     interval: 15s
     input_series:

@@ -136,6 +136,15 @@ groups:
           description: "Until it has caught up, the failure of another node stops the group. A slow disk or network?"
           runbook: "docs/runbook.md#ostrakareplicalagging"
 
+      - alert: OstrakaReplicaDiverged
+        expr: max by (job, group, member) (ostraka_group_replica_diverged) == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: "The replica of group {{ $labels.group }} on {{ $labels.member }} has diverged"
+          description: "Its state differs from that of other replicas, so it may return wrong data. Run `ostraka status`, then rebuild the replica."
+          runbook: "docs/runbook.md#ostrakareplicadiverged"
+
       - alert: OstrakaDamageFound
         expr: >-
           ostraka_log_faulty_slots_found_total > 0

@@ -40,6 +40,7 @@ REFUSALS = [
     refusals.wrong_shard("why"),
     refusals.claimed("why"),
     refusals.deposed("why"),
+    refusals.transfer_busy(1, "why"),
 ]
 """Of requests that were not taken."""
 
@@ -52,7 +53,7 @@ def made(maker: Callable[..., Reply], **given: object) -> Reply:
 
 ENDS_OF_STREAMS = [refusals.unread, refusals.outlived]
 
-WITHOUT_REASON = {refusals.transfer_failed, refusals.withdrawn}
+WITHOUT_REASON = {refusals.withdrawn}
 """Whoever gets them knows why."""
 
 UNSURE = [maker for maker in MAKERS if "surely_not_done" in inspect.signature(maker).parameters]
@@ -97,7 +98,7 @@ def test_a_lost_answer_tells_that_the_write_took_effect() -> None:
 
 def test_all_failures_are_looked_at_here() -> None:
     refused = {reply.error.detail.reason for reply in REFUSALS}
-    rest = {*WITHOUT_REASON, refusals.answer_lost, *ENDS_OF_STREAMS, *UNSURE}
+    rest = {*WITHOUT_REASON, refusals.answer_lost, refusals.split_interrupted, *ENDS_OF_STREAMS, *UNSURE}
     assert {made(maker).error.detail.reason for maker in MAKERS if maker not in rest} == refused
 
 

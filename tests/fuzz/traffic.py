@@ -10,7 +10,7 @@ from functools import cache
 from unittest.mock import patch
 
 from ostraka.aio import Client
-from ostraka.errors import OutcomeUnknown
+from ostraka.errors import DeadlineExceeded, OutcomeUnknown
 from ostraka.txn import Put
 from ostraka.v1.exchange_pb2 import ExchangeRequest
 from ostraka_server.peers.frames import FrameReader
@@ -121,7 +121,7 @@ async def _round(cluster: Cluster, client: Client) -> None:
     away.start()
     await cluster.until_serves(away)
     await cluster.until(lambda: away.up.group.replica.leader is not None, 10.0)
-    with suppress(OutcomeUnknown):  # the order to take over may be lost
+    with suppress(OutcomeUnknown, DeadlineExceeded):  # the order to take over may be lost
         await client.transfer_leader(1, away.name)
     await cluster.until(lambda: cluster.leader is not None, 10.0)
     leader = cluster.must_lead

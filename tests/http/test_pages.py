@@ -17,7 +17,7 @@ from tests.rpc.cluster import Cluster
 
 
 def page(gateway: Gateway, path: str) -> Page:
-    return pages(gateway, lambda: b"up 1\n")[path]()
+    return pages(gateway, lambda: b"up 1\n", tuple)[path]()
 
 
 def missing(gateway: Gateway) -> list[str]:
@@ -74,3 +74,12 @@ async def test_a_node_is_not_ready_while_it_lacks_a_shard_that_was_published(clo
     assert missing(node.gateway) == []
     del node.groups[2]
     assert missing(node.gateway) == ["shard 2: this node has not come to the split yet that made it"]
+
+
+def test_a_node_with_a_broken_link_is_not_ready_and_says_why() -> None:
+    cluster = Cluster()
+    gateway = cluster.open_gateway("n2")
+    cluster.elect("n1")
+    answer = pages(gateway, bytes, lambda: ["n3 has no connection to this node"])["/readyz"]()
+    assert answer.status is HTTPStatus.SERVICE_UNAVAILABLE
+    assert json.loads(answer.body) == {"ready": False, "missing": ["n3 has no connection to this node"]}

@@ -17,6 +17,7 @@ from ostraka.v1.kv_pb2 import GetRequest, PutRequest
 from ostraka_server.log import FaultySlot, RecoveredGroup
 from ostraka_server.metrics.registry import Metric
 from ostraka_server.node import metric_definitions
+from ostraka_server.replication.divergence import Mismatch
 from ostraka_server.store import DamagedStore
 from tests.metered_node import FREE, NEEDED, SYNC_S, MeteredNode
 
@@ -255,3 +256,15 @@ def test_promtool_finds_nothing_to_complain_of() -> None:
         pytest.fail("promtool is missing: `make tools` installs it")
     checked = subprocess.run([promtool, "check", "metrics"], input=exposed(), capture_output=True, text=True)
     assert (checked.returncode, checked.stdout + checked.stderr) == (0, "")
+
+
+def test_a_diverged_replica_is_shown() -> None:
+    node = MeteredNode()
+    node.serve()
+    check, labels = node.replicas.digest_checks[1], {"group": "1", "member": "n1"}
+    check.add("n1", 7, b"digest", node.clock.now())
+    check.compare(node.clock.now())
+    assert node.value("ostraka_group_verified_slot", group="1") == 7
+    assert node.value("ostraka_group_replica_diverged", **labels) == 0
+    check.mismatches["n1"] = Mismatch(8, is_outvoted=True)
+    assert node.value("ostraka_group_replica_diverged", **labels) == 1

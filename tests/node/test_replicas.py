@@ -85,7 +85,7 @@ def test_who_calls_meanwhile_is_told_so(tmp_path: Path) -> None:
         replicas = replicas_of(storage, gateway)
         loading = asyncio.create_task(replicas.open())
         await turns()
-        (missing,) = json.loads(readiness(gateway).body)["missing"]
+        (missing,) = json.loads(readiness(gateway, tuple).body)["missing"]
         assert "reading its stores" in missing
         await loading
         await replicas.close()

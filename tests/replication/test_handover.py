@@ -6,8 +6,9 @@ import asyncio
 
 import pytest
 
+from ostraka_server.paxos.leadership import Leadership
 from ostraka_server.paxos.messages import Heartbeat, HeartbeatAck, TakeOver
-from ostraka_server.replication.handover import hand_over, transfer, within
+from ostraka_server.replication.handover import TransferFailure, hand_over, transfer, within
 from ostraka_server.values import Ballot
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.replication.script import Script, new_group
@@ -49,18 +50,15 @@ async def test_who_leads_already_needs_nothing(clock: VirtualClock) -> None:
 async def test_a_leader_that_does_not_serve_says_so(clock: VirtualClock) -> None:
     script = Script()
     script.elect()
-    why = await transfer(script.group, 2, clock, 10.0)
-    assert why is not None
-    assert "not serving" in why
+    assert await transfer(script.group, 2, clock, 10.0) is TransferFailure.BUSY
     assert script.group.listeners == []
 
 
 @virtual_time
 async def test_a_target_that_does_not_answer_is_given_up_at_the_deadline(clock: VirtualClock) -> None:
     script = leading()
-    why = await transfer(script.group, 3, clock, 2.0)
-    assert why is not None
-    assert "in time" in why
+    failure = await transfer(script.group, 3, clock, 2.0)
+    assert failure is TransferFailure.UNCONFIRMED, "the replica has taken no turn, so its attempt is still in progress"
     assert clock.now() == 2.0
     assert script.group.leads
 
@@ -74,7 +72,10 @@ async def test_handing_over_tries_the_others_in_turn(clock: VirtualClock) -> Non
         lead = script.group.replica.leadership
         assert lead is not None and lead.transfer is not None
         tried.append(lead.transfer.target)
-        lead.transfer = None  # it timed out, as the replica sees it
+        clock.call_at(clock.now() + 0.01, lambda: time_out(lead))
+
+    def time_out(lead: Leadership) -> None:
+        lead.transfer = None
         if tried == [2, 3, 2]:
             script.host.on_wake = lambda: None
             script.deposed()

@@ -18,6 +18,7 @@ from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.router import Router
 from ostraka_server.machine import Machine
 from ostraka_server.paxos import Durable, PaxosConfig, Replica
+from ostraka_server.replication.divergence import DigestCheck
 from ostraka_server.replication.group import Group
 from ostraka_server.replication.hosted_group import HostedGroup
 from ostraka_server.replication.read_index import ReadPointMessage
@@ -289,6 +290,7 @@ class View:
     uptime_s = 4.5
     ready = True
     hosted: Mapping[int, HostedGroup] = {}
+    digest_checks: Mapping[int, DigestCheck] = {}
     unfinished = staticmethod(lambda: ())
 
     def __init__(self, cluster: Cluster, node: str) -> None:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import grpc
 import pytest
 
+from ostraka.errors import Status
 from ostraka.transport import DETAIL_KEY, TRANSFER_LEADER
 from ostraka.v1 import cluster_pb2 as pb
 from ostraka.v1.cluster_pb2_grpc import ClusterStub, add_ClusterServicer_to_server
@@ -202,6 +203,25 @@ def test_what_the_leader_refuses_is_refused_to_the_caller_in_its_words() -> None
     asyncio.run(main())
 
 
+@pytest.mark.parametrize(
+    ("code", "reason"),
+    [
+        (Status.UNAVAILABLE, Reason.NO_LEADER),
+        (Status.CANCELLED, Reason.NO_LEADER),
+        (Status.FAILED_PRECONDITION, Reason.DEADLINE),
+    ],
+)
+def test_a_forwarded_request_that_fails_without_a_reason_gets_one(code: Status, reason: Reason.ValueType) -> None:
+    async def main() -> None:
+        node = Node(elected("n1"), "n2")
+        node.wire.answer = Error(code=code, message="failed")
+        async with node.client() as stub:
+            _, _, detail = await refusal(stub.TransferLeader(pb.TransferLeaderRequest(shard=1, node="n3")))
+        assert (detail.reason, detail.surely_not_done) == (reason, False)
+
+    asyncio.run(main())
+
+
 def test_an_answer_of_the_leader_that_is_none_is_a_fault_and_says_whose() -> None:
     async def main() -> None:
         node = Node(elected("n1"), "n2")
@@ -251,9 +271,10 @@ def test_a_transfer_to_who_cannot_be_reached_fails_in_time_and_the_leader_stays(
             call = asyncio.ensure_future(refusal(stub.TransferLeader(pb.TransferLeaderRequest(shard=1, node="n2"))))
             await cluster.clock.armed.wait()
             cluster.elapse(TRANSFER_TIMEOUT_S + 1)
-            code, message, _ = await call
+            code, message, detail = await call
         assert code is grpc.StatusCode.FAILED_PRECONDITION
-        assert "leadership of shard 1 did not go to n2: it did not take over in time" in message
+        assert "the transfer of shard 1 to n2 was abandoned: the node did not catch up" in message
+        assert (detail.reason, detail.surely_not_done) == (Reason.DEADLINE, True)
         assert cluster.nodes["n1"][1].replica.has_room
 
     asyncio.run(main())

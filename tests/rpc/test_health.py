@@ -57,6 +57,17 @@ def test_a_shard_without_quorum_does_not_take_the_node_with_it() -> None:
     assert statuses(health) == {NODE: SERVING, KV: SERVING, "shard-0": SERVING, "shard-1": NOT_SERVING}
 
 
+def test_a_node_with_a_broken_link_is_not_serving_although_its_shards_are() -> None:
+    problems = ["n3 has no connection to this node"]
+    cluster, health = Cluster(), Health([KV], lambda: problems)
+    cluster.elect("n1")
+    for group in cluster.nodes["n2"].values():
+        health.serve(group)
+    assert statuses(health) == {NODE: NOT_SERVING, KV: NOT_SERVING, "shard-0": SERVING, "shard-1": SERVING}
+    problems.clear()
+    assert set(statuses(health).values()) == {SERVING}
+
+
 def test_a_node_that_retires_serves_nothing() -> None:
     cluster, health = Cluster(), Health([KV])
     cluster.elect("n1")

@@ -83,8 +83,9 @@ def hexadecimal(identity: int) -> str:
 def status(session: Session) -> None:
     """Show every node and the state of its replicas.
 
-    Who leads, and how far each has decided and applied. Nodes that do not answer are listed as down. Group 0 is the
-    system group.
+    Shows the leader of each group, and the last slot that each replica has decided and applied. Group 0 is the system
+    group. A node that does not respond has the state "down". A replica whose data differs from that of the majority has
+    the state "diverged".
 
     \b
     Examples:
@@ -95,7 +96,15 @@ def status(session: Session) -> None:
     if session.json:
         write_json({"nodes": [_status_json(*answer) for answer in answers]})
         return
-    write_table(STATUS_COLUMNS, [row for answer in answers for row in _status_rows(*answer)], breakable=())
+    mismatches = _mismatches(answers)
+    write_table(STATUS_COLUMNS, [row for answer in answers for row in _status_rows(*answer, mismatches)], breakable=())
+    for group, node, outvoted in sorted(mismatches):
+        finding = (
+            "has diverged from the majority" if outvoted else "differs from another replica, and no majority agrees"
+        )
+        click.echo(
+            f"the replica of group {group} on {node} {finding}: see OstrakaReplicaDiverged in the runbook", err=True
+        )
     for node, _, said in answers:
         if isinstance(said, Message) and said.declines_shards:
             click.echo(f"{node} takes no shards: its disk is full, or shards were taken from it by hand", err=True)
@@ -117,12 +126,20 @@ async def ask_all(client: Client) -> list[Answer]:
     return list(await asyncio.gather(*(ask(*member) for member in members)))
 
 
+def _mismatches(answers: Sequence[Answer]) -> set[tuple[int, str, bool]]:
+    """Return (group, node, whether it is outvoted) for each diverged replica that any node reports."""
+    replicas = [replica for _, _, said in answers if isinstance(said, Message) for replica in said.replicas]
+    return {(replica.group, each.node, each.outvoted) for replica in replicas for each in replica.mismatches}
+
+
 def _status_json(node: str, address: str, said: StatusResponse | OstrakaError) -> dict[str, object]:
     about: dict[str, object] = {"node": node, "client_address": address, "up": isinstance(said, Message)}
     return about | (as_json(said) if isinstance(said, Message) else {"error": str(said)})
 
 
-def _status_rows(node: str, address: str, said: StatusResponse | OstrakaError) -> list[tuple[object, ...]]:
+def _status_rows(
+    node: str, address: str, said: StatusResponse | OstrakaError, mismatches: set[tuple[int, str, bool]]
+) -> list[tuple[object, ...]]:
     if isinstance(said, OstrakaError):
         return [(node, address, "down", *[""] * (len(STATUS_COLUMNS) - 3))]
     state = "ready" if said.ready else "not ready"
@@ -130,7 +147,7 @@ def _status_rows(node: str, address: str, said: StatusResponse | OstrakaError) -
         (
             node,
             address,
-            state,
+            "diverged" if (replica.group, node, True) in mismatches else state,
             replica.group,
             replica.role,
             replica.leader_node or "none",

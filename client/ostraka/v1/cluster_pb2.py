@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from ostraka.v1 import common_pb2 as ostraka_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18ostraka/v1/cluster.proto\x12\nostraka.v1\x1a\x17ostraka/v1/common.proto\" \n\rStatusRequest\x12\x0f\n\x07samples\x18\x01 \x01(\x08\"\xae\x02\n\x0eStatusResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x11\n\tuptime_ms\x18\x03 \x01(\x04\x12\r\n\x05ready\x18\x04 \x01(\x08\x12+\n\x08replicas\x18\x05 \x03(\x0b\x32\x19.ostraka.v1.ReplicaStatus\x12\x15\n\rfeature_level\x18\x06 \x01(\r\x12\x37\n\x0ctransactions\x18\x07 \x03(\x0b\x32!.ostraka.v1.UnfinishedTransaction\x12\'\n\x07samples\x18\x08 \x03(\x0b\x32\x16.ostraka.v1.CallSample\x12\x17\n\x0f\x64\x65\x63lines_shards\x18\t \x01(\x08\"n\n\nCallSample\x12\x11\n\tlength_ms\x18\x01 \x01(\r\x12\x10\n\x08\x61nswered\x18\x02 \x01(\x04\x12\x0e\n\x06\x66\x61iled\x18\x03 \x01(\x04\x12\x0e\n\x06p50_ms\x18\x04 \x01(\x01\x12\x0e\n\x06p99_ms\x18\x05 \x01(\x01\x12\x0b\n\x03\x63pu\x18\x06 \x01(\x01\"u\n\x15UnfinishedTransaction\x12\n\n\x02id\x18\x01 \x01(\t\x12\r\n\x05shard\x18\x02 \x01(\r\x12\x0e\n\x06\x61nchor\x18\x03 \x01(\x0c\x12\x11\n\tcommitted\x18\x04 \x01(\x08\x12\x0e\n\x06\x61ge_ms\x18\x05 \x01(\x04\x12\x0e\n\x06shards\x18\x06 \x03(\r\"\xf0\x02\n\rReplicaStatus\x12\r\n\x05group\x18\x01 \x01(\r\x12\r\n\x05shard\x18\x02 \x01(\r\x12\x0f\n\x07replica\x18\x03 \x01(\x06\x12\x0c\n\x04role\x18\x04 \x01(\t\x12\x13\n\x0bleader_node\x18\x05 \x01(\t\x12\r\n\x05\x65poch\x18\x06 \x01(\r\x12\x14\n\x0c\x62\x61llot_round\x18\x07 \x01(\x04\x12\x17\n\x0f\x64\x65\x63ided_through\x18\x08 \x01(\x04\x12\x14\n\x0c\x61pplied_slot\x18\t \x01(\x04\x12\x17\n\x0f\x63heckpoint_slot\x18\n \x01(\x04\x12\x10\n\x08revision\x18\x0b \x01(\x04\x12\x14\n\x0cstate_digest\x18\x0c \x01(\x0c\x12\x15\n\rfeature_level\x18\r \x01(\r\x12\x0c\n\x04keys\x18\x0f \x01(\x04\x12\r\n\x05\x62ytes\x18\x10 \x01(\x04\x12\x14\n\x0cwrites_per_s\x18\x11 \x01(\x04\x12\x13\n\x0breads_per_s\x18\x12 \x01(\x04\x12\x19\n\x11upgrade_waits_for\x18\x0e \x03(\t\"\x10\n\x0eMembersRequest\"b\n\x0fMembersResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12#\n\x07members\x18\x02 \x03(\x0b\x32\x12.ostraka.v1.Member\"\xab\x01\n\x06Member\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x16\n\x0e\x63lient_address\x18\x02 \x01(\t\x12\x17\n\x0freplica_address\x18\x03 \x01(\t\x12\x14\n\x0chttp_address\x18\x04 \x01(\t\x12+\n\x08replicas\x18\x05 \x03(\x0b\x32\x19.ostraka.v1.MemberReplica\x12\x11\n\treachable\x18\x06 \x01(\x08\x12\x0c\n\x04zone\x18\x07 \x01(\t\"/\n\rMemberReplica\x12\r\n\x05group\x18\x01 \x01(\r\x12\x0f\n\x07replica\x18\x02 \x01(\x06\"\x0f\n\rShardsRequest\"o\n\x0eShardsResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x0e\n\x06layout\x18\x02 \x01(\x04\x12!\n\x06shards\x18\x03 \x03(\x0b\x32\x11.ostraka.v1.Shard\"\x85\x01\n\x05Shard\x12\r\n\x05shard\x18\x01 \x01(\r\x12\r\n\x05group\x18\x02 \x01(\r\x12\r\n\x05start\x18\x03 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x04 \x01(\x0c\x12\x13\n\x0bleader_node\x18\x05 \x01(\t\x12\x16\n\x0eleader_address\x18\x06 \x01(\t\x12\x15\n\rreplica_nodes\x18\x07 \x03(\t\"G\n\x15TransferLeaderRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x11\n\tforwarded\x18\x03 \x01(\x08\"D\n\x16TransferLeaderResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\"=\n\x0cSplitRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05shard\x18\x02 \x01(\r\x12\x11\n\tforwarded\x18\x03 \x01(\x08\"W\n\rSplitResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\r\n\x05shard\x18\x02 \x01(\r\x12\x0b\n\x03key\x18\x03 \x01(\x0c\"\x16\n\x14\x46inishUpgradeRequest\"Z\n\x15\x46inishUpgradeResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x15\n\rfeature_level\x18\x02 \x01(\r2\xbc\x03\n\x07\x43luster\x12?\n\x06Status\x12\x19.ostraka.v1.StatusRequest\x1a\x1a.ostraka.v1.StatusResponse\x12\x42\n\x07Members\x12\x1a.ostraka.v1.MembersRequest\x1a\x1b.ostraka.v1.MembersResponse\x12?\n\x06Shards\x12\x19.ostraka.v1.ShardsRequest\x1a\x1a.ostraka.v1.ShardsResponse\x12W\n\x0eTransferLeader\x12!.ostraka.v1.TransferLeaderRequest\x1a\".ostraka.v1.TransferLeaderResponse\x12<\n\x05Split\x12\x18.ostraka.v1.SplitRequest\x1a\x19.ostraka.v1.SplitResponse\x12T\n\rFinishUpgrade\x12 .ostraka.v1.FinishUpgradeRequest\x1a!.ostraka.v1.FinishUpgradeResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18ostraka/v1/cluster.proto\x12\nostraka.v1\x1a\x17ostraka/v1/common.proto\" \n\rStatusRequest\x12\x0f\n\x07samples\x18\x01 \x01(\x08\"\xae\x02\n\x0eStatusResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x11\n\tuptime_ms\x18\x03 \x01(\x04\x12\r\n\x05ready\x18\x04 \x01(\x08\x12+\n\x08replicas\x18\x05 \x03(\x0b\x32\x19.ostraka.v1.ReplicaStatus\x12\x15\n\rfeature_level\x18\x06 \x01(\r\x12\x37\n\x0ctransactions\x18\x07 \x03(\x0b\x32!.ostraka.v1.UnfinishedTransaction\x12\'\n\x07samples\x18\x08 \x03(\x0b\x32\x16.ostraka.v1.CallSample\x12\x17\n\x0f\x64\x65\x63lines_shards\x18\t \x01(\x08\"n\n\nCallSample\x12\x11\n\tlength_ms\x18\x01 \x01(\r\x12\x10\n\x08\x61nswered\x18\x02 \x01(\x04\x12\x0e\n\x06\x66\x61iled\x18\x03 \x01(\x04\x12\x0e\n\x06p50_ms\x18\x04 \x01(\x01\x12\x0e\n\x06p99_ms\x18\x05 \x01(\x01\x12\x0b\n\x03\x63pu\x18\x06 \x01(\x01\"u\n\x15UnfinishedTransaction\x12\n\n\x02id\x18\x01 \x01(\t\x12\r\n\x05shard\x18\x02 \x01(\r\x12\x0e\n\x06\x61nchor\x18\x03 \x01(\x0c\x12\x11\n\tcommitted\x18\x04 \x01(\x08\x12\x0e\n\x06\x61ge_ms\x18\x05 \x01(\x04\x12\x0e\n\x06shards\x18\x06 \x03(\r\"\xb7\x03\n\rReplicaStatus\x12\r\n\x05group\x18\x01 \x01(\r\x12\r\n\x05shard\x18\x02 \x01(\r\x12\x0f\n\x07replica\x18\x03 \x01(\x06\x12\x0c\n\x04role\x18\x04 \x01(\t\x12\x13\n\x0bleader_node\x18\x05 \x01(\t\x12\r\n\x05\x65poch\x18\x06 \x01(\r\x12\x14\n\x0c\x62\x61llot_round\x18\x07 \x01(\x04\x12\x17\n\x0f\x64\x65\x63ided_through\x18\x08 \x01(\x04\x12\x14\n\x0c\x61pplied_slot\x18\t \x01(\x04\x12\x17\n\x0f\x63heckpoint_slot\x18\n \x01(\x04\x12\x10\n\x08revision\x18\x0b \x01(\x04\x12\x14\n\x0cstate_digest\x18\x0c \x01(\x0c\x12\x15\n\rfeature_level\x18\r \x01(\r\x12\x0c\n\x04keys\x18\x0f \x01(\x04\x12\r\n\x05\x62ytes\x18\x10 \x01(\x04\x12\x14\n\x0cwrites_per_s\x18\x11 \x01(\x04\x12\x13\n\x0breads_per_s\x18\x12 \x01(\x04\x12\x19\n\x11upgrade_waits_for\x18\x0e \x03(\t\x12.\n\nmismatches\x18\x13 \x03(\x0b\x32\x1a.ostraka.v1.DigestMismatch\x12\x15\n\rverified_slot\x18\x14 \x01(\x04\">\n\x0e\x44igestMismatch\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0c\n\x04slot\x18\x02 \x01(\x04\x12\x10\n\x08outvoted\x18\x03 \x01(\x08\"\x10\n\x0eMembersRequest\"b\n\x0fMembersResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12#\n\x07members\x18\x02 \x03(\x0b\x32\x12.ostraka.v1.Member\"\xab\x01\n\x06Member\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x16\n\x0e\x63lient_address\x18\x02 \x01(\t\x12\x17\n\x0freplica_address\x18\x03 \x01(\t\x12\x14\n\x0chttp_address\x18\x04 \x01(\t\x12+\n\x08replicas\x18\x05 \x03(\x0b\x32\x19.ostraka.v1.MemberReplica\x12\x11\n\treachable\x18\x06 \x01(\x08\x12\x0c\n\x04zone\x18\x07 \x01(\t\"/\n\rMemberReplica\x12\r\n\x05group\x18\x01 \x01(\r\x12\x0f\n\x07replica\x18\x02 \x01(\x06\"\x0f\n\rShardsRequest\"o\n\x0eShardsResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x0e\n\x06layout\x18\x02 \x01(\x04\x12!\n\x06shards\x18\x03 \x03(\x0b\x32\x11.ostraka.v1.Shard\"\x85\x01\n\x05Shard\x12\r\n\x05shard\x18\x01 \x01(\r\x12\r\n\x05group\x18\x02 \x01(\r\x12\r\n\x05start\x18\x03 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x04 \x01(\x0c\x12\x13\n\x0bleader_node\x18\x05 \x01(\t\x12\x16\n\x0eleader_address\x18\x06 \x01(\t\x12\x15\n\rreplica_nodes\x18\x07 \x03(\t\"G\n\x15TransferLeaderRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x11\n\tforwarded\x18\x03 \x01(\x08\"D\n\x16TransferLeaderResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\"=\n\x0cSplitRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05shard\x18\x02 \x01(\r\x12\x11\n\tforwarded\x18\x03 \x01(\x08\"W\n\rSplitResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\r\n\x05shard\x18\x02 \x01(\r\x12\x0b\n\x03key\x18\x03 \x01(\x0c\"\x16\n\x14\x46inishUpgradeRequest\"Z\n\x15\x46inishUpgradeResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x15\n\rfeature_level\x18\x02 \x01(\r2\xbc\x03\n\x07\x43luster\x12?\n\x06Status\x12\x19.ostraka.v1.StatusRequest\x1a\x1a.ostraka.v1.StatusResponse\x12\x42\n\x07Members\x12\x1a.ostraka.v1.MembersRequest\x1a\x1b.ostraka.v1.MembersResponse\x12?\n\x06Shards\x12\x19.ostraka.v1.ShardsRequest\x1a\x1a.ostraka.v1.ShardsResponse\x12W\n\x0eTransferLeader\x12!.ostraka.v1.TransferLeaderRequest\x1a\".ostraka.v1.TransferLeaderResponse\x12<\n\x05Split\x12\x18.ostraka.v1.SplitRequest\x1a\x19.ostraka.v1.SplitResponse\x12T\n\rFinishUpgrade\x12 .ostraka.v1.FinishUpgradeRequest\x1a!.ostraka.v1.FinishUpgradeResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -41,33 +41,35 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_UNFINISHEDTRANSACTION']._serialized_start=516
   _globals['_UNFINISHEDTRANSACTION']._serialized_end=633
   _globals['_REPLICASTATUS']._serialized_start=636
-  _globals['_REPLICASTATUS']._serialized_end=1004
-  _globals['_MEMBERSREQUEST']._serialized_start=1006
-  _globals['_MEMBERSREQUEST']._serialized_end=1022
-  _globals['_MEMBERSRESPONSE']._serialized_start=1024
-  _globals['_MEMBERSRESPONSE']._serialized_end=1122
-  _globals['_MEMBER']._serialized_start=1125
-  _globals['_MEMBER']._serialized_end=1296
-  _globals['_MEMBERREPLICA']._serialized_start=1298
-  _globals['_MEMBERREPLICA']._serialized_end=1345
-  _globals['_SHARDSREQUEST']._serialized_start=1347
-  _globals['_SHARDSREQUEST']._serialized_end=1362
-  _globals['_SHARDSRESPONSE']._serialized_start=1364
-  _globals['_SHARDSRESPONSE']._serialized_end=1475
-  _globals['_SHARD']._serialized_start=1478
-  _globals['_SHARD']._serialized_end=1611
-  _globals['_TRANSFERLEADERREQUEST']._serialized_start=1613
-  _globals['_TRANSFERLEADERREQUEST']._serialized_end=1684
-  _globals['_TRANSFERLEADERRESPONSE']._serialized_start=1686
-  _globals['_TRANSFERLEADERRESPONSE']._serialized_end=1754
-  _globals['_SPLITREQUEST']._serialized_start=1756
-  _globals['_SPLITREQUEST']._serialized_end=1817
-  _globals['_SPLITRESPONSE']._serialized_start=1819
-  _globals['_SPLITRESPONSE']._serialized_end=1906
-  _globals['_FINISHUPGRADEREQUEST']._serialized_start=1908
-  _globals['_FINISHUPGRADEREQUEST']._serialized_end=1930
-  _globals['_FINISHUPGRADERESPONSE']._serialized_start=1932
-  _globals['_FINISHUPGRADERESPONSE']._serialized_end=2022
-  _globals['_CLUSTER']._serialized_start=2025
-  _globals['_CLUSTER']._serialized_end=2469
+  _globals['_REPLICASTATUS']._serialized_end=1075
+  _globals['_DIGESTMISMATCH']._serialized_start=1077
+  _globals['_DIGESTMISMATCH']._serialized_end=1139
+  _globals['_MEMBERSREQUEST']._serialized_start=1141
+  _globals['_MEMBERSREQUEST']._serialized_end=1157
+  _globals['_MEMBERSRESPONSE']._serialized_start=1159
+  _globals['_MEMBERSRESPONSE']._serialized_end=1257
+  _globals['_MEMBER']._serialized_start=1260
+  _globals['_MEMBER']._serialized_end=1431
+  _globals['_MEMBERREPLICA']._serialized_start=1433
+  _globals['_MEMBERREPLICA']._serialized_end=1480
+  _globals['_SHARDSREQUEST']._serialized_start=1482
+  _globals['_SHARDSREQUEST']._serialized_end=1497
+  _globals['_SHARDSRESPONSE']._serialized_start=1499
+  _globals['_SHARDSRESPONSE']._serialized_end=1610
+  _globals['_SHARD']._serialized_start=1613
+  _globals['_SHARD']._serialized_end=1746
+  _globals['_TRANSFERLEADERREQUEST']._serialized_start=1748
+  _globals['_TRANSFERLEADERREQUEST']._serialized_end=1819
+  _globals['_TRANSFERLEADERRESPONSE']._serialized_start=1821
+  _globals['_TRANSFERLEADERRESPONSE']._serialized_end=1889
+  _globals['_SPLITREQUEST']._serialized_start=1891
+  _globals['_SPLITREQUEST']._serialized_end=1952
+  _globals['_SPLITRESPONSE']._serialized_start=1954
+  _globals['_SPLITRESPONSE']._serialized_end=2041
+  _globals['_FINISHUPGRADEREQUEST']._serialized_start=2043
+  _globals['_FINISHUPGRADEREQUEST']._serialized_end=2065
+  _globals['_FINISHUPGRADERESPONSE']._serialized_start=2067
+  _globals['_FINISHUPGRADERESPONSE']._serialized_end=2157
+  _globals['_CLUSTER']._serialized_start=2160
+  _globals['_CLUSTER']._serialized_end=2604
 # @@protoc_insertion_point(module_scope)

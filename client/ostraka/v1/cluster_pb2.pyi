@@ -55,7 +55,7 @@ class StatusResponse(_message.Message):
     version: _builtins.str
     uptime_ms: _builtins.int
     ready: _builtins.bool
-    """every replica here follows or leads with a quorum"""
+    """every replica here can serve, and the node's links work in both directions; see /readyz"""
     feature_level: _builtins.int
     """the highest that the node knows; absent: 4"""
     declines_shards: _builtins.bool
@@ -194,6 +194,8 @@ class ReplicaStatus(_message.Message):
     WRITES_PER_S_FIELD_NUMBER: _builtins.int
     READS_PER_S_FIELD_NUMBER: _builtins.int
     UPGRADE_WAITS_FOR_FIELD_NUMBER: _builtins.int
+    MISMATCHES_FIELD_NUMBER: _builtins.int
+    VERIFIED_SLOT_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     shard: _builtins.int
     """0: the system group"""
@@ -219,9 +221,15 @@ class ReplicaStatus(_message.Message):
     """applied here, on average over some seconds"""
     reads_per_s: _builtins.int
     """answered here"""
+    verified_slot: _builtins.int
+    """the last slot at which this replica's digest matched a majority; 0: none since the node started"""
     @_builtins.property
     def upgrade_waits_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """what keeps the group from the highest level that a node knows, as seen here"""
+
+    @_builtins.property
+    def mismatches(self) -> _containers.RepeatedCompositeFieldContainer[Global___DigestMismatch]:
+        """the replicas of this group, on any node, whose state has diverged"""
 
     def __init__(
         self,
@@ -244,14 +252,45 @@ class ReplicaStatus(_message.Message):
         writes_per_s: _builtins.int = ...,
         reads_per_s: _builtins.int = ...,
         upgrade_waits_for: _abc.Iterable[_builtins.str] | None = ...,
+        mismatches: _abc.Iterable[Global___DigestMismatch] | None = ...,
+        verified_slot: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_slot", b"applied_slot", "ballot_round", b"ballot_round", "bytes", b"bytes", "checkpoint_slot", b"checkpoint_slot", "decided_through", b"decided_through", "epoch", b"epoch", "feature_level", b"feature_level", "group", b"group", "keys", b"keys", "leader_node", b"leader_node", "reads_per_s", b"reads_per_s", "replica", b"replica", "revision", b"revision", "role", b"role", "shard", b"shard", "state_digest", b"state_digest", "upgrade_waits_for", b"upgrade_waits_for", "writes_per_s", b"writes_per_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_slot", b"applied_slot", "ballot_round", b"ballot_round", "bytes", b"bytes", "checkpoint_slot", b"checkpoint_slot", "decided_through", b"decided_through", "epoch", b"epoch", "feature_level", b"feature_level", "group", b"group", "keys", b"keys", "leader_node", b"leader_node", "mismatches", b"mismatches", "reads_per_s", b"reads_per_s", "replica", b"replica", "revision", b"revision", "role", b"role", "shard", b"shard", "state_digest", b"state_digest", "upgrade_waits_for", b"upgrade_waits_for", "verified_slot", b"verified_slot", "writes_per_s", b"writes_per_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReplicaStatus: _TypeAlias = ReplicaStatus  # noqa: Y015
+
+@_typing.final
+class DigestMismatch(_message.Message):
+    """A replica whose state digest differs from that of other replicas at the same slot."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    SLOT_FIELD_NUMBER: _builtins.int
+    OUTVOTED_FIELD_NUMBER: _builtins.int
+    node: _builtins.str
+    slot: _builtins.int
+    """the slot at which the difference was detected; it may have arisen earlier"""
+    outvoted: _builtins.bool
+    """true: a majority agrees on another digest; false: no digest has a majority"""
+    def __init__(
+        self,
+        *,
+        node: _builtins.str = ...,
+        slot: _builtins.int = ...,
+        outvoted: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node", b"node", "outvoted", b"outvoted", "slot", b"slot"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DigestMismatch: _TypeAlias = DigestMismatch  # noqa: Y015
 
 @_typing.final
 class MembersRequest(_message.Message):

@@ -248,10 +248,26 @@ def no_such_node(node: str) -> Reply:
     return _failure(Status.NOT_FOUND, f"no replica of the shard is on a node {node!r}", detail)
 
 
-def transfer_failed(shard: int, node: str, why: str) -> Reply:
-    """Leadership stayed where it was, or went elsewhere."""
-    detail = ErrorDetail(reason=Reason.REASON_UNSPECIFIED)
-    return _failure(Status.FAILED_PRECONDITION, f"leadership of shard {shard} did not go to {node}: {why}", detail)
+def transfer_busy(shard: int, why: str) -> Reply:
+    """The leader cannot start a transfer of leadership now, but soon will be able to."""
+    detail = ErrorDetail(reason=Reason.OVERLOADED, surely_not_done=True, retry_after_ms=100)
+    return _failure(Status.FAILED_PRECONDITION, f"leadership of shard {shard} cannot be transferred now: {why}", detail)
+
+
+def transfer_failed(shard: int, node: str, why: str, *, surely_not_done: bool) -> Reply:
+    """The target of a transfer did not become the leader in time.
+
+    The SDK does not retry this reason. That is intended, because each attempt pauses the shard's writes.
+    """
+    detail = ErrorDetail(reason=Reason.DEADLINE, surely_not_done=surely_not_done)
+    outcome = "was abandoned" if surely_not_done else "has an unknown outcome"
+    return _failure(Status.FAILED_PRECONDITION, f"the transfer of shard {shard} to {node} {outcome}: {why}", detail)
+
+
+def split_interrupted(shard: int) -> Reply:
+    """The node proposed a split, and lost the leadership before the split was decided."""
+    message = f"the leader of shard {shard} changed; whether the shard was split is unknown: see `ostraka shards`"
+    return _failure(Status.UNAVAILABLE, message, ErrorDetail(reason=Reason.NO_LEADER, retry_after_ms=100))
 
 
 def not_upgraded(level: int, missing: Sequence[str]) -> Reply:

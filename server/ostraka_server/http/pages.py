@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from http import HTTPStatus
 
 from ostraka_server.gateway.gateway import Gateway
@@ -13,12 +13,14 @@ from ostraka_server.http.server import Page
 PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
 
 
-def pages(gateway: Gateway, metrics: Callable[[], bytes]) -> dict[str, Callable[[], Page]]:
-    """By path. `metrics` gives them in Prometheus's text format."""
+def pages(
+    gateway: Gateway, metrics: Callable[[], bytes], link_problems: Callable[[], Sequence[str]]
+) -> dict[str, Callable[[], Page]]:
+    """Return the pages by path. `metrics` returns Prometheus's text format; `link_problems` is `Links.problems`."""
     return {
         "/metrics": lambda: Page(HTTPStatus.OK, PROMETHEUS_TEXT, metrics()),
         "/healthz": healthy,
-        "/readyz": lambda: readiness(gateway),
+        "/readyz": lambda: readiness(gateway, link_problems),
     }
 
 
@@ -27,14 +29,14 @@ def healthy() -> Page:
     return _json(HTTPStatus.OK, {"alive": True})
 
 
-def readiness(gateway: Gateway) -> Page:
-    """OK once calls to every group of this node would be carried out; else why not."""
+def readiness(gateway: Gateway, link_problems: Callable[[], Sequence[str]]) -> Page:
+    """Return 200 if every group can serve here and the links to the other nodes work, or 503 with the reasons."""
     router = gateway.router
     if gateway.refusal is not None:
         missing = [gateway.refusal.error.message]
     else:
         assert router is not None, "only a gateway with a router refuses nothing"
-        missing = lacking(router.groups)
+        missing = [*lacking(router.groups), *link_problems()]
     status = HTTPStatus.SERVICE_UNAVAILABLE if missing else HTTPStatus.OK
     return _json(status, {"ready": not missing, "missing": missing})
 

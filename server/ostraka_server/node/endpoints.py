@@ -35,7 +35,8 @@ class MachinePorts:
         """Without certificates all ports speak plain text."""
         clock = BootClock()
         self._node = node
-        self._health = Health(SERVICES)
+        self._health = Health(SERVICES, node.links.problems)
+        node.reporter.listeners.append(self._health.wake_watchers)
         self._rpcs = RpcCounter(clock, node.load)
         services = node.services
         add = partial(
@@ -74,7 +75,7 @@ class MachinePorts:
             node.transport,
             clock,
         )
-        shown = pages(node.gateway, self._metrics.exposition)
+        shown = pages(node.gateway, self._metrics.exposition, node.links.problems)
         if node.config.status_page:
             shown |= status_page(self._overview.document)
         self._http = HttpServer(shown, clock, certificates.http if certificates else None)

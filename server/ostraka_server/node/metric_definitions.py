@@ -23,6 +23,7 @@ from ostraka_server.metrics.registry import Labelled, Labels, Metric, Metrics
 from ostraka_server.node.replicas import Replicas
 from ostraka_server.node.status import NodeStatus
 from ostraka_server.peers.connections import Peers
+from ostraka_server.replication.divergence import DigestCheck
 from ostraka_server.replication.driver import Driver
 from ostraka_server.replication.flusher import Flusher
 from ostraka_server.replication.group import Group
@@ -76,6 +77,10 @@ def unsent(peers: Peers) -> Labelled:
 
 def reachable(node: NodeStatus) -> Labelled:
     return {(member.node,): member.reachable for member in node.members}
+
+
+def diverged(check: DigestCheck) -> Labelled:
+    return {(node,): node in check.mismatches for node in check.nodes}
 
 
 def handled(rpcs: Rpcs) -> Labelled:
@@ -167,6 +172,21 @@ OF_GROUP: tuple[Metric[Group], ...] = (
     Metric(C, "ostraka_group_commands_applied_total", "Commands applied.", lambda g: g.stats.commands),
     Metric(C, "ostraka_group_reads_total", "Reads answered by this replica.", lambda g: g.stats.reads),
     Metric(C, "ostraka_group_ignored_messages_total", "Consensus messages without effect.", ignored, ("reason",)),
+)
+OF_DIGEST_CHECK: tuple[Metric[DigestCheck], ...] = (
+    Metric(
+        G,
+        "ostraka_group_replica_diverged",
+        "1 if the state digest of the member's replica differs from that of other replicas.",
+        diverged,
+        ("member",),
+    ),
+    Metric(
+        G,
+        "ostraka_group_verified_slot",
+        "Last slot at which this replica's state digest matched that of a majority.",
+        lambda c: c.verified_slot,
+    ),
 )
 OF_DRIVER: tuple[Metric[Driver], ...] = (
     Metric(
@@ -374,6 +394,7 @@ def show_replicas(metrics: Metrics, replicas: Replicas) -> None:
     if replicas.transactions is not None:
         metrics.show(OF_TRANSACTIONS, replicas.transactions)
     metrics.show_each(OF_GROUP, BY_GROUP, of_each(lambda hosted: hosted.group))
+    metrics.show_each(OF_DIGEST_CHECK, BY_GROUP, lambda: by_group(replicas.digest_checks))
     metrics.show_each(OF_FLUSHER, BY_GROUP, of_each(lambda hosted: hosted.flusher))
     metrics.show_each(OF_RECLAIMER, BY_GROUP, of_each(lambda hosted: hosted.reclaimer))
     metrics.show_each(OF_SOURCE, BY_GROUP, of_each(lambda hosted: hosted.source))

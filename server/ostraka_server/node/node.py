@@ -17,6 +17,7 @@ from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.logging_setup import fields
 from ostraka_server.node.load import Load
 from ostraka_server.node.replicas import Replicas
+from ostraka_server.node.reporter import Reporter
 from ostraka_server.node.splitter import Splitter
 from ostraka_server.node.spreader import Spreader
 from ostraka_server.node.status import NodeStatus
@@ -24,6 +25,7 @@ from ostraka_server.node.surroundings import Surroundings
 from ostraka_server.node.upgrade import Upgrade
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.handshake import Handshake
+from ostraka_server.peers.links import Links
 from ostraka_server.rpc.cluster_service import ClusterService
 from ostraka_server.rpc.exchange_service import ExchangeService
 from ostraka_server.rpc.kv_service import KvService
@@ -92,7 +94,9 @@ class Node:
         )
         replica_addresses = {node: member.replica_address for node, member in others.items()}
         self.peers = Peers(self.handshake, replica_addresses, clock, surroundings.sockets)
-        self.status = NodeStatus(config, self.peers, self.handshake, clock)
+        self.links = Links(config.node, others, surroundings.wall.unix_ms(), self.peers, clock)
+        self.reporter = Reporter(self.peers, self.links, clock)
+        self.status = NodeStatus(config, self.peers, self.links, self.handshake, clock)
         self.splitter = Splitter(config, clock)
         self.spreader = Spreader(clients, addresses, clock, config.paxos.election_timeout_ms / 1000)
         self.upgrade = Upgrade(config, self.handshake.levels, self.peers, clock)
@@ -139,6 +143,8 @@ class Node:
             await self._surroundings.clock.sleep(pause_s)
             if awaited := self.status.awaited:
                 log.info("waiting for other nodes", extra=fields(nodes=", ".join(awaited)))
+            elif self.replicas is not None and (problems := self.links.problems()):
+                log.info("waiting for links to other nodes", extra=fields(why="; ".join(problems)))
             pause_s = AWAITED_AGAIN_S
 
     async def _serve(self, ports: Ports) -> None:
@@ -149,6 +155,7 @@ class Node:
         if self._failure is not None:
             return await replicas.close()
         self.replicas, self.status.groups, self.status.hosted = replicas, replicas.groups, replicas.hosted
+        self.status.digest_checks = replicas.digest_checks
         self.load.replicas = replicas
         await replicas.serve()
         replicas.driver.follow(self.upgrade.follow)
@@ -158,6 +165,7 @@ class Node:
         work = (
             replicas.run(),
             self.handshake.run(),
+            self.reporter.run(replicas.digest_checks),
             self.upgrade.run(replicas.groups),
             self.splitter.run(replicas.hosted, replicas.publisher.next_number),
             self.spreader.run(replicas.groups, replicas.lacks_space),

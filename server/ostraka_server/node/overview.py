@@ -112,6 +112,7 @@ class Overview:
         for shard in shards:
             if not shard["leader"]:
                 yield f"Shard {shard['shard']} has no leader: its keys cannot be written."
+        yield from _mismatches(status for status in said.values() if status is not None)
         if self.gateway.router is None:
             yield "The cluster is not formed yet."
 
@@ -161,6 +162,21 @@ def shown(data: bytes) -> str:
     """Text that shows `data` on one line, with escapes for what nobody sees and for what is not UTF-8."""
     text = data.decode(errors="backslashreplace")
     return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
+
+
+def _mismatches(statuses: Iterable[StatusResponse]) -> Iterator[str]:
+    """Describe the diverged replicas that any of the nodes reports."""
+    found = {
+        (replica.shard, mismatch.node, mismatch.outvoted)
+        for status in statuses
+        for replica in status.replicas
+        for mismatch in replica.mismatches
+    }
+    for shard, node, outvoted in sorted(found):
+        finding = (
+            "has diverged from the majority" if outvoted else "differs from another replica, and no majority agrees"
+        )
+        yield f"The replica of shard {shard} on {node} {finding}. See OstrakaReplicaDiverged in the runbook."
 
 
 def _node(status: StatusResponse) -> dict[str, object]:

@@ -20,6 +20,7 @@ from ostraka_server.machine import Birth, Caches
 from ostraka_server.node.surroundings import Surroundings
 from ostraka_server.paxos.formation import Announcement, members_of
 from ostraka_server.replication.births import Births
+from ostraka_server.replication.divergence import DigestCheck
 from ostraka_server.replication.driver import EXPIRY_STEP_S, Driver
 from ostraka_server.replication.group import Group
 from ostraka_server.replication.handover import hand_over, within
@@ -83,6 +84,8 @@ class Replicas:
         )
         self.hosted: dict[int, HostedGroup] = {}
         """By the group's number."""
+        self.digest_checks: dict[int, DigestCheck] = {}
+        """By the group's number."""
         self.router: Router | None = None
         """Once the groups are open."""
         self.publisher: LayoutPublisher | None = None
@@ -121,6 +124,7 @@ class Replicas:
         compacts = number != SYSTEM_GROUP  # which hardly ever changes
         hosted = await HostedGroup.open(descriptor, self._storage.store(number), self._parts, compacts=compacts)
         self.hosted[number] = hosted
+        self.digest_checks[number] = DigestCheck(hosted.group)
         return hosted
 
     async def serve(self) -> None:

@@ -135,8 +135,11 @@ class Splitter:
         log.info("shard is split", extra=fields(group=group.id, new=number))
         while group.leads and not any(birth.group == number for birth in domain.births):
             await self._clock.sleep(POLL_S)
-        if not any(birth.group == number for birth in domain.births):
-            return refusals.outcome_unknown(group.shard)
+        birth = next((birth for birth in domain.births if birth.group == number), None)
+        if birth is None:
+            return refusals.split_interrupted(group.shard)
+        if birth.start != at:  # An earlier request had timed out with its entry in flight, and has used the number.
+            return refusals.wrong_shard(f"shard {group.shard} was split at another key in the meantime: try again")
         while number not in self._hosted or not self._hosted[number].group.replica.leader:
             await self._clock.sleep(POLL_S)
         return at

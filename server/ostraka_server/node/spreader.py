@@ -97,7 +97,8 @@ class Spreader:
         why = await self._declines(node)
         if why is None:
             self._moved[group.id] = now = self._clock.now()
-            why = await transfer(group, target, self._clock, now + 2 * self._election_timeout_s)
+            failure = await transfer(group, target, self._clock, now + 2 * self._election_timeout_s)
+            why = None if failure is None else failure.value
         if why is None:
             self._declined.pop(node, None)
             return

@@ -12,6 +12,8 @@ from ostraka_server.config import Config
 from ostraka_server.gateway.readiness import lacking
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.handshake import Handshake
+from ostraka_server.peers.links import Links
+from ostraka_server.replication.divergence import DigestCheck
 from ostraka_server.replication.group import Group
 from ostraka_server.replication.hosted_group import HostedGroup
 from ostraka_server.storage.data_directory import cluster_id
@@ -34,14 +36,16 @@ class MemberView:
 class NodeStatus:
     """Read from the loop's thread. `groups` and `hosted` are there once the node serves."""
 
-    def __init__(self, config: Config, peers: Peers, handshake: Handshake, clock: Clock) -> None:
+    def __init__(self, config: Config, peers: Peers, links: Links, handshake: Handshake, clock: Clock) -> None:
         self._config = config
         self._peers = peers
+        self._links = links
         self._handshake = handshake
         self._clock = clock
         self._started_at = clock.now()
         self.groups: Mapping[int, Group] = {}
         self.hosted: Mapping[int, HostedGroup] = {}
+        self.digest_checks: Mapping[int, DigestCheck] = {}
         self.unfinished: Callable[[], Sequence[Unfinished]] = lambda: ()
         """Transactions over several shards, as `Resolver.unfinished`."""
         self.samples: Iterable[CallSample] = ()
@@ -71,8 +75,8 @@ class NodeStatus:
 
     @property
     def ready(self) -> bool:
-        """Whether every group can serve here; what is missing where it cannot, /readyz says."""
-        return bool(self.groups) and not lacking(self.groups)
+        """Whether every group can serve here and the links to the other nodes work. /readyz lists what is missing."""
+        return bool(self.groups) and not lacking(self.groups) and not self._links.problems()
 
     @property
     def awaited(self) -> list[str]:

@@ -33,12 +33,13 @@ class Surroundings:
 
 def this_machine(config: Config, certificates: Certificates | None) -> Surroundings:
     """What a node really runs in. To be called on its event loop. `certificates`: None without TLS."""
+    clock = BootClock()
     return Surroundings(
-        clock=BootClock(),
+        clock=clock,
         wall=SystemWallClock(),
         random=SystemRandom(),
         storage=FileStorage(config.data_dir),
-        sockets=TcpSockets(certificates),
+        sockets=TcpSockets(clock, certificates),
         clients=GrpcTransport(tls=certificates.as_client if certificates else None),
         cpu_seconds=cpu_seconds,
     )

@@ -59,7 +59,7 @@ class Upgrade:
         goal = self.goal
         self._levels.asked = max(goal, self._levels.asked)
         self._peers.say_hello()  # which tells the leaders
-        while any(group.machine.level < goal for group in self._groups.values()):
+        while not self._groups or any(group.machine.level < goal for group in self._groups.values()):
             if self._clock.now() >= deadline:
                 return False
             await self._clock.sleep(POLL_S)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import ssl
 from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol, cast
@@ -23,7 +24,7 @@ from ostraka_server.peers.frames import FrameReader, MalformedFrame, encode
 from ostraka_server.peers.sockets import Listener, Sockets, TcpSockets
 from ostraka_server.tls.certificates import names_in
 from ostraka_server.tls.listening import reason
-from ostraka_server.wire.replica_pb2 import Frame, Hello
+from ostraka_server.wire.replica_pb2 import Frame, Hello, Report
 
 UNSENT_BYTES_MAX = 64 << 20
 """Bytes that may wait for a slow peer; what comes on top is dropped, and sent again by consensus."""
@@ -36,7 +37,6 @@ TLS_HANDSHAKE = b"\x16\x03"
 
 RECONNECT_FIRST_S = 0.05
 RECONNECT_MAX_S = 1.0
-CONNECT_TIMEOUT_S = 2.0
 
 log = logging.getLogger("ostraka.peers")
 
@@ -65,13 +65,15 @@ class _Link(asyncio.Protocol):
 
     def __init__(self, on_lost: Callable[[], None]) -> None:
         self._on_lost = on_lost
+        self.error: Exception | None = None
+        """The error that ended the connection, if any."""
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's is none by inheritance
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._transport = None
+        self._transport, self.error = None, error
         self._on_lost()
 
     def check_name(self, node: str) -> None:
@@ -105,6 +107,7 @@ class _Incoming(asyncio.Protocol):
         self._reader = FrameReader()
         self.node: str | None = None
         """Whose it is, once its Hello was taken."""
+        self.sends_reports = False
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -133,11 +136,14 @@ class _Incoming(asyncio.Protocol):
         if frame.HasField("hello"):
             check_name(self._transport, frame.hello.self.node)
             self.node = self._peers.handler.on_hello(frame.hello)
+            self.sends_reports = frame.hello.sends_reports
         elif self.node is None:
             raise MalformedFrame("messages before a hello")
         if frame.messages:
             assert self.node is not None
             self._peers.handler.on_messages(self.node, frame.messages, frame.sequence)
+        elif frame.HasField("report"):
+            self._peers.on_report(self.node, frame.report)
 
     def close(self) -> None:
         if self._transport is not None:
@@ -152,6 +158,8 @@ class Peers:
     ) -> None:
         """`addresses`: of the other nodes. `sockets`: by default the operating system's."""
         self.handler = handler
+        self.on_report: Callable[[str, Report], None] = lambda node, report: None
+        """Called with each report from a node whose Hello was accepted."""
         self.incoming: dict[_Incoming, None] = {}  # in order, as a set would not be
         self.refused = 0
         self.told = Told(clock)
@@ -162,7 +170,7 @@ class Peers:
         self.bytes_received = 0
         self._addresses = addresses
         self._clock = clock
-        self._sockets = sockets or TcpSockets()
+        self._sockets = sockets or TcpSockets(clock)
         self._links: dict[str, _Link] = {}
         self._listener: Listener | None = None
         self._tasks: list[asyncio.Task[None]] = []
@@ -184,6 +192,10 @@ class Peers:
         """Whether there is a connection from `node` at present, and its Hello was taken."""
         return any(incoming.node == node for incoming in self.incoming)
 
+    def sends_reports(self, node: str) -> bool:
+        """Whether `node` is connected and runs a release that sends reports."""
+        return any(incoming.node == node and incoming.sends_reports for incoming in self.incoming)
+
     @property
     def unsent_bytes(self) -> dict[str, int]:
         """What waits to be sent, by node."""
@@ -192,7 +204,12 @@ class Peers:
 
     def say_hello(self) -> None:
         """Something that a Hello tells has changed: tell everyone."""
-        frame = self._hello()
+        for node, link in self._links.items():
+            link.write(self._hello(node))
+
+    def send_report(self, report: Report) -> None:
+        """Send a report to every connected node. Older releases ignore it."""
+        frame = encode(Frame(report=report))
         for link in self._links.values():
             link.write(frame)
 
@@ -219,51 +236,53 @@ class Peers:
         for incoming in tuple(self.incoming):
             incoming.close()
 
-    def _hello(self) -> bytes:
-        return encode(Frame(hello=self.handler.hello()))
+    def _hello(self, node: str) -> bytes:
+        frame = Frame(hello=self.handler.hello())
+        frame.hello.receiver = node
+        return encode(frame)
 
     async def _keep(self, node: str) -> None:
-        delay, told = RECONNECT_FIRST_S, ""
+        """Connect to `node`, and reconnect with exponential backoff whenever that fails or the connection is lost."""
+        delay = RECONNECT_FIRST_S
         while True:
-            lost = asyncio.Event()
             try:
-                link = await self._connect(node, lost)
-            except (Stranger, ssl.SSLError) as refusal:
-                why = str(refusal) if isinstance(refusal, Stranger) else reason(refusal)
-                if why != told:  # it is tried again and again
-                    log.warning("cannot connect to a replica", extra=fields(node=node, why=why))
-                told = why
-            else:
-                if link is not None:
-                    made, told = self._clock.now(), ""
-                    link.write(self._hello())
-                    self._links[node] = link
-                    await lost.wait()
-                    del self._links[node]
-                    if self._clock.now() - made > RECONNECT_MAX_S:  # else the peer refuses this node
-                        delay = RECONNECT_FIRST_S
+                await self._use_connection(node)
+                delay = RECONNECT_FIRST_S
+            except (Stranger, OSError) as error:
+                # A peer that is starting or restarting refuses connections briefly. That is not worth a warning.
+                if delay == RECONNECT_MAX_S or not isinstance(error, ConnectionRefusedError):
+                    self._log_failure(node, error)
             await self._clock.sleep(delay)
             delay = min(2 * delay, RECONNECT_MAX_S)
 
-    async def _connect(self, node: str, lost: asyncio.Event) -> _Link | None:
-        """None where nobody answers. Raises Stranger, and SSLError for a certificate that is refused."""
-        address = self._addresses[node]  # resolved anew each time: names move
-        connecting = asyncio.ensure_future(self._sockets.connect(lambda: _Link(lost.set), address))
-        timer = self._clock.call_at(self._clock.now() + CONNECT_TIMEOUT_S, connecting.cancel)
-        try:
-            link = await connecting
-            link.check_name(node)
-            return link
-        except ssl.SSLError:
-            raise
-        except OSError:
-            return None
-        except asyncio.CancelledError:
-            if connecting.cancelled() and not asyncio.current_task().cancelling():  # type: ignore[union-attr]
-                return None  # the timer's doing
-            raise
-        finally:
-            timer.cancel()
+    async def _use_connection(self, node: str) -> None:
+        """Connect, and return when the connection is lost.
+
+        Raises OSError or Stranger if no connection is made, or if the peer closes it immediately.
+        """
+        lost = asyncio.Event()
+        link = await self._sockets.connect(lambda: _Link(lost.set), self._addresses[node])
+        link.check_name(node)
+        made = self._clock.now()
+        link.write(self._hello(node))
+        self._links[node] = link
+        await lost.wait()
+        del self._links[node]
+        if self._clock.now() - made <= RECONNECT_MAX_S:
+            if isinstance(link.error, ssl.SSLError):
+                raise link.error
+            raise ConnectionRefusedError("the peer closed the connection immediately; its log may give the reason")
+
+    def _log_failure(self, node: str, error: Exception) -> None:
+        if isinstance(error, ssl.SSLError):
+            why = reason(error)
+        elif isinstance(error, OSError) and error.errno is not None:
+            why = os.strerror(error.errno)
+        else:
+            why = str(error) or type(error).__name__
+        if self.told.is_due(node, why):
+            address = str(self._addresses[node])
+            log.warning("cannot connect to a replica", extra=fields(node=node, address=address, why=why))
 
 
 def check_name(transport: asyncio.Transport | None, node: str) -> None:

@@ -140,6 +140,7 @@ class Handshake:
             cluster_level=self.levels.cluster,
             asked_level=self.levels.asked,
             zone=config.zone,
+            sends_reports=True,
         )
 
     def on_hello(self, hello: wire.Hello) -> str:
@@ -148,6 +149,8 @@ class Handshake:
             raise Stranger(f"it speaks wire format {hello.format}, this version speaks {WIRE_FORMAT}")
         if hello.cluster_name != self._config.cluster:
             raise Stranger(f"it belongs to cluster {hello.cluster_name!r}, this node to {self._config.cluster!r}")
+        if hello.receiver not in ("", self._config.node):
+            raise Stranger(f"it is looking for node {hello.receiver!r} at the address of {self._config.node!r}")
         node = hello.self.node
         try:
             moved_on = self._formation.hear(_announcement(hello))

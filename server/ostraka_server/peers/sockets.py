@@ -11,13 +11,23 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Protocol, TypeVar
 
+from ostraka.clock import Clock
 from ostraka_server.config import Address
+from ostraka_server.peers.resolver import Resolver
+from ostraka_server.replication.handover import within
 from ostraka_server.tls import listening
 from ostraka_server.tls.certificates import Certificates
 
 UNACKNOWLEDGED_MAX_MS = 3000
 """A peer that acknowledges nothing for so long has lost the connection. Without this TCP repeats what it sent at ever
 longer intervals, and an hour's partition is followed by minutes of silence."""
+
+CONNECT_TIMEOUT_S = 2.0
+"""The timeout for the TCP handshake with one IP address. It is short because a new attempt notices a healed network
+sooner than TCP's retransmissions do. It includes neither the name lookup nor the TLS handshake."""
+
+TLS_TIMEOUT_S = 10.0
+"""The timeout for the TLS handshake, which takes up to two more round trips and CPU time on both sides."""
 
 P = TypeVar("P", bound=asyncio.Protocol)
 
@@ -40,7 +50,7 @@ class Sockets(Protocol):
         """Have `make` take each connection. Raises OSError."""
 
     async def connect(self, make: Callable[[], P], address: Address) -> P:
-        """A connection. It may take for ever. Raises OSError, also for a certificate that is refused."""
+        """Open a connection. Raises OSError, also after a timeout and if a certificate is rejected."""
 
 
 class _TcpListener:
@@ -55,7 +65,11 @@ class _TcpListener:
 class TcpSockets:
     """The operating system's, on the running loop; with certificates, those of TLS."""
 
-    def __init__(self, certificates: Certificates | None = None) -> None:
+    def __init__(
+        self, clock: Clock, certificates: Certificates | None = None, resolver: Resolver | None = None
+    ) -> None:
+        self._clock = clock
+        self._resolver = resolver or Resolver(clock)
         self._certificates = certificates
 
     async def listen(self, make: Callable[[], asyncio.Protocol], address: Address) -> Listener:
@@ -66,11 +80,29 @@ class TcpSockets:
         return _TcpListener(server, Address(address.host, server.sockets[0].getsockname()[1]))
 
     async def connect(self, make: Callable[[], P], address: Address) -> P:
+        *others, last = await self._resolver.resolve(address.host)
+        for ip in others:
+            with suppress(OSError):
+                return await self._connect(make, ip, address)
+        return await self._connect(make, last, address)
+
+    async def _connect(self, make: Callable[[], P], ip: str, address: Address) -> P:
+        loop, clock = asyncio.get_running_loop(), self._clock
         context = None if self._certificates is None else self._certificates.to_replicas.get()
-        transport, protocol = await asyncio.get_running_loop().create_connection(
-            make, address.host, address.port, ssl=context
-        )
-        _notice_the_lost(transport.get_extra_info("socket"))
+        protocol = make()
+        raw = socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+        try:
+            raw.setblocking(False)
+            if not await within(clock, clock.now() + CONNECT_TIMEOUT_S, loop.sock_connect(raw, (ip, address.port))):
+                raise TimeoutError(f"no response from {ip} within {CONNECT_TIMEOUT_S:g} s")
+            _notice_the_lost(raw)
+        except BaseException:
+            raw.close()
+            raise
+        host = address.host if context else None
+        securing = loop.create_connection(lambda: protocol, sock=raw, ssl=context, server_hostname=host)
+        if not await within(clock, clock.now() + TLS_TIMEOUT_S, securing):
+            raise TimeoutError(f"the TLS handshake did not finish within {TLS_TIMEOUT_S:g} s")
         return protocol
 
 

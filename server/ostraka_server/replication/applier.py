@@ -163,6 +163,8 @@ class Applier:
         self.stands = machine.domain.has_divided(machine.applied_slot)
         """Whether it waits behind a split: the state after it is what the new shard begins with."""
         self._backlog = Backlog(machine.applied_slot)
+        self.sampled_digests: dict[int, bytes | None] = {}
+        """The state digests that `divergence.py` has requested, by slot. None until the slot has been applied."""
 
     def get(self, key: bytes) -> Row | None:
         """A row of this replica's own state. Raises DamagedStore, and takes the store for lost."""
@@ -276,6 +278,8 @@ class Applier:
         except DamagedStore as damage:  # the machine has done half of it, and is never used again
             return self.damaged(damage)
         self.stats.commands += len(results)
+        if entry.slot in self.sampled_digests:
+            self.sampled_digests[entry.slot] = self.machine.digest
         self._on_applied(entry, results)
         if self.machine.domain.has_divided(entry.slot):
             self.stands = True

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
+from enum import Enum
 from typing import Any
 
 from ostraka.clock import Clock
@@ -11,20 +12,51 @@ from ostraka_server.replication.group import Group
 from ostraka_server.values import ReplicaId
 
 
-async def transfer(group: Group, target: ReplicaId, clock: Clock, deadline: float) -> str | None:
-    """Hand leadership to `target`. None once it leads, as far as this replica knows; else why it does not."""
+class TransferFailure(Enum):
+    """Why the target of a transfer does not lead. The values are explanations for operators."""
+
+    BUSY = "the leader has just been elected, or another transfer is in progress"
+    """The transfer did not start."""
+
+    NOT_CAUGHT_UP = "the node did not catch up with the leader in time; check that it is running and reachable"
+    """The transfer was abandoned before the target was told to take over."""
+
+    UNCONFIRMED = "the node has not taken over in time, but it still may; see `ostraka shards`"
+    """The target was told to take over, or may still be told."""
+
+
+async def transfer(group: Group, target: ReplicaId, clock: Clock, deadline: float) -> TransferFailure | None:
+    """Transfer leadership to `target`. Return None once this replica knows `target` as the leader."""
+    replica = group.replica
+    if replica.leader == target:
+        return None
+    leadership = replica.leadership
+    if leadership is None or not group.transfer(target):
+        return TransferFailure.BUSY
+    attempt = leadership.transfer
+    assert attempt is not None, "the transfer has just started"
+    abandoned_by = attempt.deadline + 2 * replica.config.heartbeat_s  # The leader checks it with each heartbeat.
+    if await _until_leader(group, target, clock, min(deadline, abandoned_by)):
+        return None
+
+    def may_succeed() -> bool:
+        return attempt.asked or (replica.leadership is leadership and leadership.transfer is attempt)
+
+    if may_succeed() and await _until_leader(group, target, clock, deadline):
+        return None
+    return TransferFailure.UNCONFIRMED if may_succeed() else TransferFailure.NOT_CAUGHT_UP
+
+
+async def _until_leader(group: Group, target: ReplicaId, clock: Clock, deadline: float) -> bool:
+    """Wait until this replica knows `target` as the leader. Return False if the deadline passes first."""
     changed = asyncio.Event()
     group.listeners.append(changed.set)
     try:
-        if group.replica.leader == target:
-            return None
-        if not group.transfer(target):
-            return "the leader is not serving yet, or hands over already: try again"
         while group.replica.leader != target:
             changed.clear()
-            if not await within(clock, deadline, changed.wait()):
-                return "it did not take over in time; is it running, and caught up?"
-        return None
+            if clock.now() >= deadline or not await within(clock, deadline, changed.wait()):
+                return False
+        return True
     finally:
         group.listeners.remove(changed.set)
 

@@ -13,15 +13,16 @@ from ostraka.errors import Status, to_wire
 from ostraka.transport import SPLIT, TRANSFER_LEADER, Method, Transport, TransportError
 from ostraka.v1 import cluster_pb2 as pb
 from ostraka.v1.cluster_pb2_grpc import ClusterServicer
-from ostraka.v1.common_pb2 import ResponseHeader
-from ostraka.v1.exchange_pb2 import Reply
+from ostraka.v1.common_pb2 import Reason, ResponseHeader
+from ostraka.v1.exchange_pb2 import Error, Reply
 from ostraka_server.calls import refusals
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.layout import SYSTEM_GROUP, Shard
 from ostraka_server.gateway.router import Router
 from ostraka_server.levels import HIGHEST
+from ostraka_server.replication.divergence import DigestCheck
 from ostraka_server.replication.group import Group
-from ostraka_server.replication.handover import transfer
+from ostraka_server.replication.handover import TransferFailure, transfer
 from ostraka_server.replication.hosted_group import HostedGroup
 from ostraka_server.rpc.errors import refuse
 from ostraka_server.rpc.handlers import timeout_s
@@ -74,6 +75,8 @@ class ClusterView(Protocol):
     @property
     def hosted(self) -> Mapping[int, HostedGroup]: ...
     @property
+    def digest_checks(self) -> Mapping[int, DigestCheck]: ...
+    @property
     def ready(self) -> bool: ...
     @property
     def unfinished(self) -> Callable[[], Sequence[Unfinished]]: ...
@@ -119,7 +122,7 @@ class Spreader(Protocol):
 
 
 ANSWERED_AT = 0.95
-"""Of the time that a caller has: our answer knows more than its own."""
+"""The fraction of the caller's timeout after which the node responds, because its error says more than a timeout."""
 
 
 class ClusterService(ClusterServicer):
@@ -155,7 +158,7 @@ class ClusterService(ClusterServicer):
             uptime_ms=int(view.uptime_s * 1000),
             ready=view.ready,
             replicas=[
-                _status(group, view.hosted.get(number), self._upgrade.waits_for(group))
+                _status(group, view.hosted.get(number), view.digest_checks.get(number), self._upgrade.waits_for(group))
                 for number, group in view.groups.items()
             ],
             feature_level=HIGHEST,
@@ -210,9 +213,13 @@ class ClusterService(ClusterServicer):
         if group.replica.leader != target and not group.leads:
             return await self._pass_on(TRANSFER_LEADER, group, request, timeout, context)
         gives_shard = group.replica.leader != target and group.id != SYSTEM_GROUP and not router.is_whole
-        why = await transfer(group, target, self._clock, self._clock.now() + timeout)
-        if why is not None:
-            await self._refuse(context, refusals.transfer_failed(request.shard, request.node, why))
+        failure = await transfer(group, target, self._clock, self._clock.now() + ANSWERED_AT * timeout)
+        if failure is TransferFailure.BUSY:
+            await self._refuse(context, refusals.transfer_busy(request.shard, failure.value))
+        if failure is not None:
+            is_definite = failure is TransferFailure.NOT_CAUGHT_UP
+            refusal = refusals.transfer_failed(request.shard, request.node, failure.value, surely_not_done=is_definite)
+            await self._refuse(context, refusal)
         if gives_shard:
             self._spreader.drain()
         return pb.TransferLeaderResponse(header=self._header())
@@ -267,9 +274,7 @@ class ClusterService(ClusterServicer):
             data = await self._transport.unary(address, method.path, request.SerializeToString(), timeout_s)
             return method.response.FromString(data)
         except TransportError as failed:
-            if failed.error.code == Status.UNAVAILABLE and not failed.error.detail.reason:  # it broke behind this node
-                await self._refuse(context, refusals.connection_lost(leader, surely_not_done=False))
-            await refuse(context, failed.error)
+            await refuse(context, _forwarding_error(leader, failed.error))
         except DecodeError:
             expected = method.response.DESCRIPTOR.name
             await refuse(context, to_wire(Status.INTERNAL, f"the answer of {leader} is not a {expected}"))
@@ -301,7 +306,20 @@ class ClusterService(ClusterServicer):
         await refuse(context, reply.error)
 
 
-def _status(group: Group, hosted: HostedGroup | None, waits_for: Sequence[str]) -> pb.ReplicaStatus:
+def _forwarding_error(leader: str, error: Error) -> Error:
+    """Return the error for the caller of a forwarded RPC that has failed with `error`."""
+    if error.detail.reason or error.detail.surely_not_done:
+        return error
+    if error.code in (Status.UNAVAILABLE, Status.CANCELLED):  # The caller's own connection is intact.
+        return refusals.connection_lost(leader, surely_not_done=False).error
+    if error.code == Status.FAILED_PRECONDITION:  # Older releases give no reason for a failed transfer.
+        return to_wire(Status.FAILED_PRECONDITION, error.message, reason=Reason.DEADLINE)
+    return error
+
+
+def _status(
+    group: Group, hosted: HostedGroup | None, check: DigestCheck | None, waits_for: Sequence[str]
+) -> pb.ReplicaStatus:
     replica, machine = group.replica, group.machine
     status = pb.ReplicaStatus(
         group=group.id,
@@ -322,4 +340,8 @@ def _status(group: Group, hosted: HostedGroup | None, waits_for: Sequence[str]) 
     if hosted is not None:
         status.keys, status.bytes = hosted.flusher.store.rows, hosted.store_bytes
         status.writes_per_s, status.reads_per_s = round(hosted.load.writes_per_s), round(hosted.load.reads_per_s)
+    if check is not None:
+        status.verified_slot = check.verified_slot
+        for node, mismatch in sorted(check.mismatches.items()):
+            status.mismatches.add(node=node, slot=mismatch.slot, outvoted=mismatch.is_outvoted)
     return status

@@ -1,8 +1,9 @@
 """The service grpc.health.v1: for this node, for each of its services, and for each shard (`shard-<number>`).
 
-A shard is SERVING where this node's replica reaches a quorum. The node, and each service, is SERVING while some shard
-is: one shard of many that has lost its quorum must not take every node out of rotation, but a node that is cut off
-must go. Nothing is SERVING before the cluster is formed or once the node stops.
+A shard is SERVING if this node's replica reaches a quorum. The node and its services are SERVING if at least one shard
+is SERVING and the node's links work (`peers/links.py`). One shard that has lost its quorum must not take every node out
+of rotation, but a node that is cut off must leave it. Nothing is SERVING before the cluster is formed or while the node
+is stopping.
 
 grpcio-health-checking's own servicer is not used: there the end of one Watch leaves the others of its service waiting
 for ever, and statuses are pushed into it one by one. Here they are read when asked.
@@ -11,7 +12,7 @@ for ever, and statuses are pushed into it one by one. Here they are read when as
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import grpc
@@ -31,7 +32,9 @@ UNKNOWN: int = HealthCheckResponse.SERVICE_UNKNOWN
 class Health:
     """One node's servicer."""
 
-    def __init__(self, services: Iterable[str]) -> None:
+    def __init__(self, services: Iterable[str], link_problems: Callable[[], Sequence[str]] = tuple) -> None:
+        """`link_problems` is `Links.problems`. Call `wake_watchers` when its result changes."""
+        self._link_problems = link_problems
         self._names = {NODE, *services}
         self._shards: dict[str, Group] = {}
         self._retired = False
@@ -40,18 +43,18 @@ class Health:
     def serve(self, group: Group) -> None:
         """The node serves this group, too, from now on."""
         self._shards[f"shard-{group.shard}"] = group
-        group.listeners.append(self._wake_watchers)
-        self._wake_watchers()
+        group.listeners.append(self.wake_watchers)
+        self.wake_watchers()
 
     def retire(self) -> None:
         """The node takes nothing any more."""
         self._retired = True
-        self._wake_watchers()
+        self.wake_watchers()
 
     def status(self, name: str) -> int:
         """A HealthCheckResponse.ServingStatus: what is known now."""
         if name in self._names:
-            serving = any(map(reaches_quorum, self._shards.values()))
+            serving = any(map(reaches_quorum, self._shards.values())) and not self._link_problems()
         elif (group := self._shards.get(name)) is not None:
             serving = reaches_quorum(group)
         else:
@@ -78,6 +81,7 @@ class Health:
                 told = status
             await changed.wait()
 
-    def _wake_watchers(self) -> None:
+    def wake_watchers(self) -> None:
+        """Make every Watch call check whether its status has changed."""
         self._changed.set()
         self._changed = asyncio.Event()

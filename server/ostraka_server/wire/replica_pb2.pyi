@@ -775,6 +775,7 @@ class Frame(_message.Message):
     HELLO_FIELD_NUMBER: _builtins.int
     MESSAGES_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
+    REPORT_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     """of the sender's log, as far as it is durable; with every frame of messages"""
     @_builtins.property
@@ -785,20 +786,128 @@ class Frame(_message.Message):
     def messages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """each a Message"""
 
+    @_builtins.property
+    def report(self) -> Global___Report:
+        """in a frame of its own, which older releases ignore"""
+
     def __init__(
         self,
         *,
         hello: Global___Hello | None = ...,
         messages: _abc.Iterable[_builtins.bytes] | None = ...,
         sequence: _builtins.int = ...,
+        report: Global___Report | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello", "report", b"report"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello", "messages", b"messages", "sequence", b"sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello", "messages", b"messages", "report", b"report", "sequence", b"sequence"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Frame: _TypeAlias = Frame  # noqa: Y015
+
+@_typing.final
+class Report(_message.Message):
+    """Sent every second by a node whose groups are open. See node/reporter.py."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INCARNATION_FIELD_NUMBER: _builtins.int
+    HAS_JOINED_FIELD_NUMBER: _builtins.int
+    PEERS_FIELD_NUMBER: _builtins.int
+    DIGEST_REQUESTS_FIELD_NUMBER: _builtins.int
+    DIGESTS_FIELD_NUMBER: _builtins.int
+    incarnation: _builtins.int
+    """identifies the sender's process"""
+    has_joined: _builtins.bool
+    """the sender's links have been sufficient at some time since it started"""
+    @_builtins.property
+    def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerState]:
+        """the nodes that the sender receives from"""
+
+    @_builtins.property
+    def digest_requests(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotDigest]:
+        """from a leader: the slots at which to record a digest"""
+
+    @_builtins.property
+    def digests(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotDigest]:
+        """the digests that the sender's replicas have recorded"""
+
+    def __init__(
+        self,
+        *,
+        incarnation: _builtins.int = ...,
+        has_joined: _builtins.bool = ...,
+        peers: _abc.Iterable[Global___PeerState] | None = ...,
+        digest_requests: _abc.Iterable[Global___SlotDigest] | None = ...,
+        digests: _abc.Iterable[Global___SlotDigest] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest_requests", b"digest_requests", "digests", b"digests", "has_joined", b"has_joined", "incarnation", b"incarnation", "peers", b"peers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Report: _TypeAlias = Report  # noqa: Y015
+
+@_typing.final
+class PeerState(_message.Message):
+    """What the sender of a Report knows about another node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
+    HAS_JOINED_FIELD_NUMBER: _builtins.int
+    IS_LINKED_FIELD_NUMBER: _builtins.int
+    node: _builtins.str
+    incarnation: _builtins.int
+    """from that node's last Report"""
+    has_joined: _builtins.bool
+    """from that node's last Report"""
+    is_linked: _builtins.bool
+    """messages flow in both directions between the sender and that node"""
+    def __init__(
+        self,
+        *,
+        node: _builtins.str = ...,
+        incarnation: _builtins.int = ...,
+        has_joined: _builtins.bool = ...,
+        is_linked: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_joined", b"has_joined", "incarnation", b"incarnation", "is_linked", b"is_linked", "node", b"node"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PeerState: _TypeAlias = PeerState  # noqa: Y015
+
+@_typing.final
+class SlotDigest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    SLOT_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    slot: _builtins.int
+    digest: _builtins.bytes
+    """the state digest after the slot; absent in a request"""
+    def __init__(
+        self,
+        *,
+        group: _builtins.int = ...,
+        slot: _builtins.int = ...,
+        digest: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "group", b"group", "slot", b"slot"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SlotDigest: _TypeAlias = SlotDigest  # noqa: Y015
 
 @_typing.final
 class Identity(_message.Message):
@@ -886,6 +995,8 @@ class Hello(_message.Message):
     CLUSTER_LEVEL_FIELD_NUMBER: _builtins.int
     ASKED_LEVEL_FIELD_NUMBER: _builtins.int
     ZONE_FIELD_NUMBER: _builtins.int
+    SENDS_REPORTS_FIELD_NUMBER: _builtins.int
+    RECEIVER_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     cluster_name: _builtins.str
     stage: Global___Stage.ValueType
@@ -903,6 +1014,10 @@ class Hello(_message.Message):
     """the highest that somebody asked this node to raise all groups to"""
     zone: _builtins.str
     """where it says it is"""
+    sends_reports: _builtins.bool
+    """the node sends and understands Report"""
+    receiver: _builtins.str
+    """the node that the sender meant to connect to; absent in older releases"""
     @_builtins.property
     def self(self) -> Global___Identity: ...
     @_builtins.property
@@ -929,10 +1044,12 @@ class Hello(_message.Message):
         cluster_level: _builtins.int = ...,
         asked_level: _builtins.int = ...,
         zone: _builtins.str = ...,
+        sends_reports: _builtins.bool = ...,
+        receiver: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["self", b"self"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_level", b"asked_level", "client_address", b"client_address", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "feature_level", b"feature_level", "format", b"format", "http_address", b"http_address", "members", b"members", "replica_address", b"replica_address", "seen", b"seen", "self", b"self", "stage", b"stage", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_level", b"asked_level", "client_address", b"client_address", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "feature_level", b"feature_level", "format", b"format", "http_address", b"http_address", "members", b"members", "receiver", b"receiver", "replica_address", b"replica_address", "seen", b"seen", "self", b"self", "sends_reports", b"sends_reports", "stage", b"stage", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from ostraka_server.config import Address
 from ostraka_server.peers.frames import FrameReader
-from ostraka_server.peers.sockets import UNACKNOWLEDGED_MAX_MS, Listener
+from ostraka_server.peers.sockets import CONNECT_TIMEOUT_S, UNACKNOWLEDGED_MAX_MS, Listener
 from tests.simulation.stack.lines import Line
 from tests.simulation.stack.process import Process, resolve
 from tests.simulation.stack.telling import describe
@@ -129,7 +129,12 @@ class ProcessSockets:
         made: asyncio.Future[P] = asyncio.get_running_loop().create_future()
         attempt = _Attempt(self._wires, self._me, self._process, host, make, made)
         attempt.begin()
-        return await made
+        clock = self._process.clock
+        timer = clock.call_at(clock.now() + CONNECT_TIMEOUT_S, lambda: attempt.fail(TimeoutError("no response")))
+        try:
+            return await made
+        finally:
+            timer.cancel()
 
 
 class SimulatedListener:
@@ -175,7 +180,7 @@ class _Attempt:
     def _arrive(self) -> None:
         listener = self._host.listener
         if listener is None or listener.process is not self._host.process:
-            self._from.send("refuse", b"", lambda _: self._fail(ConnectionRefusedError("connection refused")))
+            self._from.send("refuse", b"", lambda _: self.fail(ConnectionRefusedError("connection refused")))
             return
         process = listener.process
         self._to.receiver = lambda: process
@@ -196,8 +201,8 @@ class _Attempt:
         self._to.broken = self._from.broken = True
         for end in self._ends:
             end.end()
-        self._fail(TimeoutError("nothing got through"))
+        self.fail(TimeoutError("nothing got through"))
 
-    def _fail(self, error: OSError) -> None:
+    def fail(self, error: OSError) -> None:
         if not self._made.done():
             self._made.set_exception(error)

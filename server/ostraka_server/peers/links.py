@@ -1,0 +1,137 @@
+"""Decides whether this node's links to the other nodes are good enough for it to be ready.
+
+Two nodes are *linked* if messages flow in both directions. Each node learns this from the reports of its peers.
+
+Rule 1: a node is ready only if it is linked to a majority of the nodes, counting itself.
+Rule 2: a node is not ready if its majority has no node to spare, and it is not linked to a node that one of its linked
+peers is linked to. That node is running, so an operator would count on it when stopping another one.
+Rule 3: a node that is linked to none of this node's peers counts as down, and does not affect readiness.
+Rule 4: a node has *joined* once it has satisfied rules 1 and 2. After that, it disregards nodes that have not joined,
+and becomes unready only if a problem lasts for `GRACE_S`. So a restart or a crash does not make other nodes unready.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Protocol
+
+from ostraka.clock import Clock
+from ostraka_server.wire.replica_pb2 import Report
+
+REPORT_EXPIRY_S = 3.5
+"""A node that has sent no report for this long is considered silent. Reports are sent every second."""
+
+GRACE_S = 10.0
+"""Longer than all nodes need to notice that one of them has crashed or frozen, and to report that."""
+
+OLD_PEER_WAIT_S = 60.0
+"""Releases that send no reports cannot say which nodes are running. If all linked peers run such a release, a starting
+node waits this long for a node to which it has a connection in only one direction."""
+
+
+class Connections(Protocol):
+    """The state of this node's connections. See `connections.Peers`."""
+
+    def is_reachable(self, node: str) -> bool: ...
+    def hears(self, node: str) -> bool: ...
+    def sends_reports(self, node: str) -> bool: ...
+
+
+@dataclass(frozen=True, slots=True)
+class _Received:
+    report: Report
+    at: float
+
+
+class Links:
+    """Tracks the links of one node."""
+
+    def __init__(
+        self, node: str, others: Iterable[str], incarnation: int, connections: Connections, clock: Clock
+    ) -> None:
+        """`incarnation` distinguishes this process from earlier processes of the same node."""
+        self._node = node
+        self._others = tuple(others)
+        self._incarnation = incarnation
+        self._connections = connections
+        self._clock = clock
+        self._started_at = clock.now()
+        self._received: dict[str, _Received] = {}
+        self._has_joined = False
+        self._failing_since: float | None = None
+
+    def receive(self, node: str, report: Report) -> None:
+        """Record a report from another node."""
+        self._received[node] = _Received(report, self._clock.now())
+
+    def report(self) -> Report:
+        """Return this node's view of its links, to be sent to the other nodes."""
+        report = Report(incarnation=self._incarnation, has_joined=self._has_joined)
+        for node in self._others:
+            theirs, is_linked = self._latest(node), self._is_linked(node)
+            if theirs is not None:
+                report.peers.add(
+                    node=node, incarnation=theirs.incarnation, is_linked=is_linked, has_joined=theirs.has_joined
+                )
+            elif is_linked:
+                report.peers.add(node=node, is_linked=True)
+        return report
+
+    def problems(self) -> list[str]:
+        """Return the reasons why the links make this node unready. Call this regularly: it also applies rule 4."""
+        found, now = self._find_problems(), self._clock.now()
+        if not found:
+            self._has_joined, self._failing_since = True, None
+        elif self._failing_since is None:
+            self._failing_since = now
+        is_tolerated = self._has_joined and (self._failing_since is None or now < self._failing_since + GRACE_S)
+        return [] if is_tolerated else found
+
+    def _find_problems(self) -> list[str]:
+        linked = [node for node in self._others if self._is_linked(node)]
+        spare = len(linked) - (len(self._others) + 1) // 2
+        if spare > 0:
+            return []
+        unlinked = [node for node in self._others if node not in linked]
+        return [self._describe(node) for node in unlinked if spare < 0 or self._is_needed(node, linked)]
+
+    def _is_needed(self, node: str, linked: Iterable[str]) -> bool:
+        """Whether an unlinked node is running, according to the linked ones."""
+        reports = [report for report in map(self._latest, linked) if report is not None]
+        if not reports:
+            is_starting = not self._has_joined and self._clock.now() < self._started_at + OLD_PEER_WAIT_S
+            return is_starting and (self._connections.is_reachable(node) or self._connections.hears(node))
+        return any(
+            peer.node == node and peer.is_linked and (peer.has_joined or not self._has_joined)
+            for report in reports
+            for peer in report.peers
+        )
+
+    def _latest(self, node: str) -> Report | None:
+        """Return the node's last report, unless it has expired or the node has disconnected."""
+        received = self._received.get(node)
+        if received is None or self._clock.now() > received.at + REPORT_EXPIRY_S:
+            return None
+        return received.report if self._connections.hears(node) else None
+
+    def _is_linked(self, node: str) -> bool:
+        connections = self._connections
+        if not (connections.is_reachable(node) and connections.hears(node)):
+            return False
+        if not connections.sends_reports(node):
+            return True
+        report = self._latest(node)
+        return report is not None and any(
+            (peer.node, peer.incarnation) == (self._node, self._incarnation) for peer in report.peers
+        )
+
+    def _describe(self, node: str) -> str:
+        connections = self._connections
+        if not connections.is_reachable(node):
+            return f"this node has no connection to {node}"
+        if not connections.hears(node):
+            return f"{node} has no connection to this node"
+        if self._latest(node) is None:
+            return f"{node} is connected, but this node receives nothing from it"
+        return f"{node} is connected, but has not confirmed that it receives messages from this node"

@@ -1,0 +1,50 @@
+"""Readiness next to older releases and earlier processes. The simulator's test_ready_links.py covers the rest."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from ostraka_server.peers.links import OLD_PEER_WAIT_S, Links
+from ostraka_server.wire.replica_pb2 import PeerState, Report
+from tests.rpc.cluster import ManualClock
+
+
+@dataclass
+class Connections:
+    outgoing: set[str]
+    incoming: set[str]
+    reporting: set[str] = field(default_factory=set)
+
+    def is_reachable(self, node: str) -> bool:
+        return node in self.outgoing
+
+    def hears(self, node: str) -> bool:
+        return node in self.incoming
+
+    def sends_reports(self, node: str) -> bool:
+        return node in self.reporting
+
+
+def links_of_n1(connections: Connections, clock: ManualClock | None = None) -> Links:
+    return Links("n1", ("n2", "n3"), 7, connections, clock or ManualClock())
+
+
+def test_connections_in_both_directions_suffice_for_older_releases() -> None:
+    assert links_of_n1(Connections({"n2", "n3"}, {"n2", "n3"})).problems() == []
+    assert links_of_n1(Connections({"n2"}, {"n2"})).problems() == []
+
+
+def test_a_half_connected_older_node_is_awaited_for_a_limited_time() -> None:
+    clock = ManualClock()
+    links = links_of_n1(Connections({"n2", "n3"}, {"n2"}), clock)
+    assert links.problems() == ["n3 has no connection to this node"]
+    clock.advance(OLD_PEER_WAIT_S)
+    assert links.problems() == []
+
+
+def test_a_confirmation_for_an_earlier_process_does_not_count() -> None:
+    links = links_of_n1(Connections({"n2"}, {"n2"}, {"n2"}))
+    links.receive("n2", Report(peers=[PeerState(node="n1", incarnation=6)]))
+    assert "n2 is connected, but has not confirmed that it receives messages from this node" in links.problems()
+    links.receive("n2", Report(peers=[PeerState(node="n1", incarnation=7)]))
+    assert links.problems() == []
