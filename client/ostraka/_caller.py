@@ -34,6 +34,7 @@ from ostraka.errors import (
 )
 from ostraka.transport import MEMBERS, Method, Transport, TransportError, process
 from ostraka.transport.connection import ConnectionPool
+from ostraka.transport.identity import OneCluster, OtherCluster
 from ostraka.v1.cluster_pb2 import MembersRequest, SplitRequest, TransferLeaderRequest
 from ostraka.v1.common_pb2 import DEADLINE, NO_LEADER, REASON_UNSPECIFIED
 from ostraka.v1.exchange_pb2 import Error, Reply
@@ -66,9 +67,10 @@ class Caller:
         """`hedge`: whether reads get their second tries early (`_second_tries.py`)."""
         self._router = router
         self._nodes = router.nodes
-        self._transport = transport
+        self._any_cluster = transport
+        self._transport = transport = OneCluster(transport)
         self._clock = clock
-        self._connections = ConnectionPool(transport, clock, self._nodes.reported)
+        self._connections = ConnectionPool(transport, clock, self._nodes.reported, _log_connection_failure)
         self._discovery = Discovery(router, self._connections, transport, clock)
         self._second_tries = SecondTries(
             self._nodes, self._connections, clock, early=hedge, probe=self._discovery.probe
@@ -143,10 +145,10 @@ class Caller:
             raise
 
     async def call_node(self, address: str, method: Method[Response], request: Message, *, timeout: float) -> Response:
-        """A unary read of this node and no other: tried once. Raises OstrakaError, within `timeout` seconds."""
+        """A unary read of this node, whatever its cluster: tried once. Raises OstrakaError within `timeout` seconds."""
         self._check_usable()
         try:
-            return await method.call(self._transport, address, request, timeout)
+            return await method.call(self._any_cluster, address, request, timeout)
         except TransportError as failed:
             if self._closed:
                 raise ClientClosed("close() was called during the call") from None
@@ -265,15 +267,23 @@ class Caller:
         self, method: Method[Response], request: Message, address: str, timeout: float
     ) -> Response | Error:
         """One attempt of a unary call: its response, or the reason why it was abandoned. Raises TransportError."""
-        abandoned: asyncio.Future[Error] = asyncio.get_running_loop().create_future()
-        attempt = self._failover.watch(address, self._key_of(request), self._clock.now(), abandoned.set_result)
-        call = asyncio.create_task(method.call(self._transport, address, request, timeout))
+        task, reasons = asyncio.current_task(), list[Error]()
+        assert task is not None
+
+        def abandon(reason: Error) -> None:
+            reasons.append(reason)
+            task.cancel()
+
+        cancellations = task.cancelling()
+        attempt = self._failover.watch(address, self._key_of(request), self._clock.now(), abandon)
         try:
-            await asyncio.wait((call, abandoned), return_when=asyncio.FIRST_COMPLETED)
-            return call.result() if call.done() else abandoned.result()
+            return await method.call(self._transport, address, request, timeout)
+        except asyncio.CancelledError:
+            if reasons and task.uncancel() <= cancellations:  # The caller has not cancelled the call as well.
+                return reasons[0]
+            raise
         finally:
             self._failover.forget(attempt)
-            call.cancel()
 
     def _key_of(self, request: Message) -> bytes | None:
         """A key of the shard to whose leader a node passes this administrative request, if there is one."""
@@ -411,6 +421,11 @@ class Caller:
             why = f"the node cannot be reached: {failed.error.message}"
             raise TransportError(to_wire(Status.UNAVAILABLE, why, surely_not_done=True)) from None
         return self._clock.now() - began
+
+
+def _log_connection_failure(address: str, failure: TransportError) -> None:
+    level = logging.WARNING if isinstance(failure, OtherCluster) else logging.INFO
+    _logger.log(level, "cannot use %s: %s", address, failure.error.message)
 
 
 def _is_idempotent(request: Message) -> bool:

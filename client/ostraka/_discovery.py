@@ -4,14 +4,17 @@ and whether ejected nodes are of use again. Nothing is asked while there are no 
 from __future__ import annotations
 
 import asyncio
+import logging
+from collections import Counter
 from typing import Final
 
 from ostraka._codec import SMALLEST_KEY
 from ostraka._router import Router
 from ostraka.background import Background
 from ostraka.clock import Clock
-from ostraka.transport import MEMBERS, SHARDS, Transport, TransportError
+from ostraka.transport import MEMBERS, SHARDS, TransportError
 from ostraka.transport.connection import ConnectionPool
+from ostraka.transport.identity import OneCluster, OtherCluster
 from ostraka.v1.cluster_pb2 import MembersRequest, ShardsRequest
 from ostraka.v1.common_pb2 import DEADLINE, OVERLOADED, REASON_UNSPECIFIED
 from ostraka.v1.exchange_pb2 import Command, Error
@@ -23,11 +26,13 @@ REFRESH_PAUSE_S: Final = 0.2
 PROBE_TIMEOUT_S: Final = 1.0
 PROBED_SHARDS: Final = 8
 
+_logger: Final = logging.getLogger("ostraka")
+
 
 class Discovery:
     """One client's."""
 
-    def __init__(self, router: Router, connections: ConnectionPool, transport: Transport, clock: Clock) -> None:
+    def __init__(self, router: Router, connections: ConnectionPool, transport: OneCluster, clock: Clock) -> None:
         self._router = router
         self._nodes = router.nodes
         self._connections = connections
@@ -65,18 +70,39 @@ class Discovery:
     async def _refresh_router(self) -> None:
         """Ask one node after the other for members and layout, until one answers."""
         asked = self.first_asking()
-        for address in self._nodes.each():
-            try:
-                members = await MEMBERS.call(self._transport, address, MembersRequest(), REFRESH_TIMEOUT_S)
-                shards = await SHARDS.call(self._transport, address, ShardsRequest(), REFRESH_TIMEOUT_S)
-            except TransportError:
-                continue
-            self._router.update(members.members, shards.shards, shards.layout)
-            self._find_weighted()
-            break
+        if (replacement := await self._ask_for_layout()) is not None:
+            await self._move_to(replacement)
+            await self._ask_for_layout()
         if not asked.done():
             asked.set_result(None)
         await self._clock.sleep(REFRESH_PAUSE_S)
+
+    async def _ask_for_layout(self) -> int | None:
+        """Update the router from the first node that responds. Returns the id of another cluster if that has replaced
+        this client's: no node of the own cluster responds, and most configured addresses belong to the other one."""
+        others, is_alive = Counter[int](), False
+        for address in self._nodes.each():
+            try:
+                members = await MEMBERS.call(self._transport, address, MembersRequest(), REFRESH_TIMEOUT_S)
+                is_alive |= bool(members.header.cluster)
+                shards = await SHARDS.call(self._transport, address, ShardsRequest(), REFRESH_TIMEOUT_S)
+            except OtherCluster as other:
+                others[other.cluster] += address in self._nodes.seeds
+            except TransportError:
+                continue
+            else:
+                self._router.update(members.members, shards.shards, shards.layout)
+                self._find_weighted()
+                return None
+        majority = (cluster for cluster, count in others.items() if 2 * count > len(self._nodes.seeds))
+        return None if is_alive else next(majority, None)
+
+    async def _move_to(self, cluster: int) -> None:
+        text = "cluster %016x has replaced cluster %016x at the configured endpoints; the client now uses the new one"
+        _logger.warning(text, cluster, self._transport.cluster)
+        self._transport.cluster = cluster
+        self._router.forget_cluster()
+        await self._connections.close()
 
     def _find_weighted(self) -> None:
         """Learn which nodes are at the addresses that were given weights, where members advertise others."""

@@ -78,6 +78,11 @@ class Nodes:
 
     # Which there are
 
+    @property
+    def seeds(self) -> Sequence[str]:
+        """The addresses that the user configured."""
+        return self._seeds
+
     def learn(self, members: Iterable[Member]) -> None:
         """What a node says of the cluster."""
         present = [member for member in members if member.client_address]

@@ -134,6 +134,14 @@ class Router:
             self._last_leaders |= self._leaders
         self.stale = layout < self._layout
 
+    def forget_cluster(self) -> None:
+        """Forget the members and leaders, and accept the next layout whatever its number: the cluster was replaced."""
+        self._layout, self.stale = 0, True
+        self._addresses, self._leaders, self._last_leaders, self._avoided = {}, {}, {}, {}
+        self.nodes.learn(())
+        for address in self.nodes.seeds:
+            self.nodes.reached(address)
+
     def answered(self, key: bytes, shard: int, node: str) -> None:
         """`node` answered for the leader of `shard`, in which `key` is; where it was not the one asked, the call had
         been forwarded to it."""

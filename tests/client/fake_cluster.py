@@ -171,6 +171,8 @@ class FakeCluster:
     def __init__(self, size: int = 3) -> None:
         self.nodes = [FakeNode(self, f"n{i}", f"a{i}:1") for i in range(1, size + 1)]
         self.leader: str | None = "n1"
+        self.id = 77
+        """The cluster id in the responses of the Cluster service."""
         self.data: dict[bytes, common_pb2.KeyValue] = {}
         self.revision = 1
         self.sessions: dict[int, dict[int, Reply]] = {}
@@ -226,7 +228,7 @@ class FakeCluster:
 
     async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
         node = self._at(address)
-        header = common_pb2.ResponseHeader(node=node.name)
+        header = common_pb2.ResponseHeader(cluster=self.id, node=node.name)
         match method.removeprefix("/ostraka.v1.Cluster/"):
             case "Status":
                 return cluster_pb2.StatusResponse(header=header, ready=True).SerializeToString()

@@ -155,6 +155,18 @@ async def test_an_abandoned_transfer_stays_unknown_if_the_next_attempt_is_reject
 
 
 @virtual_time
+async def test_cancelling_an_administrative_call_is_not_taken_for_a_failover(clock: VirtualClock) -> None:
+    cluster = Faulty(clock)
+    async with await cluster.client() as client:
+        cluster.unanswered_methods.add("Members")
+        call = asyncio.create_task(client.members(timeout=600))
+        await clock.sleep(5.0)
+        call.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await call
+
+
+@virtual_time
 async def test_a_split_in_the_middle_is_never_repeated(clock: VirtualClock) -> None:
     cluster = Faulty(clock)
     async with await cluster.client() as client:

@@ -161,6 +161,24 @@ async def test_a_former_leader_has_time_to_report_the_outcome(clock: VirtualCloc
     await onward.forwarder.close()
 
 
+def test_nothing_is_forwarded_to_another_cluster_and_the_cause_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    @virtual_time
+    async def check(clock: VirtualClock) -> None:
+        onward = Onward(clock)
+        onward.forwarder.stay_in(onward.cluster.id + 1)
+        calls = []
+        for command in (put(), get()):
+            calls.append(onward.forward(command))
+            await turns(20)
+        assert onward.retried == calls
+        assert not onward.cluster.named("n1").frames
+        await onward.forwarder.close()
+
+    check()
+    (record,) = caplog.records
+    assert "belongs to another cluster" in str(vars(record))
+
+
 @virtual_time
 async def test_a_withdrawn_call_is_neither_answered_nor_tried_again(clock: VirtualClock) -> None:
     onward = Onward(clock)

@@ -37,6 +37,9 @@ class RecordingForwarder(Forwarder):
         super().__init__(FakeCluster(), {f"n{i}": f"a{i}:1" for i in (1, 2, 3)}, clock)
         self.forwarded: list[tuple[Call, str, Callable[[Call], None]]] = []
 
+    def stay_in(self, cluster: int) -> None:
+        self.cluster = cluster
+
     def forward(self, call: Call, node: str, retry: Callable[[Call], None], leader: Callable[[], str | None]) -> None:
         self.forwarded.append((call, node, retry))
 
@@ -96,6 +99,12 @@ async def test_nothing_is_taken_before_the_groups_are_there(clock: VirtualClock)
     assert reply.error.detail.reason == Reason.NOT_READY
     assert "n2, n3" in reply.error.message
     assert reply.error.detail.surely_not_done
+
+
+@virtual_time
+async def test_the_forwarder_is_told_the_cluster_id(clock: VirtualClock) -> None:
+    entrance = Entrance(clock)
+    assert entrance.forwarder.cluster == entrance.system.cluster != 0
 
 
 @virtual_time

@@ -3,6 +3,7 @@
 - This module: what is needed of a network (`Transport`, `Stream`), and the names that both ends use.
 - `ostraka.transport.grpc`: the transport over grpc.aio. Tests and the simulator bring their own.
 - `ostraka.transport.connection`: many concurrent calls in few messages, over one stream to each node.
+- `ostraka.transport.identity`: a wrapper that rejects the nodes of other clusters.
 - `ostraka.transport.frames_pb2`: these messages, with the commands and replies in them left as bytes.
 
 Addresses are `host:port`, resolved anew for each connection. Frames and requests are serialised messages of
@@ -33,6 +34,8 @@ DETAIL_KEY: Final = "ostraka-error-bin"
 """The trailing metadata of a failed call: a serialised `ErrorDetail`."""
 EXCHANGE: Final = "/ostraka.v1.Exchange/Exchange"
 """The method whose stream carries all requests about keys."""
+CONNECT_ATTEMPT_S: Final = 20.0
+"""The time limit of one connection attempt, including a name lookup that has to skip unresponsive name servers."""
 
 Response = TypeVar("Response", bound=Message)
 

@@ -15,6 +15,8 @@ Rules:
 5. A node asks a stream that grew old to retire. New calls then go over a new connection; the old one ends once its
    calls are answered, so that none is lost or in doubt.
 6. The queue and the calls in flight are bounded; beyond the bounds a call is answered OVERLOADED at once.
+7. A call waits at most `CONNECT_TIMEOUT_S` for the stream to open and then fails unsent, so that it can go to another
+   node. The connection attempt continues for up to `CONNECT_ATTEMPT_S`, so that a slow one succeeds for later calls.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from google.protobuf.message import DecodeError
 
 from ostraka.clock import Clock, Timer, next_turn
 from ostraka.errors import Status, to_wire
-from ostraka.transport import Stream, Transport, TransportError
+from ostraka.transport import CONNECT_ATTEMPT_S, Stream, Transport, TransportError
 from ostraka.transport.frames_pb2 import ExchangeRequest
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Error, ExchangeResponse, Reply
@@ -49,6 +51,7 @@ HALF_MIN: Final = 20
 """Smaller halves would cost more in frames than working at the same time gains."""
 OVERLOAD_RETRY_MS: Final = 50
 CONNECT_TIMEOUT_S: Final = 1.0
+"""The longest time that a call waits for a connection to be established."""
 NODE_SHARE: Final = 0.95
 """The node is given this share of a call's time: its answer at the deadline knows more than ours and should win."""
 EXPIRY_STEP_S: Final = 0.005
@@ -58,6 +61,7 @@ TIMEOUT_MS_MAX: Final = 2**32 - 1
 Answered = TypeVar("Answered")
 OnLoad: TypeAlias = Callable[[str, float, LoadReport], None]
 OnFrame: TypeAlias = Callable[[str, ExchangeResponse], None]
+OnFailure: TypeAlias = Callable[[str, TransportError], None]
 
 
 @dataclass(slots=True, eq=False)
@@ -76,9 +80,18 @@ class Pending:
 class Connection:
     """One stream to the node at `address`; connects when made, which must happen on a running loop."""
 
-    def __init__(self, transport: Transport, address: str, clock: Clock, on_frame: OnFrame | None = None) -> None:
+    def __init__(
+        self,
+        transport: Transport,
+        address: str,
+        clock: Clock,
+        on_frame: OnFrame | None = None,
+        on_failure: OnFailure | None = None,
+    ) -> None:
         self.address: Final = address
         self._on_frame = on_frame
+        self._on_failure = on_failure
+        self._connecting: Timer | None = None
         self._transport = transport
         self._clock = clock
         self._loop = asyncio.get_running_loop()
@@ -196,6 +209,10 @@ class Connection:
         if self._end_error is not None:
             return
         self._end_error = error
+        self._fail_calls(error)
+        self._task.cancel()
+
+    def _fail_calls(self, error: Error) -> None:
         self._expire_at(math.inf)
         for pending in self._unanswered.values():
             _resolve(pending, _ended_reply(error, sent=pending.sent))
@@ -203,18 +220,12 @@ class Connection:
         self._queue.clear()
         self._queued_bytes = 0
         self._withdrawn.clear()
-        self._task.cancel()
 
     # -- the stream
 
     async def _run(self) -> None:
-        no_connection = to_wire(Status.UNAVAILABLE, f"no connection within {CONNECT_TIMEOUT_S} s")
-        connecting = self._clock.call_at(
-            self._clock.now() + CONNECT_TIMEOUT_S, functools.partial(self._end, no_connection)
-        )
         try:
-            stream = await self._transport.open(self.address)
-            connecting.cancel()
+            stream = await self._connect()
             try:
                 async with asyncio.TaskGroup() as tasks:
                     tasks.create_task(self._write(stream))
@@ -227,8 +238,37 @@ class Connection:
             self._end(to_wire(Status.UNAVAILABLE, "the task that carried this connection was cancelled"))
             raise
         finally:
-            connecting.cancel()
             self._end(to_wire(Status.INTERNAL, "the connection ended unexpectedly"))
+
+    async def _connect(self) -> Stream:
+        """Open the stream (rule 7). Raises TransportError."""
+        self._check_connecting_later(CONNECT_TIMEOUT_S)
+        try:
+            return await self._transport.open(self.address)
+        except TransportError as failed:
+            self._report(failed)
+            raise
+        finally:
+            if self._connecting is not None:
+                self._connecting.cancel()
+
+    def _check_connecting_later(self, waited_s: float) -> None:
+        check = functools.partial(self._still_connecting, waited_s)
+        self._connecting = self._clock.call_at(self._clock.now() + CONNECT_TIMEOUT_S, check)
+
+    def _still_connecting(self, waited_s: float) -> None:
+        why = f"no connection within {waited_s:g} s (the name lookup, the network or the node is slow or down)"
+        error = to_wire(Status.UNAVAILABLE, why)
+        if waited_s < CONNECT_ATTEMPT_S:
+            self._fail_calls(error)
+            self._check_connecting_later(waited_s + CONNECT_TIMEOUT_S)
+        else:
+            self._report(TransportError(error))
+            self._end(error)
+
+    def _report(self, failure: TransportError) -> None:
+        if self._on_failure is not None:
+            self._on_failure(self.address, failure)
 
     async def _write(self, stream: Stream) -> None:
         while True:
@@ -293,8 +333,13 @@ class ConnectionPool:
     """One connection for each node, made when it is needed and made anew when it has ended or retires. For one client
     or gateway, on one event loop."""
 
-    def __init__(self, transport: Transport, clock: Clock, on_load: OnLoad | None = None) -> None:
-        """`on_load` is given what nodes tell of how busy they are."""
+    def __init__(
+        self, transport: Transport, clock: Clock, on_load: OnLoad | None = None, on_failure: OnFailure | None = None
+    ) -> None:
+        """`on_load` receives the nodes' load reports. `on_failure` receives the cause of a failed connection attempt,
+        unless the previous attempt to that node failed in the same way."""
+        self._on_failure = on_failure
+        self._failures: dict[str, str] = {}
         self._on_load = on_load
         self._transport = transport
         self._clock = clock
@@ -310,7 +355,7 @@ class ConnectionPool:
         self._retiring = [each for each in self._retiring if not each.ended]
         if connection is not None and not connection.ended:
             self._retiring.append(connection)
-        self._current[address] = Connection(self._transport, address, self._clock, self._frame_arrived)
+        self._current[address] = Connection(self._transport, address, self._clock, self._frame_arrived, self._failed)
         return self._current[address]
 
     def heard_at(self, address: str) -> float:
@@ -319,15 +364,21 @@ class ConnectionPool:
 
     def _frame_arrived(self, address: str, frame: ExchangeResponse) -> None:
         now = self._heard_at[address] = self._clock.now()
+        if self._failures:
+            self._failures.pop(address, None)
         if self._on_load is not None and frame.HasField("load"):
             self._on_load(address, now, frame.load)
 
+    def _failed(self, address: str, failure: TransportError) -> None:
+        if self._on_failure is not None and self._failures.get(address) != failure.error.message:
+            self._failures[address] = failure.error.message
+            self._on_failure(address, failure)
+
     async def close(self) -> None:
-        """End every call and stream."""
-        for connection in (*self._current.values(), *self._retiring):
-            await connection.close()
-        self._current.clear()
-        self._retiring.clear()
+        """End every call and stream. Later calls get new connections."""
+        connections = (*self._current.values(), *self._retiring)
+        self._current, self._retiring = {}, []
+        await asyncio.gather(*(connection.close() for connection in connections))
 
 
 async def resolve_in_halves(answered: Sequence[Answered], waiting: int, resolve: Callable[[Answered], object]) -> None:

@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 from ostraka.clock import BootClock, Clock
 from ostraka.errors import Status, to_wire
 from ostraka.tls import MadeOfFiles, Tls, why_not_connected
-from ostraka.transport import DETAIL_KEY, EXCHANGE, TransportError, process
+from ostraka.transport import CONNECT_ATTEMPT_S, DETAIL_KEY, EXCHANGE, TransportError, process
 from ostraka.v1.common_pb2 import REASON_UNSPECIFIED, ErrorDetail
 from ostraka.v1.exchange_pb2 import Error
 
@@ -28,10 +28,10 @@ a slow link the acknowledgement of a ping is queued behind data."""
 OPTIONS: Final = (
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
-    # A node that was restarted is soon found again; a connection attempt into the void is given up within a second
-    # (the minimum is that limit, not a pause).
+    # A restarted node is found again quickly. Despite its name, the minimum is not a pause: it is the time limit for
+    # the TCP, TLS and HTTP/2 handshakes together, and matches the limit that nodes apply.
     ("grpc.initial_reconnect_backoff_ms", 50),
-    ("grpc.min_reconnect_backoff_ms", 1000),
+    ("grpc.min_reconnect_backoff_ms", 5000),
     ("grpc.max_reconnect_backoff_ms", 500),
     # A node that comes back under another address is found by its name: the name is looked up again after a failure, at
     # most this often (by default every 30 seconds).
@@ -172,10 +172,13 @@ class GrpcTransport:
         return channel
 
     def _not_reached(self, address: str, failed: grpc.aio.Call) -> None:
-        """Have the next call make a new channel, unless this one is young or serves other calls. gRPC closes a channel
-        to which nothing refers; its `close` would look through all tasks of the loop."""
+        """Have the next call make a new channel, unless this one is young, may still connect or serves other calls.
+        gRPC closes a channel to which nothing refers; its `close` would look through all tasks of the loop."""
         channel = self._channels.get(address)
-        if channel is None or failed not in channel.calls or self._clock.now() < channel.made + CHANNEL_SECONDS_MIN:
+        if channel is None or failed not in channel.calls:
+            return
+        has_failed = channel.channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
+        if self._clock.now() < channel.made + (CHANNEL_SECONDS_MIN if has_failed else CONNECT_ATTEMPT_S):
             return
         if all(call.done() for call in channel.calls if call is not failed):
             del self._channels[address]

@@ -64,7 +64,7 @@ class Answers:
     """Replies of one shard's replica on one node."""
 
     def __init__(self, *, cluster: int, shard: int, node: str, range_bytes_max: int) -> None:
-        self._cluster = cluster
+        self.cluster = cluster
         self._shard = shard
         self._node = node
         self._range_bytes_max = range_bytes_max
@@ -183,7 +183,7 @@ class Answers:
 
     def _head(self, header: ResponseHeader, ballot_round: int, revision: int) -> None:
         """Who answers, when in the shard's history, and under which ballot."""
-        header.cluster = self._cluster
+        header.cluster = self.cluster
         header.shard = self._shard
         header.node = self._node
         header.ballot_round = ballot_round

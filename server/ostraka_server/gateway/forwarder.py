@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from math import inf
@@ -10,12 +11,16 @@ from math import inf
 from ostraka.background import Background
 from ostraka.clock import Clock, Timer
 from ostraka.errors import Status, to_wire
-from ostraka.transport import Transport
+from ostraka.transport import Transport, TransportError
 from ostraka.transport.connection import Connection, ConnectionPool, Pending
+from ostraka.transport.identity import OneCluster
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import refusals
 from ostraka_server.calls.call import Call
+from ostraka_server.logging_setup import fields
+
+log = logging.getLogger("ostraka.node")
 
 HINTS_AT_ONCE = 3
 """So many nodes are asked at once, each named by the one before; then nodes that point at each other wait like
@@ -44,12 +49,17 @@ class Forwarder:
     def __init__(self, transport: Transport, addresses: Mapping[str, str], clock: Clock) -> None:
         self._addresses = addresses
         self._clock = clock
-        self._connections = ConnectionPool(transport, clock)
+        self._transport = OneCluster(transport)
+        self._connections = ConnectionPool(self._transport, clock, on_failure=_log_failure)
         self._background = Background()
         self._in_flight: dict[_Forwarded, None] = {}
         self._timer: Timer | None = None
         self.calls = 0
         """Passed on, since the start; one that was tried again counts again."""
+
+    def stay_in(self, cluster: int) -> None:
+        """Forward only to nodes of the cluster with this id."""
+        self._transport.cluster = cluster
 
     def address(self, node: str) -> str:
         """Where clients reach `node`."""
@@ -117,3 +127,7 @@ class Forwarder:
         await self._background.ended()
         if self._timer is not None:
             self._timer.cancel()
+
+
+def _log_failure(address: str, failure: TransportError) -> None:
+    log.warning("cannot connect to forward requests", extra=fields(address=address, reason=failure.error.message))

@@ -139,6 +139,7 @@ class Gateway:
         """The groups are there. `write_refusal`: the answer to writes that would be carried out here, while there is no
         room for them."""
         self._router = router
+        self._forwarder.stay_in(router.groups[SYSTEM_GROUP].cluster)
         self._transactions = transactions
         self._quorum_reads = quorum_reads
         self._write_refusal = write_refusal

@@ -106,6 +106,11 @@ class Group:
     # For the gateway
 
     @property
+    def cluster(self) -> int:
+        """The id of the cluster that this group belongs to."""
+        return self._answers.cluster
+
+    @property
     def leads(self) -> bool:
         """Whether this replica leads, as far as it knows."""
         return self.replica.leads

@@ -1,0 +1,86 @@
+"""A transport that stays with one cluster.
+
+An address can come to belong to another cluster: loopback addresses are advertised by default, and container addresses
+are reused. Nodes of every release put their cluster's id into each response header, so the client can check it.
+
+1. A stream is handed out only after the node has reported the expected id. The id is requested after the stream was
+   opened, on the same channel. If another process took the address in between, the stream is already broken.
+2. The response to a unary call is discarded if it has another id. A caller that changes the cluster with a unary call
+   must therefore make a harmless call first.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from ostraka.errors import Status, to_wire
+from ostraka.transport import SHARDS, Stream, Transport, TransportError
+from ostraka.v1.cluster_pb2 import TransferLeaderResponse
+
+IDENTIFY_TIMEOUT_S: Final = 3.0
+
+_PERMISSION_DENIED: Final = 7
+_NOT_OFFERED: Final = frozenset((Status.UNIMPLEMENTED, _PERMISSION_DENIED))
+"""No node responds with these. A proxy that hides the Cluster service does, and its streams cannot be checked."""
+
+
+class OtherCluster(TransportError):
+    """The node at an address belongs to another cluster."""
+
+    def __init__(self, found: int, expected: int) -> None:
+        why = f"the node belongs to another cluster ({found:016x} instead of {expected:016x})"
+        super().__init__(to_wire(Status.UNAVAILABLE, why))
+        self.cluster = found
+
+
+class OneCluster:
+    """A `Transport` that raises OtherCluster instead of using a node of another cluster."""
+
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+        self.cluster = 0
+        """The expected cluster id. While it is 0, the first id that a node reports is adopted."""
+
+    async def open(self, address: str) -> Stream:
+        stream = await self._transport.open(address)
+        try:
+            await self._identify(address)
+        except BaseException:
+            stream.close()
+            raise
+        return stream
+
+    async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
+        response = await self._transport.unary(address, method, request, timeout)
+        found = _cluster_of(response)
+        self.cluster = self.cluster or found
+        if found not in (0, self.cluster):
+            raise OtherCluster(found, self.cluster)
+        return response
+
+    async def close(self) -> None:
+        await self._transport.close()
+
+    async def _identify(self, address: str) -> None:
+        """Check the node's id with Shards, which a node rejects until it has joined a cluster and thus has an id."""
+        try:
+            await self.unary(address, SHARDS.path, b"", IDENTIFY_TIMEOUT_S)
+        except TransportError as failed:
+            if failed.error.code in _NOT_OFFERED:
+                return
+            if failed.error.code == Status.DEADLINE_EXCEEDED:
+                why = f"the node accepted the connection but did not respond within {IDENTIFY_TIMEOUT_S:g} s"
+                raise TransportError(to_wire(Status.UNAVAILABLE, why)) from None
+            if not failed.error.detail.reason:  # The connection broke, whatever status gRPC chose for that.
+                failed.error.code = Status.UNAVAILABLE
+            raise
+
+
+def _cluster_of(response: bytes) -> int:
+    """The id in a response of the Cluster service, or 0. All of them have their header in field 1."""
+    try:
+        return TransferLeaderResponse.FromString(response).header.cluster
+    except DecodeError:
+        return 0

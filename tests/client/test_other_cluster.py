@@ -1,0 +1,145 @@
+"""A client stays with the cluster that it first reached, unless another one replaces it at the configured endpoints."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+
+import pytest
+
+from ostraka import errors
+from ostraka.aio import Client
+from ostraka.errors import Status, to_wire
+from ostraka.transport import TransportError
+from ostraka.v1.common_pb2 import NOT_READY
+from tests.client.fake_cluster import FakeCluster, FakeStream, silent
+from tests.client.virtual_time import VirtualClock, turns, virtual_time
+
+
+class Network:
+    """A transport to two clusters whose nodes advertise the same addresses."""
+
+    def __init__(self, clock: VirtualClock) -> None:
+        self.clock = clock
+        self.own, self.other = FakeCluster(), FakeCluster()
+        self.other.id += 1
+        self.taken: set[str] = set()
+        self.shards_error: TransportError | None = None
+
+    async def client(self, *endpoints: str) -> Client:
+        """A client that has written to its own cluster."""
+        client = Client(endpoints, _transport=self, _clock=self.clock, _random=random.Random(1))
+        await client.put("first", "")
+        await turns()
+        return client
+
+    def take_over(self, *names: str) -> None:
+        """Stop these nodes, and let the other cluster's nodes listen at their addresses."""
+        for node in map(self.own.named, names):
+            node.die()
+            self.taken.add(node.address)
+
+    @property
+    def other_is_untouched(self) -> bool:
+        return not any(node.frames for node in self.other.nodes) and self.other.leader == "n1"
+
+    async def open(self, address: str) -> FakeStream:
+        return await (self.other if address in self.taken else self.own).open(address)
+
+    async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
+        if self.shards_error is not None and method.endswith("Shards"):
+            raise self.shards_error
+        return await (self.other if address in self.taken else self.own).unary(address, method, request, timeout)
+
+    async def close(self) -> None:
+        pass
+
+
+def test_another_cluster_at_advertised_addresses_gets_no_call(caplog: pytest.LogCaptureFixture) -> None:
+    @virtual_time
+    async def check(clock: VirtualClock) -> None:
+        network = Network(clock)
+        network.own.aliases["tunnel:1"] = "a1:1"
+        async with await network.client("tunnel:1") as client:
+            network.take_over("n1", "n2", "n3")
+            await turns()
+            for call in (client.get("k"), client.put("k", "v"), client.members(), client.transfer_leader(1, "n2")):
+                with pytest.raises(errors.ConnectionLost, match="belongs to another cluster"):
+                    await call
+            network.own.named("n1").up = True
+            await client.put("k", "v", timeout=15)
+        assert network.other_is_untouched
+        assert b"k" in network.own.data
+
+    check()
+    assert sum(text.startswith("cannot use a1:1: the node belongs to another") for text in caplog.messages) == 1
+
+
+@pytest.mark.parametrize("endpoints", [("a1:1",), ("a1:1", "a2:1", "a3:1")])
+def test_a_client_stays_while_a_node_of_its_cluster_responds(endpoints: tuple[str, ...]) -> None:
+    @virtual_time
+    async def check(clock: VirtualClock) -> None:
+        network = Network(clock)
+        async with await network.client(*endpoints) as client:
+            network.take_over("n1", "n2")
+            network.own.leader = "n3"
+            for _ in range(30):
+                await client.put("k", "v")
+                assert await client.get("first")
+                await clock.sleep(1.0)
+        assert network.other_is_untouched
+
+    check()
+
+
+@virtual_time
+async def test_one_wrong_endpoint_does_not_capture_a_client_during_an_outage(clock: VirtualClock) -> None:
+    network = Network(clock)
+    async with await network.client("a1:1", "a2:1") as client:
+        network.take_over("n2")
+        for node in network.own.nodes:
+            node.die()
+        await turns()
+        with pytest.raises(errors.ConnectionLost):
+            await client.put("k", "v", timeout=30)
+    assert network.other_is_untouched
+
+
+def test_a_client_follows_a_cluster_that_was_recreated_at_its_endpoints(caplog: pytest.LogCaptureFixture) -> None:
+    @virtual_time
+    async def check(clock: VirtualClock) -> None:
+        network = Network(clock)
+        async with await network.client("a1:1") as client:
+            network.own.named("n1").behaviour = silent
+            in_flight = asyncio.create_task(client.put("old", "v"))
+            await turns()
+            network.take_over("n1", "n2", "n3")
+            with pytest.raises(errors.OutcomeUnknown):
+                await in_flight
+            await client.put("new", "v")
+            assert await client.get("first") is None
+        assert set(network.other.data) == {b"new"}
+
+    check()
+    assert sum("has replaced cluster" in text for text in caplog.messages) == 1
+
+
+@virtual_time
+async def test_a_node_that_has_no_cluster_id_yet_gets_no_call(clock: VirtualClock) -> None:
+    network = Network(clock)
+    network.own.aliases["tunnel:1"] = "a1:1"
+    async with await network.client("tunnel:1") as client:
+        network.take_over("n1", "n2", "n3")
+        network.shards_error = TransportError(to_wire(Status.UNAVAILABLE, "being formed", reason=NOT_READY))
+        await turns()
+        with pytest.raises(errors.Retryable):
+            await client.put("k", "v")
+    assert network.other_is_untouched
+
+
+@virtual_time
+async def test_status_reports_on_any_node_that_the_user_names(clock: VirtualClock) -> None:
+    network = Network(clock)
+    async with await network.client("a1:1") as client:
+        network.take_over("n3")
+        assert (await client.status("a3:1")).header.cluster == network.other.id

@@ -1,0 +1,82 @@
+"""A slow name lookup or handshake delays a connection but does not prevent it."""
+
+from __future__ import annotations
+
+import logging
+
+import pytest
+
+from ostraka import errors
+from ostraka.transport import CONNECT_ATTEMPT_S
+from ostraka.v1.exchange_pb2 import Command
+from ostraka_server.gateway.forwarder import Forwarder
+from tests.client.fake_cluster import FakeCluster, FakeStream, client_of
+from tests.client.virtual_time import VirtualClock, virtual_time
+from tests.replication.asking import Asked, put
+
+
+class Distant(FakeCluster):
+    """A cluster to which opening a stream takes `connect_s`, and a unary call a round trip of 0.4 s."""
+
+    def __init__(self, clock: VirtualClock, size: int, connect_s: float) -> None:
+        super().__init__(size)
+        self.clock = clock
+        self.connect_s = connect_s
+        self.attempts: list[str] = []
+
+    async def open(self, address: str) -> FakeStream:
+        self.attempts.append(address)
+        await self.clock.sleep(self.connect_s)
+        return await super().open(address)
+
+    async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
+        await self.clock.sleep(0.4)
+        return await super().unary(address, method, request, timeout)
+
+
+@pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.parametrize("connect_s", [1.2, 11.0])
+def test_one_slow_attempt_per_node_is_enough(size: int, connect_s: float) -> None:
+    @virtual_time
+    async def check(clock: VirtualClock) -> None:
+        cluster = Distant(clock, size, connect_s)
+        async with client_of(cluster, clock) as client:
+            await client.put("k", "v", timeout=30)
+            assert await client.get("k", timeout=30)
+        assert clock.now() < connect_s + 5.0
+        assert len(cluster.attempts) == len(set(cluster.attempts))
+        assert cluster.data[b"k"].version == 1
+
+    check()
+
+
+def test_an_attempt_that_never_completes_is_explained_and_replaced(caplog: pytest.LogCaptureFixture) -> None:
+    @virtual_time
+    async def check(clock: VirtualClock) -> None:
+        cluster = Distant(clock, 1, 1000.0)
+        async with client_of(cluster, clock) as client:
+            with pytest.raises(errors.ConnectionLost, match=r"no connection within \d+ s \(the name lookup"):
+                await client.get("k")
+            cluster.connect_s = 0.0
+            await client.get("k", timeout=CONNECT_ATTEMPT_S)
+        assert len(cluster.attempts) == 2
+
+    caplog.set_level(logging.INFO, "ostraka")
+    check()
+    assert any(text.startswith("cannot use a1:1: no connection within 20 s") for text in caplog.messages)
+
+
+@virtual_time
+async def test_a_node_forwards_over_a_slow_connection(clock: VirtualClock) -> None:
+    cluster = Distant(clock, 1, 5.0)
+    forwarder = Forwarder(cluster, {"n1": "a1:1"}, clock)
+    call = Asked(put(), 10.0)
+
+    def forward(_: object = None) -> None:
+        forwarder.forward(call, "n1", forward, lambda: "n1")
+
+    forward()
+    await clock.sleep(5.5)
+    assert call.reply.HasField("put")
+    assert cluster.commands == [Command.FromString(call.command)]
+    await forwarder.close()
