@@ -19,9 +19,10 @@ BRANCHES: tuple[type[OstrakaError], ...] = (Retryable, Permanent, OutcomeUnknown
 TABLE_HEAD = """
 ## What a server's answer becomes
 
-The reason decides; where there is none, the gRPC status does. Anything else is a `ServerFault`.
+The SDK chooses the exception from the `reason` in the server's error detail. If there is no reason, it uses the gRPC
+status. Any other response raises `ServerFault`.
 
-| reason | gRPC status | exception | of a write that may have been done |
+| Reason | gRPC status | Exception | Exception if a write may have been applied |
 |---|---|---|---|
 """
 
@@ -31,7 +32,7 @@ def described() -> Iterator[str]:
     for branch in BRANCHES:
         leaves = branch.__subclasses__()
         yield f"\n## {branch.__name__}\n\n{inspect.getdoc(branch)}"
-        yield "\n\n| exception | meaning | what to do |\n|---|---|---|\n" if leaves else f" {branch.remedy}\n"
+        yield "\n\n| Exception | Meaning | What to do |\n|---|---|---|\n" if leaves else f" {branch.remedy}\n"
         for kind in leaves:
             yield f"| `{kind.__name__}` | {kind.__doc__} | {kind.remedy} |\n"
     yield TABLE_HEAD
