@@ -9,7 +9,7 @@ import pytest
 
 from ostraka_server.machine import Machine
 from ostraka_server.replication.flusher import Flusher
-from ostraka_server.replication.reclaimer import PAUSE_S, Reclaimer
+from ostraka_server.replication.reclaimer import PAUSE_S, TRIM_INTERVAL_S, Reclaimer
 from ostraka_server.store import DamagedStore
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.machine.bases import DictBase
@@ -27,6 +27,23 @@ class BittenBase(DictBase):
         self.asked: list[int] = []
         self.sizes: list[int] = []
         self.failure: Exception | None = None
+        self.slack_steps = 0
+        self.is_disk_full = False
+        self.trims: list[int] = []
+        """For each call of `trim`, the number of batches of garbage that were left."""
+
+    @property
+    def has_slack(self) -> bool:
+        return self.slack_steps > 0
+
+    def trim(self, pages_max: int) -> bool:
+        if self.failure is not None:
+            raise self.failure
+        self.trims.append(self.left)
+        if self.is_disk_full:
+            return False
+        self.slack_steps -= 1
+        return self.has_slack
 
     def reclaim(self, compact_revision: int, blocks_max: int) -> bool:
         if self.failure is not None:
@@ -176,3 +193,77 @@ def test_damage_that_a_bite_meets_loses_the_store(compacted: pytest.MonkeyPatch)
         await kept.stop()
 
     scenario()
+
+
+@virtual_time
+async def test_files_are_trimmed_in_steps_after_all_garbage_is_removed(clock: VirtualClock) -> None:
+    with pytest.MonkeyPatch.context() as patched:
+        given_up(patched, 7)
+        kept = Kept(clock)
+        kept.base.slack_steps = 4
+        await clock.sleep(3.5 * PAUSE_S)
+        assert kept.base.trims == [0]
+        await clock.sleep(1.0)
+        assert kept.base.trims == [0] * 4
+        await kept.stop()
+
+
+@virtual_time
+async def test_a_trim_that_is_postponed_happens_without_another_flush(clock: VirtualClock) -> None:
+    kept = Kept(clock)
+    for _ in range(10):
+        kept.base.slack_steps = 1
+        await kept.flush()
+        await clock.sleep(TRIM_INTERVAL_S / 20)
+    assert len(kept.base.trims) == 1
+    await clock.sleep(TRIM_INTERVAL_S)
+    assert len(kept.base.trims) == 2 and not kept.base.has_slack
+    await kept.stop()
+
+
+@virtual_time
+async def test_a_trim_that_finds_the_disk_full_is_retried_after_the_interval(clock: VirtualClock) -> None:
+    kept = Kept(clock)
+    kept.base.slack_steps, kept.base.is_disk_full = 1, True
+    await clock.sleep(1.5 * TRIM_INTERVAL_S)
+    assert len(kept.base.trims) == 2
+    kept.base.is_disk_full = False
+    await clock.sleep(TRIM_INTERVAL_S)
+    assert not kept.base.has_slack
+    await kept.stop()
+
+
+@virtual_time
+async def test_a_store_that_replaces_another_is_reclaimed_without_a_flush(clock: VirtualClock) -> None:
+    with pytest.MonkeyPatch.context() as patched:
+        given_up(patched, 7)
+        kept, installed = Kept(clock), BittenBase()
+        installed.slack_steps = 1
+        await clock.sleep(1.0)
+        async with kept.flusher.idle():
+            kept.flusher.store = installed
+        await clock.sleep(1.0)
+        assert installed.left == 0 and not installed.has_slack
+        await kept.stop()
+
+
+@virtual_time
+async def test_a_store_that_is_being_copied_for_a_split_is_not_trimmed(clock: VirtualClock) -> None:
+    kept = Kept(clock)
+    async with kept.flusher.standing():
+        kept.base.slack_steps = 1
+        await clock.sleep(2 * TRIM_INTERVAL_S)
+        assert kept.base.trims == []
+    await kept.flush()
+    await clock.sleep(1.0)
+    assert not kept.base.has_slack
+    await kept.stop()
+
+
+@virtual_time
+async def test_damage_that_a_trim_finds_loses_the_store_and_not_the_node(clock: VirtualClock) -> None:
+    kept = Kept(clock)
+    kept.base.slack_steps, kept.base.failure = 1, DamagedStore("it", "gone")
+    await clock.sleep(2 * TRIM_INTERVAL_S)
+    assert kept.group.lost and not kept.task.done()
+    await kept.stop()

@@ -14,6 +14,7 @@ from ostraka_server.replication.snapshots.messages import Chunk, OfferSnapshot
 from ostraka_server.storage.data_directory import cluster_id
 from ostraka_server.storage.storage import open_log
 from ostraka_server.store import FileFactory
+from ostraka_server.store.factory import PAGE_BYTES
 from ostraka_server.values import EMPTY_STATE
 from tests.client.virtual_time import turns, virtual_time
 from tests.machine.bases import DictBase
@@ -198,8 +199,8 @@ def test_damage_on_the_way_to_the_middle_costs_the_store_and_not_the_node(tmp_pa
         node.parent.store.checkpoint()
         path = tmp_path / f"group-{FIRST_GROUP}.db"
         with path.open("r+b") as file:
-            file.seek(file.read().find(b"z100") // 4096 * 4096)
-            file.write(b"\xee" * 4096)
+            file.seek(file.read().find(b"z100") // PAGE_BYTES * PAGE_BYTES)
+            file.write(b"\xee" * PAGE_BYTES)
         node.parent.store._reader.execute("PRAGMA shrink_memory")
         splitter = Splitter(CONFIG, clock)
         splitter._hosted = node.replicas.hosted

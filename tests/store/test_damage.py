@@ -14,12 +14,12 @@ from random import Random
 import pytest
 
 from ostraka_server.store import DamagedStore, FileFactory, MemoryFactory, Owner, Store, StoreError, UnknownStore, take
+from ostraka_server.store.factory import PAGE_BYTES
 from ostraka_server.store.verification import verify_file
 from ostraka_server.values import Delta, MachineState, PastRow, Row
 from tests.store.histories import History
 
 OWNER = Owner("c", "n1", 1)
-PAGE = 4096
 TABLES = ("kv", "past", "record")
 
 SIZES = (0, 3, 20, 100, 300, 6000)
@@ -41,7 +41,12 @@ def contents(store: Store) -> Contents:
 
 @pytest.fixture(scope="module")
 def image() -> bytes:
+    return written_image(MemoryFactory.page_bytes)
+
+
+def written_image(page_bytes: int) -> bytes:
     factory, history = MemoryFactory(), histories(1)
+    factory.page_bytes = page_bytes
     store = Store.open(factory, OWNER)
     for _ in range(4):
         store.write(history.delta(40))
@@ -56,17 +61,20 @@ def opened(image: bytes) -> Store:
 def damaged(image: bytes, random: Random) -> bytes:
     """A bit flipped, the end cut off, a page of zeros, or one page in the place of another."""
     result, at, kind = bytearray(image), random.randrange(len(image)), random.random()
-    page, other = at // PAGE * PAGE, random.randrange(len(image) // PAGE) * PAGE
+    size = int.from_bytes(image[16:18], "big")  # The header of the database has the page size.
+    page, other = at // size * size, random.randrange(len(image) // size) * size
     if kind < 0.7:
         result[at] ^= 1 << random.randrange(8)
     elif kind < 0.8:
         del result[at:]
     else:
-        result[page : page + PAGE] = bytes(PAGE) if kind < 0.9 else image[other : other + PAGE]
+        result[page : page + size] = bytes(size) if kind < 0.9 else image[other : other + size]
     return bytes(result)
 
 
-def test_a_store_that_can_be_read_is_the_store_that_was_written(image: bytes) -> None:
+@pytest.mark.parametrize("page_bytes", [4096, PAGE_BYTES])
+def test_a_store_that_can_be_read_is_the_store_that_was_written(page_bytes: int) -> None:
+    image = written_image(page_bytes)
     written, outcomes = contents(opened(image)), Counter[str]()
     for seed in range(1200):
         try:

@@ -158,7 +158,8 @@ def test_a_file_shrinks_while_it_is_open(tmp_path: Path) -> None:
     while store.reclaim(5000, 20):
         bites += 1
     assert bites > 4000 / blocks.BLOCK_ROWS_MAX / 20
-    assert store.checkpoint() == 1
+    while store.trim(256):
+        pass
     assert path.stat().st_size < before / 10
     store.close()
 

@@ -173,12 +173,11 @@ def test_records_are_read_from_an_image_without_changing_it(factories):
 
 def test_the_room_of_rows_that_were_anothers_is_given_back_to_the_disk(tmp_path: Path):
     factory = FileFactory(tmp_path / "parent.db")
-    store = filled(factory, [b"a", *(b"z%04d" % number + bytes(200) for number in range(2000))])
+    store = filled(factory, [b"a", *(b"z%04d" % number + bytes(400) for number in range(2000))])
     before = factory.size
-    with store.scan(b"", None, values=False) as reading:
-        next(reading)
-        assert all(store.delete_outside(b"", b"m", 500) for _ in range(20)), "a reader is in the way"
     delete_all_outside(store, b"", b"m", rows_max=500)
+    while store.trim(256):
+        pass
     assert factory.size < before / 10
     write(store, 6, [b"b"])
     assert keys_in(store) == [b"a", b"b"]

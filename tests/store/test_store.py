@@ -207,13 +207,14 @@ def test_a_scan_sees_one_checkpoint_while_another_is_written(tmp_path: Path) -> 
     store.close()
 
 
+@pytest.mark.parametrize("page_bytes", [4096, 8192])
 def test_a_long_wal_is_copied_into_the_file_by_an_explicit_checkpoint(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, page_bytes: int
 ) -> None:
     """One of SQLite's own that failed would go unnoticed, and the log be truncated behind it."""
-    monkeypatch.setattr(factory_module, "_WAL_PAGES", 50)
+    monkeypatch.setattr(factory_module, "_WAL_BYTES", 50 * 4096)
     path = tmp_path / "group-1.sqlite"
-    store = Store.open(FileFactory(path), OWNER)
+    store = Store.open(FileFactory(path, page_bytes=page_bytes), OWNER)
     assert store._writer.execute("PRAGMA wal_autocheckpoint").fetchone() == (0,)
     for slot in range(1, 40):
         store.write(delta(slot, row(b"%d" % slot, bytes(20_000))))
@@ -226,7 +227,7 @@ def test_a_checkpoint_that_fails_is_told(tmp_path: Path, monkeypatch: pytest.Mon
     def fail(self: FileFactory, writer: sqlite3.Connection) -> bool:
         raise sqlite3.OperationalError("disk I/O error")
 
-    monkeypatch.setattr(factory_module, "_WAL_PAGES", 1)
+    monkeypatch.setattr(factory_module, "_WAL_BYTES", 1)
     monkeypatch.setattr(FileFactory, "save", fail)
     store = Store.open(FileFactory(tmp_path / "group-1.sqlite"), OWNER)
     with pytest.raises(StoreError, match="disk I/O error"):

@@ -35,6 +35,13 @@ class Checkpoint(Protocol):
     def delete_outside(self, start: bytes, end: bytes, rows_max: int) -> bool:
         """Remove so many rows whose keys are not in [start, end); whether there are more. Blocking."""
 
+    def trim(self, pages_max: int) -> bool:
+        """Take one step of returning unused space to the file system; return whether another should follow. Blocks."""
+
+    @property
+    def has_slack(self) -> bool:
+        """Whether `trim` has space to return."""
+
     @property
     def rows(self) -> int:
         """Present ones that are there."""
@@ -129,7 +136,7 @@ class Flusher:
         self.busy = asyncio.Lock()
         """Held while the store is written to, or replaced."""
         self.flushed = asyncio.Event()
-        """Set by each flush."""
+        """Set by each flush, and when the store may have been replaced."""
         self.flush_seconds = seconds()
         self.checkpoint_seconds = seconds()
         """Of both: until the store's thread had done it, which other groups keep busy, too."""
@@ -204,6 +211,7 @@ class Flusher:
         async with self.busy:
             self._delta = None
             yield
+        self.flushed.set()
 
     async def _shorten_log(self) -> None:
         if self._retention is None or not self._retention.surplus:

@@ -25,7 +25,7 @@ BLOCK_ROWS_MAX: Final = 64
 """Twice as many were measured to gain nothing at a flush, and a read of one row has to unpack all."""
 
 BLOCK_BYTES_MAX: Final = 16 << 10
-"""Of keys and values; one row may go beyond."""
+"""The size at which a block ends. Its last row may exceed this."""
 
 COLUMNS: Final = "run, key, end_revision, rows, block, crc"
 """As `sealed` gives them and `Block` wants them."""
@@ -33,15 +33,34 @@ COLUMNS: Final = "run, key, end_revision, rows, block, crc"
 _NUMBERS: Final = Struct(">qqII").pack
 
 
-def cut(rows: Sequence[PastFields]) -> Iterator[Sequence[PastFields]]:
-    """Rows in the order of rule 1, as blocks."""
+_ROW_BYTES: Final = 40
+"""The bytes that a row takes in a block in addition to its key and value."""
+
+_CELL_BYTES: Final = 40
+"""An upper bound on the bytes that a block's table row takes in addition to the block and its last key."""
+
+
+def cut(rows: Sequence[PastFields], page_bytes: int) -> Iterator[Sequence[PastFields]]:
+    """Divide rows that are in the order of rule 1 into blocks for a database with pages of `page_bytes`."""
     first = 0
     while first < len(rows):
         block = rows[first : first + BLOCK_ROWS_MAX]
-        sizes = list(accumulate([len(row[0]) + len(row[1]) for row in block]))
-        block = block[: bisect_left(sizes, BLOCK_BYTES_MAX) + 1]
-        yield block
-        first += len(block)
+        sizes = list(accumulate([_ROW_BYTES + len(row[0]) + len(row[1]) for row in block]))
+        count = min(bisect_left(sizes, BLOCK_BYTES_MAX) + 1, len(block))
+        overhead = _CELL_BYTES + len(block[count - 1][0])
+        filling = _filling_bytes(sizes[count - 1] + overhead, page_bytes) - overhead
+        count = bisect_right(sizes, filling, hi=count) or count
+        yield block[:count]
+        first += count
+
+
+def _filling_bytes(cell_bytes: int, page_bytes: int) -> int:
+    """Return the largest size up to `cell_bytes` at which a table row leaves no overflow page partly empty.
+
+    SQLite keeps up to a quarter of a page in the B-tree and the rest in whole overflow pages
+    (sqlite.org/fileformat2.html, section 1.6)."""
+    local_bytes, overflow_bytes = (page_bytes - 12) * 64 // 255 - 23, page_bytes - 4
+    return min(cell_bytes, cell_bytes // overflow_bytes * overflow_bytes + local_bytes)
 
 
 def sealed(run: int, rows: Sequence[PastFields]) -> tuple[Any, ...]:

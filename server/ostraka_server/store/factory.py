@@ -11,12 +11,16 @@ from typing import NamedTuple, Protocol
 
 from ostraka_server.store.snapshot import FileImage, Image, MemoryImage
 
-_WAL_PAGES = 16_384
-"""64 MiB of 4 KiB pages are gathered in the WAL before they are copied into the file: three busy flushes. To copy them
-syncs both files, which the log's syncs on the same disk wait for, and a page that changed in each is copied once."""
+PAGE_BYTES = 8192
+"""The page size of new store files. A row that is longer than a quarter of a page spills into overflow pages, which are
+mostly empty if the row is not much longer. Existing files keep their page size, so no other code may assume one."""
 
-_PAGES_A_SYNC = 2048
-"""Of a copy. With all of it synced at once, the log's syncs would wait for that."""
+_WAL_BYTES = 64 << 20
+"""The WAL is copied into the database file when it holds this much. The copy syncs both files, which delays the log's
+syncs on the same disk, so it should be rare. A page that several flushes changed is copied only once."""
+
+_SYNC_BYTES = 8 << 20
+"""A copy of a store is synced after each piece of this size, because one large sync would delay the log's syncs."""
 
 
 class Connections(NamedTuple):
@@ -39,6 +43,14 @@ class ConnectionFactory(Protocol):
     def size(self) -> int:
         """Bytes that a copy takes at most. Raises OSError."""
 
+    @property
+    def wal_size(self) -> int:
+        """The size of the WAL file in bytes. Raises OSError."""
+
+    @property
+    def slack_allowed(self) -> int:
+        """The number of unused bytes that are not worth returning to the file system."""
+
     def connect(self) -> Connections:
         """New connections. Raises sqlite3.Error."""
 
@@ -50,8 +62,8 @@ class ConnectionFactory(Protocol):
         Raises sqlite3.Error."""
 
     def shrink(self, writer: sqlite3.Connection) -> bool:
-        """Have the files take no more than the store holds, without waiting for readers. False where one is in the way.
-        Raises sqlite3.Error."""
+        """Copy the WAL into the database file and truncate both, without waiting for readers. Return False if a reader
+        prevents it. Raises sqlite3.Error."""
 
     def copy(self) -> Image:
         """The last checkpoint, in an image of its own, in place of the last copy. Raises sqlite3.Error, OSError."""
@@ -82,13 +94,22 @@ class ConnectionFactory(Protocol):
 class FileFactory:
     """A file in WAL mode, so that a flush in one thread does not hold up reads in another."""
 
-    def __init__(self, path: Path) -> None:
+    slack_allowed = 1 << 20
+    """Returning space costs several syncs, which a few small flushes should not cause."""
+
+    def __init__(self, path: Path, *, page_bytes: int = PAGE_BYTES) -> None:
+        """`page_bytes` applies only if the file does not exist yet."""
         self._path = path
+        self._page_bytes = page_bytes
         self.name = str(path)
 
     @property
     def size(self) -> int:
-        return sum(path.stat().st_size for path in (self._path, Path(f"{self._path}-wal")) if path.exists())
+        return _size_of(self._path) + self.wal_size
+
+    @property
+    def wal_size(self) -> int:
+        return _size_of(Path(f"{self._path}-wal"))
 
     def connect(self) -> Connections:
         writer = self._connect_writer()
@@ -102,11 +123,15 @@ class FileFactory:
         # Each statement of a flush has its own number of rows and is worth keeping only if the next flush has it too.
         writer = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False, cached_statements=8)
         try:
-            _begin(writer)
+            _begin(writer, self._page_bytes)
             writer.execute("PRAGMA journal_mode = WAL")
             writer.execute("PRAGMA synchronous = NORMAL")
             # SQLite passes over an automatic checkpoint that fails, and may then call pages durable that are lost.
             writer.execute("PRAGMA wal_autocheckpoint = 0")
+            # Some builds of SQLite overwrite every freed page, so that deleting data would write its size to the WAL.
+            writer.execute("PRAGMA secure_delete = FAST")
+            # A statement that writes many rows journals the pages that it changes, by default in a temporary file.
+            writer.execute("PRAGMA temp_store = MEMORY")
         except BaseException:
             writer.close()
             raise
@@ -117,14 +142,16 @@ class FileFactory:
             self.save(writer)
 
     def _wal_is_long(self) -> bool:
-        """Whether the WAL has `_WAL_PAGES`. The file is reused as it is: a frame counts while it has the salt of the
+        """Whether the WAL has `_WAL_BYTES`. The file is reused as it is: a frame counts while it has the salt of the
         header (sqlite.org/fileformat2.html, section 4.1).
 
         The WAL index would tell at once, but to close it drops SQLite's locks on it; on the WAL there are none."""
         with open(f"{self._path}-wal", "rb", buffering=0) as wal:
             header = wal.read(32)
             page_bytes = int.from_bytes(header[8:12], "big")
-            wal.seek(32 + (_WAL_PAGES - 1) * (24 + page_bytes))
+            if not page_bytes:  # The WAL was truncated, and nothing has been written since.
+                return False
+            wal.seek(32 + (_WAL_BYTES - 1) // page_bytes * (24 + page_bytes))
             frame = wal.read(24)
         return len(frame) == 24 and frame[8:16] == header[16:24]
 
@@ -155,7 +182,8 @@ class FileFactory:
         copied = os.open(path, os.O_RDWR)
         try:
             with closing(self._connect_reader()) as connection:
-                connection.backup(target, pages=_PAGES_A_SYNC, progress=lambda *_: os.fsync(copied))
+                (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
+                connection.backup(target, pages=_SYNC_BYTES // page_bytes, progress=lambda *_: os.fsync(copied))
         finally:
             os.close(copied)
         target.execute("PRAGMA journal_mode = DELETE")
@@ -211,6 +239,11 @@ class MemoryFactory:
     that has to survive a power loss.
     """
 
+    page_bytes = 4096
+    """Small pages keep images small, and make a small store use several pages for each table."""
+
+    wal_size = slack_allowed = 0
+
     def __init__(
         self,
         image: bytes | None = None,
@@ -228,7 +261,7 @@ class MemoryFactory:
         if self._image:
             connection.deserialize(self._image)
         else:
-            _begin(connection)
+            _begin(connection, self.page_bytes)
         self._connection = connection
         return Connections(connection, connection)
 
@@ -277,7 +310,15 @@ class MemoryFactory:
         self._saved(image.durable)
 
 
-def _begin(connection: sqlite3.Connection) -> None:
-    """A new database can be shortened a few pages at a time. One that exists is left alone."""
+def _begin(connection: sqlite3.Connection, page_bytes: int) -> None:
+    """Set the page size of a new database and enable incremental vacuum. An existing database is not changed."""
     if connection.execute("PRAGMA page_count").fetchone() == (0,):
+        connection.execute(f"PRAGMA page_size = {page_bytes}")
         connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
+
+
+def _size_of(path: Path) -> int:
+    try:
+        return path.stat().st_size
+    except FileNotFoundError:
+        return 0

@@ -36,10 +36,7 @@ MERGED_BYTES_MAX = 16 << 20
 """No run is taken into another that would be larger."""
 
 PAGES_MAX = 256
-"""Free pages that are given back to the file system at a time: each is filled with the last one of the file."""
-
-_SPARE = 8
-"""One part in so many of the file may stay free: history grows where it was reclaimed."""
+"""The number of free pages that one transaction releases. Each may be filled with the last page of the file."""
 
 _KEY: Final = itemgetter(0)
 _END: Final = itemgetter(5)
@@ -53,9 +50,11 @@ def append(connection: sqlite3.Connection, rows: Sequence[PastFields], before: T
         return before
     earlier, gone = _taken(connection, rows, name)
     total = before.less(gone)
+    (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
     for run in [[*earlier, *rows]] if earlier else _cut(rows):
         last = run[-1][5]
-        cells = [blocks.sealed(last, block) for block in blocks.cut(sorted(run, key=_KEY))]  # rows of a key: as before
+        by_key = sorted(run, key=_KEY)  # The sort is stable, so the rows of one key stay in order.
+        cells = [blocks.sealed(last, block) for block in blocks.cut(by_key, page_bytes)]
         for part in parts(cells):
             insert(connection, f"INSERT INTO past ({COLUMNS})", part)
         total = total.plus(Total(len(run), sum(crc for *_, crc in cells)))
@@ -179,14 +178,8 @@ def _rows(run: _Run, *, descending: bool) -> Iterator[Row]:
 
 
 def reclaim(connection: sqlite3.Connection, compact_revision: int, blocks_max: int, name: str) -> bool:
-    """Delete so many blocks of the runs that ended by `compact_revision`, and give some free pages back. Whether there
-    is more to do. Raises DamagedStore, sqlite3.Error."""
-    more = _remove_blocks(connection, compact_revision, blocks_max, name)
-    return give_back(connection) or more
-
-
-def _remove_blocks(connection: sqlite3.Connection, compact_revision: int, blocks_max: int, name: str) -> bool:
-    """One transaction."""
+    """Delete up to `blocks_max` blocks of the runs that ended by `compact_revision`, in one transaction. Return whether
+    more remain. Raises DamagedStore, sqlite3.Error."""
     with transaction(connection):
         next_one = connection.execute(
             """SELECT run, key, end_revision FROM past WHERE run <= ?
@@ -200,11 +193,8 @@ def _remove_blocks(connection: sqlite3.Connection, compact_revision: int, blocks
     return next_one is not None
 
 
-def give_back(connection: sqlite3.Connection) -> bool:
-    """Whether more free pages are worth it."""
-    (pages,), (free,) = (connection.execute(f"PRAGMA {each}").fetchone() for each in ("page_count", "freelist_count"))
-    surplus = int(free) - int(pages) // _SPARE
-    if surplus > 0:
-        # It gives back one page each time it is stepped, which `execute` does once.
-        connection.executescript(f"PRAGMA incremental_vacuum({min(surplus, PAGES_MAX)})")
-    return surplus > PAGES_MAX
+def release_pages(connection: sqlite3.Connection, pages: int) -> None:
+    """Shorten the database by up to `pages` free pages. Raises sqlite3.Error."""
+    for released in range(0, pages, PAGES_MAX):
+        # The statement releases one page each time it is stepped, and `execute` would step it only once.
+        connection.executescript(f"PRAGMA incremental_vacuum({min(pages - released, PAGES_MAX)})")

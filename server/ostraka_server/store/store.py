@@ -8,7 +8,7 @@ from contextlib import closing, contextmanager
 from typing import Any, Self
 
 from ostraka_server.overlay_merge import merge_overlay
-from ostraka_server.store import past
+from ostraka_server.store import past, trimming
 from ostraka_server.store.checksums import (
     BATCH_ROWS,
     COLUMNS,
@@ -43,9 +43,9 @@ _SIZES = "page_count", "freelist_count", "page_size"
 class Store:
     """An open checkpoint: the `machine.Base` that reads come from, and where flushes go.
 
-    `write`, `reclaim`, `delete_outside`, `checkpoint` and `close_writer` may be called from any thread, one call at a
-    time. Everything else belongs to the thread that opened the store, and goes on meanwhile. Every method raises
-    StoreError (DamagedStore where the bytes are at fault)."""
+    `write`, `reclaim`, `delete_outside`, `trim`, `checkpoint` and `close_writer` may be called from any thread, one
+    call at a time. All other methods belong to the thread that opened the store, and can run concurrently with those.
+    Every method raises StoreError, or DamagedStore if the stored bytes are wrong."""
 
     def __init__(self, factory: ConnectionFactory, connections: Connections) -> None:
         """Use `open`."""
@@ -56,7 +56,8 @@ class Store:
         """Present ones, and those of the past, in the last checkpoint."""
         self.level = 0
         """The feature level of the last checkpoint."""
-        self._has_shed = False  # rows of other shards, whose room is not given back yet
+        self.has_slack = False
+        """Whether the files hold unused space that `trim` would return to the file system."""
 
     @classmethod
     def open(cls, factory: ConnectionFactory, owner: Owner, *, verified: bool = False) -> Self:
@@ -73,6 +74,7 @@ class Store:
                 prepare(connections.writer, factory.name, owner)
                 store._count_rows(read_state(connections.writer, factory.name)[1])
                 store.level = level_of(connections.writer)
+                store.has_slack = trimming.has_slack(connections.writer, factory)
             if not verified:
                 verify(connections.reader, factory.name)
         except BaseException:
@@ -180,8 +182,9 @@ class Store:
         self.level = after.level
 
     def reclaim(self, compact_revision: int, blocks_max: int) -> bool:
-        """One step of removing what ended by `compact_revision`, which the last checkpoint has to know: so many blocks
-        of rows at most, and a few free pages are given back to the file system. Whether there is more to do."""
+        """Remove up to `blocks_max` blocks of rows that ended by `compact_revision`, and return whether more remain.
+
+        The last checkpoint must already contain that compaction."""
         with naming(self._name):
             more = past.reclaim(self._writer, compact_revision, blocks_max, self._name)
             self._count_rows(read_state(self._writer, self._name)[1])
@@ -189,18 +192,27 @@ class Store:
         return more
 
     def delete_outside(self, start: bytes, end: bytes, rows_max: int) -> bool:
-        """One step of removing the rows of other shards, whose keys are not in [start, end): so many at most, and a few
-        free pages are given back; with the last step, to the file system. Whether there is more to do."""
-        rows = self.rows
+        """Remove up to `rows_max` rows whose keys are outside [start, end), and return whether more may remain."""
         with naming(self._name):
             more = delete_outside(self._writer, start, end, rows_max, self._name)
-            more = past.give_back(self._writer) or more
             self._count_rows(read_state(self._writer, self._name)[1])
-            self._has_shed |= self.rows != rows
-            if self._has_shed and not more:
-                more = self._has_shed = not self._factory.shrink(self._writer)
         self._committed()
         return more
+
+    def trim(self, pages_max: int) -> bool:
+        """Take one step of returning unused space to the file system, moving at most `pages_max` pages.
+
+        Return whether another step should follow. On a full disk the step has no effect and False is returned, while
+        `has_slack` stays set."""
+        with naming(self._name):
+            try:
+                trimming.trim(self._writer, self._factory, pages_max)
+            except sqlite3.OperationalError as error:
+                if getattr(error, "sqlite_errorcode", None) != sqlite3.SQLITE_FULL:
+                    raise
+                return False
+            self.has_slack = trimming.has_slack(self._writer, self._factory)
+        return self.has_slack
 
     def _count_rows(self, totals: Totals) -> None:
         self.rows, self.past_rows = totals.kv.rows, totals.past.rows
@@ -208,6 +220,7 @@ class Store:
     def _committed(self) -> None:
         with naming(self._name):
             self._factory.committed(self._writer)
+            self.has_slack = trimming.has_slack(self._writer, self._factory)
 
     @property
     def used_bytes(self) -> int:
