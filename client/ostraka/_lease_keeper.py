@@ -2,8 +2,8 @@
 
 Rule 1. A lease is lost once it is not believed any more (`_held.py`), or a shard that had it does not know it.
 Rule 2. A renewal without an answer has not happened, as far as this side knows. It is tried again until rule 1 ends it.
-The first try has all the time that is left, for a cluster that is slow. Short ones go beside it, for a node that hangs:
-when one has run out of time, the next goes to another node.
+Only one attempt is in flight, with all the time that is left. Extra attempts on a timer would multiply the load on a
+leader that is already slow. If the leader hangs, `_failover.py` ends the attempt, and the next one goes elsewhere.
 Rule 3. What nobody holds any more is not renewed: a lease of a task or thread ends with it.
 Rule 4. A lease that has keys in several shards is renewed in each of them, and lost with any.
 Rule 5. Leases that were renewed together may be in several shards by now. That one is unknown counts only where its own
@@ -20,7 +20,7 @@ import asyncio
 import logging
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from heapq import heapify, heappop, heappush
 from math import ceil, inf
 from typing import Final
@@ -30,7 +30,7 @@ from ostraka._codec import SMALLEST_KEY
 from ostraka._held import RENEWED_AT, Held, Name
 from ostraka.clock import Clock
 from ostraka.errors import ClientClosed, OstrakaError
-from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.lease_pb2 import RenewResponse, RevokeResponse
 
 TOGETHER: Final = 0.5
@@ -40,8 +40,6 @@ GROUPS: Final = 10
 """Into so many a group is cut by rule 7."""
 AGAIN_S: Final = 0.05
 """Between two tries to renew."""
-PATIENCE: Final = 1 / 8
-"""Of the time that is left: so long the first try is alone, and so long each of the others may take."""
 RENEWED_TOGETHER_MAX: Final = 1000
 """More in one command would hold up the nodes for too long."""
 STALE_MAX: Final = 1000
@@ -248,8 +246,9 @@ class LeaseKeeper:
         command.renew.key = key
         command.renew.leases.extend([held.id for held in due])
         timeout = max(AGAIN_S, min(held.believed_until for held in due) - now)
+        sent_at = self._clock.now()
         try:
-            sent_at, reply = await self._ask(command.SerializeToString(), key, timeout)
+            reply = await self._caller.call(command.SerializeToString(), key, write=True, timeout=timeout)
         except ClientClosed:
             self._held.clear()
             return True
@@ -283,29 +282,6 @@ class LeaseKeeper:
         for new in unknown:
             self._guess(held, [self._caller.key_in(new) or SMALLEST_KEY, *self._caller.split_off(new)])
         return not unknown
-
-    async def _ask(self, command: bytes, key: bytes, timeout: float) -> tuple[float, Reply]:
-        """When the try was sent that is answered first, and its answer (rule 2). Raises what the first try does."""
-
-        async def send(seconds: float) -> tuple[float, Reply]:
-            return self._clock.now(), await self._caller.call(command, key, write=True, timeout=seconds)
-
-        async def send_again(seconds: float) -> tuple[float, Reply]:
-            again_at = self._clock.now() + seconds
-            while True:
-                await self._clock.sleep(again_at - self._clock.now())
-                again_at = self._clock.now() + seconds
-                with suppress(OstrakaError):
-                    return await send(seconds)
-
-        tries = asyncio.create_task(send(timeout)), asyncio.create_task(send_again(max(AGAIN_S, timeout * PATIENCE)))
-        try:
-            await asyncio.wait(tries, return_when=asyncio.FIRST_COMPLETED)
-            return next(each for each in reversed(tries) if each.done()).result()
-        finally:
-            for each in tries:
-                each.cancel()
-            await asyncio.gather(*tries, return_exceptions=True)
 
     def _is_answered_for(self, held: Held, highest: bytes, answer: RenewResponse) -> bool:
         """Whether its own shard has answered a renewal that went by the `highest` key. A split never moves the start of
