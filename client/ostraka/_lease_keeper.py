@@ -12,6 +12,7 @@ Rule 6. After a run of splits each copy names the next only, and to follow them 
 the shards that came out of a newly named one are guessed to have copies, and asked at once. No guess loses a lease.
 Rule 7. An answer does not tell for which of its leases it names a shard. Where there are several, that shard is a guess
 for each, and they stay due: they are asked for in ever smaller groups, until the guess is confirmed or they are alone.
+The first smaller groups wait `AGAIN_S`, so that the guess is usually confirmed before they have to be divided again.
 """
 
 from __future__ import annotations
@@ -241,7 +242,9 @@ class LeaseKeeper:
         return [each[at : at + size] for (*_, size), each in together.items() for at in range(0, len(each), size)]
 
     async def _renew(self, due: list[Held], now: float) -> bool:
-        """Whether the servers gave an answer that is of use. What it does not settle stays due (rule 5)."""
+        """Renew leases with one command. Those that the response does not settle stay due (rule 5).
+
+        Returns whether they may be sent again immediately."""
         command, key = Command(), max(held.key for held in due)
         command.renew.key = key
         command.renew.leases.extend([held.id for held in due])
@@ -258,6 +261,7 @@ class LeaseKeeper:
             return False
         shard, others = self._caller.shard_of(key), list(reply.renew.shards)
         living = sum(map(bool, reply.renew.remaining_ms))
+        awaits_guess = False
         for held, left_ms in zip(due, reply.renew.remaining_ms, strict=False):
             if left_ms and self._caller.shard_of(held.key) == shard:
                 held.is_sure = True
@@ -267,10 +271,11 @@ class LeaseKeeper:
                     held.group_size = 0
                     held.renewed(sent_at, left_ms / 1000)
                 else:
+                    awaits_guess |= not held.group_size
                     held.group_size = ceil(len(due) / GROUPS)
             elif self._is_answered_for(held, key, reply.renew) and self._is_kept(held):  # else it was given back
                 self._end(held)
-        return bool(reply.renew.remaining_ms)
+        return bool(reply.renew.remaining_ms) and not awaits_guess
 
     def _follow(self, held: Held, shards: Sequence[int], *, is_alone: bool) -> bool:
         """Go on in the shards that an answer names (rules 6 and 7); whether all of its own are among its parts."""
