@@ -3,7 +3,7 @@
 1. A level is one number, which continues the number of the entry format. Each has all that the lower ones have.
 2. Every release executes all levels from the first on.
 3. A shard's level is state of its machine. Only an entry of a higher level raises it; nothing lowers it.
-4. What a level added is neither proposed nor executed below it. `machine.level >= Level.X` is the one question to ask.
+4. What a level added is not proposed below it: `calls/request_levels.py` lists the level of every request field.
 
 machine/DESIGN.md, "Feature levels", says how to add one.
 """

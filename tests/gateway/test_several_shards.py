@@ -197,3 +197,11 @@ def test_a_leader_does_not_declare_dead_what_a_later_one_attempts(rounds_ahead: 
         assert (reply.WhichOneof("result"), reply.outcome.pending) == ("outcome", pending)
 
     check()
+
+
+@virtual_time
+async def test_a_request_of_a_newer_release_is_rejected_as_not_upgraded(clock: VirtualClock) -> None:
+    node = LoneNode(clock)
+    field_99 = b"\x9a\x06\x00"
+    reasons = [node.ask(Command.FromString(data))[0].error.detail.reason for data in (field_99, b"")]
+    assert reasons == [Reason.NOT_UPGRADED, Reason.INVALID]

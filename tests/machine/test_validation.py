@@ -252,7 +252,7 @@ def test_good_requests_about_leases_and_locks_pass(command: Command) -> None:
         (fenced(put(b"k"), b""), "a fence names a lock"),
         (fenced(put(b"k"), b"door", b""), "a fence names a lock"),
         (fenced(put(b"k"), b"5byte"), "key_bytes_max, 4"),
-        (Command(fenced=FencedRequest(fences=[Fence(name=b"door", token=1)])), "none that is known here"),
+        (Command(fenced=FencedRequest(fences=[Fence(name=b"door", token=1)])), "contains no write"),
         (batch(), "0 commands"),
         (batch(*[put(b"k")] * (KEYS_TOGETHER_MAX + 1)), "commands: there must be 1 to"),
     ],

@@ -18,6 +18,8 @@ from tests.e2e.harness import GROUP
 
 HERE = Path(__file__).parent
 CONTENTS = "contents.json"
+RELEASED = (4, 9)
+"""The feature levels that were released."""
 
 
 def levels() -> list[int]:

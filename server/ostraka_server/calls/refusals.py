@@ -52,8 +52,17 @@ def fenced(message: str, token: int) -> Reply:
 
 
 def needs_upgrade(what: str, level: int) -> Reply:
-    """Not every node knew how to do this when the cluster was formed or last upgraded."""
-    message = f"{what} needs feature level {level}, which the shard does not have yet: see `ostraka upgrade`"
+    """The request uses a feature above the shard's feature level."""
+    message = f"{what} needs feature level {level}: upgrade every node, then run `ostraka upgrade --finish`"
+    return _not_upgraded(message)
+
+
+def newer_request(node: str) -> Reply:
+    """The request cannot be executed, and it contains fields that only a newer release defines."""
+    return _not_upgraded(f"the request uses a feature that the release on node {node} does not have: upgrade the node")
+
+
+def _not_upgraded(message: str) -> Reply:
     return _failure(Status.FAILED_PRECONDITION, message, ErrorDetail(reason=Reason.NOT_UPGRADED, surely_not_done=True))
 
 

@@ -21,6 +21,7 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.transaction_pb2 import Attempt, OutcomeResponse
 from ostraka_server.calls import refusals
 from ostraka_server.calls.call import BETWEEN_NODES, MAY_BE_SPREAD, TO_A_SHARD, Call
+from ostraka_server.calls.request_levels import has_unknown_fields, missing_feature
 from ostraka_server.calls.responses import refused
 from ostraka_server.gateway.admission import Admission, AdmissionLimits
 from ostraka_server.gateway.call_stats import Tally
@@ -29,7 +30,7 @@ from ostraka_server.gateway.gathering import GATHERED, TO_EACH_SHARD, Gathering,
 from ostraka_server.gateway.layout import SYSTEM_GROUP, Shard
 from ostraka_server.gateway.router import Router
 from ostraka_server.gateway.spread_gets import SpreadGets
-from ostraka_server.levels import Level
+from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import Limits, reach, validate
 from ostraka_server.replication.group import Group
 from ostraka_server.replication.quorum_reads import QuorumReads
@@ -192,7 +193,7 @@ class Gateway:
             call.waits_until = min(call.deadline, now + self._limits.read_point_wait_ms / 1000)
         problem = validate(call.request, self._limits)
         if problem is not None:
-            refusal = refused(problem)
+            refusal = refusals.newer_request(self._node) if has_unknown_fields(parsed) else refused(problem)
             self.tally.end(call, refusal)
             answer(refusal)
             return None
@@ -305,10 +306,9 @@ class Gateway:
             self._forwarder.forward(call, leader, partial(self.reroute, group), lambda: group.leader_node)
 
     def _carry_out(self, group: Group, call: Call) -> None:
-        if group.machine.level < Level.LEASES and call.needs_leases:
-            return call.answer(refusals.needs_upgrade(f"a request of the kind {call.kind}", Level.LEASES))
-        if group.machine.level < Level.TRANSACTIONS and (call.is_spread or call.kind in BETWEEN_NODES):
-            return call.answer(refusals.needs_upgrade("a transaction over several shards", Level.TRANSACTIONS))
+        level = group.machine.level
+        if level < HIGHEST and (feature := missing_feature(call, level)) is not None:
+            return call.answer(refusals.needs_upgrade(feature.description, feature.level))
         refusal = None if call.is_read or call.kind in BETWEEN_NODES else self._write_refusal()
         if refusal is not None:
             call.answer(refusal)

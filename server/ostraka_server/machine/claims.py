@@ -94,6 +94,8 @@ def _of_operation(operation: Operation) -> Iterator[Span]:
     if kind == "leased_put":
         yield of_lease(operation.leased_put.lease, writes=False)
         yield of_key(operation.leased_put.put.key, writes=True)
+    elif kind == "txn":  # This is malformed in a part, but claims are checked before a batch is validated.
+        yield from _of_transaction(operation.txn)
     elif kind is not None:
         yield from _of_piece(getattr(operation, kind))
 

@@ -109,9 +109,9 @@ def _depth(request: TxnRequest) -> int:
 def _incomplete(request: TxnRequest) -> str | None:
     for compare in request.compares:
         if compare.WhichOneof("target") is None:
-            return "a compare has no target that is known here"
+            return "a compare has no target: set one field of its `target` oneof"
         if compare.operator not in OPERATORS:
-            return "a compare's operator is not known here"
+            return "a compare has an invalid operator"
         if compare.HasField("unchanged_since") and compare.operator != Compare.EQUAL:
             return "unchanged_since is compared by EQUAL only"
         if compare.range_end and compare.HasField("held"):
@@ -119,7 +119,7 @@ def _incomplete(request: TxnRequest) -> str | None:
     for operation in _operations(request):
         kind = operation.WhichOneof("request")
         if kind is None:
-            return "an operation carries no request that is known here"
+            return "an operation contains no request: set one field of its `request` oneof"
         problem = _incomplete(operation.txn) if kind == "txn" else None
         if kind in ("get", "range"):
             asked = [name for name in _OF_THEIR_OWN if getattr(getattr(operation, kind), name)]

@@ -124,7 +124,7 @@ def validate(request: Request | None, limits: Limits) -> Refused | None:
         return _refuse_fenced_size(request, limits)
     if type(request) is BatchRequest:
         return refuse_batch(request) or _refuse_each(request, limits)
-    return _invalid("the command carries no request that is known here")
+    return _invalid("the command contains no request: set one field of its `request` oneof")
 
 
 def refuse_transaction_shape(request: TxnRequest) -> Refused | None:
@@ -165,7 +165,7 @@ def refuse_fenced(request: FencedRequest) -> Refused | None:
         return _invalid(f"{len(request.fences)} fences: there must be 1 to {FENCES_MAX}")
     if not all(fence.name and fence.token for fence in request.fences):
         return _invalid("a fence names a lock and the token with which it was acquired")
-    return None if request.WhichOneof("request") else _invalid("the fenced request is none that is known here")
+    return None if request.WhichOneof("request") else _invalid("the fenced request contains no write: set one")
 
 
 def refuse_part(part: Part) -> Refused | None:
@@ -175,12 +175,12 @@ def refuse_part(part: Part) -> Refused | None:
             if (refused := refuse_shape(compare)) is not None:
                 return refused
             if compare.WhichOneof("target") is None or compare.operator not in OPERATORS:
-                return _invalid("a compare is not known here")
+                return _invalid("a compare has no target or an invalid operator")
     for operation in part.operations:
         kind = operation.WhichOneof("request") or "txn"
         request = operation.leased_put.put if kind == "leased_put" else getattr(operation, kind)
         if kind == "txn" or (refused := refuse_shape(request)) is not None:
-            return _invalid("an operation is not known here, or malformed")
+            return _invalid("an operation is empty or malformed")
     return None
 
 
@@ -280,12 +280,12 @@ def _refuse_reading(request: Reading) -> Refused | None:
     if request.revision and request.at_unix_ms:
         return _invalid("revision and at_unix_ms are both given: ask for the one or the other")
     if request.strength not in _STRENGTHS:
-        return _invalid(f"strength {request.strength} is not known here")
+        return _invalid(f"strength {request.strength} is not a valid value")
     if type(request) is RangeRequest:
         if request.sort_order not in SortOrder.values():
-            return _invalid(f"sort_order {request.sort_order} is not known here")
+            return _invalid(f"sort_order {request.sort_order} is not a valid value")
         if request.sort_target not in SortTarget.values():
-            return _invalid(f"sort_target {request.sort_target} is not known here")
+            return _invalid(f"sort_target {request.sort_target} is not a valid value")
     return None
 
 

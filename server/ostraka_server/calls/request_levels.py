@@ -1,0 +1,126 @@
+"""The feature level of every request field that was added after the first release.
+
+An older node skips a field that it does not know. If a leader proposed such a field, old and new replicas would execute
+the same entry differently and diverge. Every field and enum value that a release lacks is therefore listed here, either
+in `GUARDED` or in `IGNORABLE`. A field inside a guarded message needs no entry of its own unless it was added later
+than the message. `tests/upgrade/test_requests.py` compares both tables with the stored releases.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from functools import cache
+from typing import Any, Final, NamedTuple, cast
+
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
+from google.protobuf.message import Message
+
+from ostraka_server.calls.call import Call
+from ostraka_server.levels import Level
+
+
+class Feature(NamedTuple):
+    """A part of the API that a shard accepts only from `level` on."""
+
+    level: Level
+    description: str
+    """Names the feature in the caller's terms, as the subject of an error message."""
+    writes_only: bool = False
+    """True if a read may use the feature at any level, because one node answers it from state that every level has."""
+
+
+_LEASE = Feature(Level.LEASES, "a lease")
+_LEASED_KEY = Feature(Level.LEASES, "a key with a lease or a ttl")
+_LOCK = Feature(Level.LEASES, "a lock")
+_CROSS_SHARD = Feature(Level.TRANSACTIONS, "a cross-shard transaction")
+
+GUARDED: Final[Mapping[str, Feature]] = {
+    "ostraka.v1.Command.leased_put": _LEASED_KEY,
+    "ostraka.v1.Command.fenced": Feature(Level.LEASES, "a fenced write"),
+    "ostraka.v1.Command.grant": _LEASE,
+    "ostraka.v1.Command.renew": _LEASE,
+    "ostraka.v1.Command.revoke": _LEASE,
+    "ostraka.v1.Command.leases": _LEASE,
+    "ostraka.v1.Command.acquire": _LOCK,
+    "ostraka.v1.Command.release": _LOCK,
+    "ostraka.v1.Command.proclaim": _LOCK,
+    "ostraka.v1.Command.locks": _LOCK,
+    "ostraka.v1.Command.wait": _LOCK,
+    "ostraka.v1.Command.batch": Feature(Level.LEASES, "a batch of commands"),
+    "ostraka.v1.Operation.leased_put": _LEASED_KEY,
+    "ostraka.v1.Compare.held": _LOCK,
+    "ostraka.v1.Compare.unchanged_since": Feature(
+        Level.TRANSACTIONS, "a transaction that writes after reading a range", writes_only=True
+    ),
+    "ostraka.v1.Command.stage": _CROSS_SHARD,
+    "ostraka.v1.Command.commit": _CROSS_SHARD,
+    "ostraka.v1.Command.resolve": _CROSS_SHARD,
+    "ostraka.v1.Command.outcome": _CROSS_SHARD,
+    "ostraka.v1.Command.forget": _CROSS_SHARD,
+}
+"""Fields and enum values that are rejected below their level, by their full protobuf names."""
+
+IGNORABLE: Final[Mapping[str, str]] = {
+    "ostraka.v1.Call.elsewhere": "An older node waits for its leader instead, which only takes longer.",
+    "ostraka.v1.GetsRequest.any_shards": "A cluster with an older node has only one shard.",
+    "ostraka.v1.GetsRequest.takes_columns": "An older node returns rows, which the caller must accept as well.",
+    "ostraka.v1.RangeRequest.position": "The SDK also sends the equivalent revision, or detects that it was ignored.",
+    "ostraka.v1.StatusRequest.samples": "An older node returns no samples.",
+}
+"""Fields that an older node may ignore, each with the reason why that is safe. They never affect replicated state."""
+
+
+def missing_feature(call: Call, level: int) -> Feature | None:
+    """Return a feature that `call` uses and a shard at `level` does not have, or None if there is none."""
+    if call.is_spread and level < _CROSS_SHARD.level:
+        return _CROSS_SHARD
+    for feature in _features_above(call.parsed, level):
+        if not (call.is_read and feature.writes_only):
+            return feature
+    return None
+
+
+def has_unknown_fields(request: Message) -> bool:
+    """Return whether `request` contains a field, at any depth, that this release does not define."""
+    known = type(request)()
+    known.CopyFrom(request)
+    known.DiscardUnknownFields()
+    return known.ByteSize() != request.ByteSize()
+
+
+def _features_above(message: Message, level: int) -> Iterator[Feature]:
+    for field, value in message.ListFields():
+        if not _leads_above(field, level):
+            continue
+        values = value if field.is_repeated else (value,)
+        names = [field.full_name]
+        if field.enum_type is not None:
+            names += (name for number, name in _enum_names(field).items() if number in values)
+        yield from (GUARDED[name] for name in names if _is_above(name, level))
+        if field.message_type is not None:
+            for each in values:
+                yield from _features_above(each, level)
+
+
+@cache
+def _leads_above(field: FieldDescriptor, level: int) -> bool:
+    """Return whether the field can hold anything that is guarded above `level`. Other fields need no inspection."""
+    seen, unvisited = {field}, [field]
+    while unvisited:
+        each = unvisited.pop()
+        if any(_is_above(name, level) for name in (each.full_name, *_enum_names(each).values())):
+            return True
+        if each.message_type is not None:
+            inner = set(cast(Any, cast(Descriptor, each.message_type).fields)) - seen
+            seen |= inner
+            unvisited += inner
+    return False
+
+
+def _enum_names(field: FieldDescriptor) -> Mapping[int, str]:
+    enum = field.enum_type
+    return {} if enum is None else {value.number: f"{enum.full_name}.{value.name}" for value in enum.values}
+
+
+def _is_above(name: str, level: int) -> bool:
+    return name in GUARDED and GUARDED[name].level > level

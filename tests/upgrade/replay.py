@@ -1,0 +1,70 @@
+"""Applies log entries to the state machine of whichever release is on the import path.
+
+Run as a script, it reads a JSON list of logs from standard input, each a list of entries in hexadecimal, and prints
+what `replay` returns for each. It may import only what every stored release has.
+"""
+
+import dataclasses
+import json
+import sys
+from contextlib import nullcontext
+
+from google.protobuf.message import Message
+
+from ostraka_server import machine
+
+
+class EmptyBase:
+    """A checkpoint that holds nothing. Nothing is flushed, so the machine keeps all of its state in memory."""
+
+    def records(self):
+        return {}
+
+    def get(self, *_):
+        return None
+
+    def scan(self, *_, **__):
+        return nullcontext(iter(()))
+
+    def count(self, *_):
+        return 0, 0
+
+    get_at, scan_at, count_at, milestone = get, scan, count, get
+
+
+def empty_machine():
+    """Return a state machine that has applied nothing."""
+    try:
+        from ostraka_server.values import EMPTY_STATE
+    except ImportError:  # The release of feature level 4 keeps it in the machine package.
+        from ostraka_server.machine import EMPTY_STATE
+    return machine.Machine(EmptyBase(), EMPTY_STATE)
+
+
+def replay(log):
+    """Return the results and the state digest after each entry of `log`."""
+    state = empty_machine()
+    return [
+        {"results": plain(state.apply(slot, entry)), "digest": state.digest.hex()} for slot, entry in enumerate(log, 1)
+    ]
+
+
+def plain(value):
+    """Return a result as JSON data, without class names, error texts or trailing default fields."""
+    if isinstance(value, Message):
+        value = value.SerializeToString(deterministic=True)
+    if isinstance(value, bytes):
+        return value.hex()
+    if dataclasses.is_dataclass(value):
+        value = [getattr(value, field.name) for field in dataclasses.fields(value)]
+    if value is None or isinstance(value, int):
+        return value
+    fields = [plain(each) for each in value if not isinstance(each, str)]
+    while fields and not fields[-1]:
+        fields.pop()
+    return fields
+
+
+if __name__ == "__main__":
+    logs = [[bytes.fromhex(entry) for entry in log] for log in json.load(sys.stdin)]
+    json.dump({"source": machine.__file__, "logs": [replay(log) for log in logs]}, sys.stdout)

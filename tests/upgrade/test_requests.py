@@ -1,0 +1,225 @@
+"""No request can make today's replicas diverge from those of a release.
+
+The requests are generated from the `.proto` descriptors, and the releases' own state machines execute them.
+"""
+
+from random import Random
+
+import pytest
+
+from ostraka.v1.common_pb2 import CLAIMED, INVALID, NOT_UPGRADED
+from ostraka.v1.exchange_pb2 import Command
+from ostraka_server.calls.call import Call
+from ostraka_server.calls.request_levels import GUARDED, IGNORABLE
+from ostraka_server.levels import HIGHEST, Level
+from ostraka_server.machine import Machine, Refused
+from ostraka_server.wire.entry_pb2 import Entry
+from tests.client.virtual_time import virtual_time
+from tests.gateway.lone_node import LoneNode
+from tests.upgrade import releases, schema
+from tests.upgrade.generated import Generator, names, names_in, paths
+from tests.upgrade.replay import empty_machine, replay
+
+COMMAND_PATHS = [path for path in paths(Command.DESCRIPTOR) if path[0].containing_oneof is not None]
+TRIES_PER_KIND = 40
+"""Each kind of command is generated at least this often, although most kinds have only a few paths."""
+
+EXECUTED_AT_EVERY_LEVEL = "ostraka.v1.Compare.unchanged_since"
+"""The release of level 9 proposed and executed this compare at level 4, so its logs can contain it there."""
+
+
+def schedule(random):
+    """Return every path of a command at least once, in random order."""
+    kinds = {}
+    for path in COMMAND_PATHS:
+        kinds.setdefault(path[0], []).append(path)
+    chosen = [path for of_kind in kinds.values() for path in of_kind * -(-TRIES_PER_KIND // len(of_kind))]
+    random.shuffle(chosen)
+    return chosen
+
+
+def commands(machine, seed):
+    """Yield generated commands that refer to the current state of `machine`. A third of them belong to a session."""
+    random = Random(seed)
+    generator = Generator(random)
+    yield Command(register={"client": 77})
+    for sequence, path in enumerate(schedule(random), 1):
+        generator.revision = machine.revision
+        generator.tokens += filter(None, [machine.leasing.locks.token(random.choice((b"a", b"b", b"c", b"d")))])
+        command = generator.along(path)
+        for field in ("client", "sequence", "answered_below"):
+            command.ClearField(field)
+        if sequence % 3 == 0:
+            command.client, command.sequence, command.answered_below = 77, sequence, sequence
+        yield command
+
+
+def shard_levels(release):
+    """Return the levels that a shard can have while a node of `release` is one of its replicas."""
+    return [level for level in releases.RELEASED if level <= release.level]
+
+
+def assert_same(log, ours, theirs):
+    for slot, (entry, our, their) in enumerate(zip(log, ours, theirs, strict=True), 1):
+        if our != their:
+            executed = [Command.FromString(each) for each in Entry.FromString(entry).commands]
+            pytest.fail(f"slot {slot} diverges: today {our}, the release {their}, for {executed}")
+
+
+# -- Declarations
+
+
+def wrongly_declared(release, guarded):
+    """Return the request fields and enum values whose declared level contradicts what `release` defines."""
+    services = [service for file in schema.files() for service in file.services_by_name.values()]
+    requests = {method.input_type for service in services for method in service.methods}
+    inside_commands = {path[-1].message_type for path in COMMAND_PATHS}
+    wrong = set()
+    for request in requests - inside_commands:
+        if request.fields and not any(field.full_name in release.names for field in request.fields):
+            continue  # The release does not have this RPC and responds with UNIMPLEMENTED.
+        for path in paths(request):
+            outer = [field.full_name for field in path[:-1]]
+            for name in names(path[-1]):
+                steps = [*outer, path[-1].full_name, name]
+                level = max((guarded[step].level for step in steps if step in guarded), default=Level.FIRST)
+                is_defined = release.names.issuperset(steps)
+                if is_defined == (level > release.level) and (is_defined or IGNORABLE.keys().isdisjoint(steps)):
+                    wrong.add(name)
+    return wrong
+
+
+def test_every_field_that_a_release_lacks_has_a_declared_level(release):
+    assert wrongly_declared(release, GUARDED) == set(), "declare these in calls/request_levels.py"
+
+
+def test_the_declarations_are_checked_one_by_one(release):
+    newer = [name for name, feature in GUARDED.items() if feature.level > release.level]
+    assert newer or release.level == HIGHEST
+    for name in newer:
+        assert name in wrongly_declared(release, {key: GUARDED[key] for key in GUARDED.keys() - {name}})
+
+
+def test_only_existing_fields_are_declared():
+    services = [service for file in schema.files() for service in file.services_by_name.values()]
+    requests = {method.input_type for service in services for method in service.methods}
+    existing = {name for request in requests for path in paths(request) for name in names(path[-1])}
+    assert GUARDED.keys() | IGNORABLE.keys() <= existing
+
+
+# -- What a leader proposes
+
+
+def serve(level, monkeypatch):
+    """Send all generated commands to today's node, whose shard is at `level`.
+
+    Returns the shard's log, and each command with its reply and whether it was proposed.
+    """
+    logs, served, apply = {}, [], Machine.apply
+
+    def recorded(machine, slot, payload):
+        logs.setdefault(machine, []).append(payload)
+        return apply(machine, slot, payload)
+
+    @virtual_time
+    async def run(clock):
+        node = LoneNode(clock, level=level)
+        group = node.groups[1]
+        for command in commands(group.machine, seed=level):
+            before = group.machine.applied_slot
+            replies = node.ask(command, timeout_ms=20)
+            if not replies:  # It is executed by a task, or it waits for a lock to change and gets no reply.
+                await clock.sleep(0.01)
+                node.settle()
+            served.append((command, replies[0] if replies else None, group.machine.applied_slot > before))
+        for command in commands(group.machine, seed=level):
+            if is_internal(command):  # Nodes send these to each other, past the validation of client requests.
+                replies, before = [], group.machine.applied_slot
+                node.gateway.begin(Call(command.SerializeToString(), command, clock.now() + 0.02, replies.append))
+                served.append((command, replies[0] if replies else None, group.machine.applied_slot > before))
+        group.own.split(2, b"c")
+        served.insert(0, logs[group.machine])
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Machine, "apply", recorded)
+        run()
+    return served[0], served[1:]
+
+
+def is_internal(command):
+    return getattr(command, command.WhichOneof("request")).DESCRIPTOR.file.name.endswith("/transaction.proto")
+
+
+def test_a_request_is_rejected_before_it_is_proposed_or_a_release_executes_it_identically(release, monkeypatch):
+    for level in shard_levels(release):
+        log, served = serve(level, monkeypatch)
+        assert sum(proposed for _, _, proposed in served) > 100
+        for payload in filter(None, log):
+            entry = Entry.FromString(payload)
+            used = names_in(entry).union(*(names_in(Command.FromString(each)) for each in entry.commands))
+            assert used <= release.names, f"proposed at level {level}: {entry}"
+        (theirs,) = release.replay(log)
+        assert_same(log, replay(log), theirs)
+
+
+@pytest.mark.parametrize("level", sorted({*releases.RELEASED, HIGHEST}))
+def test_a_request_is_rejected_as_not_upgraded_exactly_below_its_level(level, monkeypatch):
+    rejected = set()
+    for command, reply, proposed in serve(level, monkeypatch)[1]:
+        is_read = Call(b"", command, 0.0, print).is_read
+        used = {name: GUARDED[name] for name in names_in(command) & GUARDED.keys()}
+        lacking = {name for name, each in used.items() if each.level > level and not (each.writes_only and is_read)}
+        reason = None if reply is None else reply.error.detail.reason
+        if lacking:
+            assert reason in (NOT_UPGRADED, INVALID) and not proposed, command
+            rejected |= lacking if reason == NOT_UPGRADED else set()
+        else:
+            assert reason != NOT_UPGRADED, command
+    assert rejected == {name for name, feature in GUARDED.items() if feature.level > level}
+
+
+# -- What a replica applies
+
+
+def generated_log(level, seed, accepts):
+    """Return a log at `level` of the generated commands that `accepts`, and the names in those that were well-formed.
+
+    No gateway filters these commands, so the log stands for anything that a leader of another release might propose.
+    """
+    machine, log, executed = empty_machine(), [], set()
+    for command in filter(accepts, commands(machine, seed)):
+        slot = len(log) + 1
+        entry = Entry(format=level, proposer=1, round=1, number=slot, wall_ms=1_700_000_000_000 + 400 * slot)
+        entry.group_ms = 5 * slot if level >= Level.LEASES else 0
+        entry.commands.append(command.SerializeToString())
+        log.append(entry.SerializeToString())
+        (result,) = machine.apply(slot, log[-1])
+        if not (isinstance(result, Refused) and result.reason in (INVALID, CLAIMED)):
+            executed |= names_in(command)
+    log.append(Entry(format=level, split={"group": 2, "at": b"c"}).SerializeToString())
+    return log, executed
+
+
+def test_a_release_and_todays_code_apply_any_entry_identically(release):
+    def accepts(command):
+        if any(is_internal(each) for each in command.batch.commands):
+            return False  # No gateway proposes such a batch, and the release of level 9 can crash on it.
+        return EXECUTED_AT_EVERY_LEVEL in release.names or EXECUTED_AT_EVERY_LEVEL not in names_in(command)
+
+    logs = [generated_log(level, release.level, accepts)[0] for level in shard_levels(release)]
+    for log, theirs in zip(logs, release.replay(*logs), strict=True):
+        assert_same(log, replay(log), theirs)
+
+
+def test_a_range_compare_in_a_log_of_level_4_is_executed():
+    """The release of level 9 acknowledged such writes before an upgrade was finished. Replaying must not lose them."""
+    assert EXECUTED_AT_EVERY_LEVEL in generated_log(Level.FIRST, 0, lambda command: True)[1]
+
+
+def test_every_field_occurs_in_a_generated_request_that_is_executed(monkeypatch):
+    """Otherwise the tests above would compare only how malformed requests are rejected."""
+    executed = generated_log(HIGHEST, 0, lambda command: True)[1]
+    for command, reply, _ in serve(HIGHEST, monkeypatch)[1]:
+        if reply is None or reply.error.detail.reason not in (INVALID, CLAIMED):
+            executed |= names_in(command)
+    assert {path[-1].full_name for path in COMMAND_PATHS} - executed == set()
