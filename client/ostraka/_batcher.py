@@ -44,6 +44,7 @@ from ostraka.errors import (
     from_wire,
 )
 from ostraka.transport.connection import resolve_in_halves
+from ostraka.v1.common_pb2 import CLAIMED
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.values import KeyValue, PutResult
 
@@ -76,6 +77,7 @@ class Batcher:
     def __init__(self, caller: Caller, writer: Writer, clock: Clock) -> None:
         self._caller = caller
         self._writer = writer
+        self._clock = clock
         self._puts = _Queue(self._send_puts, caller, clock, interrupted=OutcomeUnknown, abandon=writer.abandon)
         self._gets = _GetQueue(self._send_gets, caller, clock, interrupted=ConnectionLost)
         self._writes = _Queue(self._send_writes, caller, clock, interrupted=OutcomeUnknown, abandon=writer.abandon)
@@ -95,10 +97,14 @@ class Batcher:
         seconds."""
         if command.ByteSize() > CALL_BYTES_MAX:
             return await self._writer.write(command, key, timeout)
+        deadline = self._clock.now() + timeout
         reply = await self._writes.call((key, command), key, timeout)
-        if reply.HasField("error"):
-            raise from_wire(reply.error, write=True, origin="in a batch")
-        return reply
+        if not reply.HasField("error"):
+            return reply
+        if reply.error.detail.reason == CLAIMED and (remaining := deadline - self._clock.now()) > 0:
+            # A member of a batch cannot wait for a cross-shard transaction to finish, but a command of its own can.
+            return await self._writer.write(command, key, remaining)
+        raise from_wire(reply.error, write=True, origin="in a batch")
 
     async def close(self) -> None:
         """Return once every batch has ended, which closing the caller brings about."""

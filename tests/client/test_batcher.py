@@ -106,6 +106,23 @@ async def test_a_refusal_within_a_batch_is_one_callers(clock: VirtualClock) -> N
 
 
 @virtual_time
+async def test_a_member_of_a_batch_that_meets_a_claim_is_sent_again_alone(clock: VirtualClock) -> None:
+    cluster = FakeCluster(1)
+    node = cluster.nodes[0]
+
+    def claim_second(call: Call) -> Reply:
+        reply = node.serve(call)
+        if reply.HasField("batch"):
+            reply.batch.replies[1].CopyFrom(failing(Status.ABORTED, pb.CLAIMED)(call))
+        return reply
+
+    node.behaviour = claim_second
+    async with client_of(cluster, clock) as client:
+        await asyncio.gather(*map(client.delete, "abc"))
+    assert batch_sizes(cluster) == [3, 1]
+
+
+@virtual_time
 async def test_a_put_without_a_key_has_no_others_in_doubt(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     async with client_of(cluster, clock) as client:
