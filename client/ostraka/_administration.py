@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from ostraka._caller import Caller
 from ostraka._codec import SMALLEST_KEY, as_bytes
 from ostraka._endpoints import checked
 from ostraka._over_shards import OverShards
 from ostraka.balancing import Balancing
+from ostraka.errors import Unsupported, _RpcNotUpgraded
 from ostraka.transport import FINISH_UPGRADE, MEMBERS, SHARDS, STATUS, TRANSFER_LEADER
 from ostraka.v1 import cluster_pb2, lease_pb2, lock_pb2
 from ostraka.v1.exchange_pb2 import Command
@@ -80,16 +83,28 @@ class Administration:
         if (key is None) == (shard is None):
             raise ValueError("name either the first key of the new shard, or the shard= that is to be split")
         request = cluster_pb2.SplitRequest(key=b"" if key is None else as_bytes(key), shard=shard or 0)
-        return await self._over_shards.split(request, self._seconds(timeout))
+        with _newer_rpc("splitting a shard"):
+            return await self._over_shards.split(request, self._seconds(timeout))
 
     async def finish_upgrade(self, *, timeout: float | None = None) -> int:
         """Use all that the nodes' release can do; returns the feature level, once every group has it. Final: no older
         release takes part from then on. Raises NotUpgraded, naming the nodes that are down or run one."""
         request, seconds = cluster_pb2.FinishUpgradeRequest(), self._seconds(timeout)
-        return (await self._caller.call_any(FINISH_UPGRADE, request, write=True, timeout=seconds)).feature_level
+        with _newer_rpc("finishing an upgrade"):
+            return (await self._caller.call_any(FINISH_UPGRADE, request, write=True, timeout=seconds)).feature_level
 
     def _seconds(self, timeout: float | None) -> float:
         return self._timeout if timeout is None else checked_timeout(timeout)
+
+
+@contextmanager
+def _newer_rpc(action: str) -> Iterator[None]:
+    """Report an RPC that the first release does not implement as NotUpgraded."""
+    try:
+        yield
+    except Unsupported as error:
+        why = f"a node runs an older release that does not support {action}: {error.why}"
+        raise _RpcNotUpgraded(why, detail=error.detail) from None
 
 
 def checked_timeout(timeout: float) -> float:

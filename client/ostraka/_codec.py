@@ -247,6 +247,15 @@ def _revision_of(revision: int | Position, key: bytes) -> int:
     return revision.revision_of(key) if isinstance(revision, Position) else revision
 
 
+def single_revision(request: RangeRequest) -> int:
+    """Return the one revision that the request's position has for its whole range, or 0 if there is none."""
+    end = b"" if request.range_end == END_OF_KEYS else request.range_end
+    try:
+        return Position(request.position).revision_of_range(request.key, end) or 0
+    except ValueError:  # The position does not cover the range, which the server reports.
+        return 0
+
+
 def put_order_and_filters(
     request: RangeRequest,
     sort_by: SortBy,

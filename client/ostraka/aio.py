@@ -39,6 +39,7 @@ from ostraka._codec import (
     put_order_and_filters,
     put_result,
     routing_key,
+    single_revision,
 )
 from ostraka._endpoints import (
     DEFAULT_HOST,
@@ -492,8 +493,16 @@ class Client(Administration, Named):
         return self._caller.read(command.SerializeToString(), raw, timeout=self._seconds(timeout))
 
     async def _range(self, request: kv_pb2.RangeRequest, timeout: float) -> kv_pb2.RangeResponse:
-        command = Command(range=request).SerializeToString()
-        return (await self._caller.read(command, request.key, timeout=timeout, is_small=False)).range
+        command = Command(range=request)
+        if request.HasField("position"):  # A node of the first release ignores the position and reads the revision.
+            command.range.revision = single_revision(request)
+        reply = await self._caller.read(command.SerializeToString(), request.key, timeout=timeout, is_small=False)
+        if request.HasField("position") and not command.range.revision and not reply.range.HasField("position"):
+            raise NotUpgraded(
+                f"node {reply.range.header.node} runs an older release, which can read at a position only if the "
+                "position has one revision for the whole range"
+            )
+        return reply.range
 
     async def _at_one_moment(self, request: kv_pb2.RangeRequest, timeout: float) -> kv_pb2.RangeResponse | None:
         """A range of several shards, which only a transaction reads so; None where the cluster has none such yet."""

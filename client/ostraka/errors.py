@@ -256,6 +256,12 @@ class Unsupported(Permanent):
     refusal = True
 
 
+class _RpcNotUpgraded(NotUpgraded, Unsupported):
+    """The node runs an older release that does not implement this RPC. Programs may catch either base class."""
+
+    remedy = "Upgrade every node; `ostraka upgrade` shows which ones are behind."
+
+
 class ServerFault(Permanent):
     """The answer makes no sense or reports a fault: a bug, here or on the server."""
 
@@ -298,12 +304,18 @@ TABLE: Final[tuple[tuple[pb.Reason.ValueType | None, Status | None, type[Ostraka
 _BY_REASON: Final = {reason: kind for reason, _, kind in TABLE if reason is not None}
 _BY_STATUS: Final[dict[int, type[OstrakaError]]] = {status: kind for _, status, kind in TABLE if status is not None}
 
+_UNKNOWN_TO_OLDER_NODES: Final = " known here"
+"""The releases up to feature level 9 reject a newer kind of request as INVALID, with a message that ends like this.
+Later releases use the reason NOT_UPGRADED."""
+
 
 def from_wire(error: Error, *, write: bool, origin: str) -> OstrakaError:
     """The exception for an error of `origin` (an address). A write is `OutcomeUnknown` unless surely not done."""
     detail = error.detail
     kind = _BY_REASON.get(detail.reason) or _BY_STATUS.get(error.code, ServerFault)
     why = f"{error.message or 'no reason given'} ({origin})"
+    if kind is InvalidRequest and error.message.endswith(_UNKNOWN_TO_OLDER_NODES):
+        kind, why = NotUpgraded, f"a node runs an older release that does not have this feature: {why}"
     if write and not detail.surely_not_done and not (kind.refusal or kind is AnswerLost):
         return OutcomeUnknown(f"{kind.what}: {why}", detail=detail)
     return kind(why, detail=detail)

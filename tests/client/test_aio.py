@@ -191,8 +191,9 @@ async def test_an_upgrade_is_finished_unless_the_node_runs_an_older_release(cloc
     async with client_of(cluster, clock) as client:
         assert await client.finish_upgrade() == 5
         cluster.feature_level = None
-        with pytest.raises(errors.Unsupported, match="this version or newer"):
+        with pytest.raises(errors.NotUpgraded, match="older release") as raised:
             await client.finish_upgrade()
+        assert isinstance(raised.value, errors.Unsupported)
 
 
 @virtual_time

@@ -1,0 +1,221 @@
+"""Today's SDK gets the same result from a node of a release as from today's node, or raises NotUpgraded.
+
+The read calls are generated from the signatures of the SDK's methods: every parameter alone, and every pair of
+parameters. A new method or parameter fails a test until it has example values here.
+"""
+
+import asyncio
+import inspect
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from itertools import combinations, product
+
+import pytest
+
+from ostraka import NotUpgraded, OstrakaError, txn
+from ostraka.aio import Client, Scan
+from ostraka.position import Position
+from ostraka.v1.common_pb2 import Position as WirePosition
+from ostraka_server.levels import Level
+from tests.e2e.harness import running
+
+KEYS = [f"k/{letter}" for letter in "abcde"]
+PAST = 6
+"""The revision at which every key has its first value. All of them change afterwards."""
+
+ONE_PART = Position.at(PAST, b"\0", b"")
+TWO_PARTS = Position(WirePosition(parts=[{"start": b"\0", "revision": PAST}, {"start": b"k/c", "revision": PAST + 4}]))
+OTHER_KEYS = Position.at(PAST, b"x", b"y")
+
+VALUES = {
+    "start": ["k/b"],
+    "end": ["k/d"],
+    "prefix": ["k/"],
+    "revision": [PAST, 1, 10_000, ONE_PART, TWO_PARTS, OTHER_KEYS],
+    "at": [datetime(2001, 1, 1, tzinfo=UTC), lambda: datetime.now(UTC) + timedelta(seconds=30)],
+    "serializable": [True],
+    "max_staleness": [5.0],
+    "min_revision": [PAST],
+    "limit": [3],
+    "page_size": [2],
+    "keys_only": [True],
+    "sort_by": ["value", "mod"],
+    "descending": [True],
+    "mod_revisions": [(4, None)],
+    "create_revisions": [(None, 4)],
+    "timeout": [20.0],
+}
+"""Example values for the parameters of reads and of the read operations of transactions."""
+
+READS = {"get": ("k/a",), "read": ("k/d",), "range": (), "count": (), "position": ()}
+"""The SDK's read methods, with their required arguments."""
+
+OPERATIONS = {txn.Get: ("k/a",), txn.Range: (), txn.Count: ()}
+
+
+def options_of(function, required, *, together):
+    """Yield keyword arguments for all combinations of up to `together` optional parameters."""
+    parameters = [name for name in inspect.signature(function).parameters if name != "self"][len(required) :]
+    for size in range(together + 1):
+        for chosen in combinations(parameters, size):
+            for values in product(*(VALUES[name] for name in chosen)):
+                yield {name: value() if callable(value) else value for name, value in zip(chosen, values, strict=True)}
+
+
+async def read(client, method, options):
+    result = getattr(client, method)(*READS[method], **options)
+    if isinstance(result, Scan):
+        return [kv async for kv in result], result.revision
+    result = await result
+    return replace(result, staleness=None) if method == "read" else result
+
+
+async def read_in_transaction(client, operation, options):
+    return (await client.txn(then=[operation(*OPERATIONS[operation], **options)])).results
+
+
+def reads():
+    """Yield a description and a function of the client for each generated read."""
+    for method, required in READS.items():
+        for options in options_of(getattr(Client, method), required, together=2):
+            yield f"{method}({options})", lambda client, m=method, o=options: read(client, m, o)
+    for operation, required in OPERATIONS.items():
+        for options in options_of(operation, required, together=1):
+            yield f"{operation.__name__}({options})", lambda c, k=operation, o=options: read_in_transaction(c, k, o)
+
+
+async def count_keys(tx):
+    found = await tx.range(prefix="k/")
+    await tx.get("k/a")
+    return len(found)
+
+
+async def store_count(tx):
+    tx.put("count", str(await count_keys(tx)))
+
+
+async def in_block(client):
+    async with client.transaction() as tx:
+        await store_count(tx)
+
+
+async def with_lease(client):
+    async with client.lease(ttl=600) as lease:
+        await client.put("leased", "1", lease=lease)
+        await client.txn(then=[txn.Put("leased", "2", lease=lease)])
+        return (await client.read("leased")).lease == lease.id
+
+
+async def with_lock(client):
+    async with client.lock("door", timeout=600) as lock:
+        await client.put("fenced", "1", fence=lock)
+        return (await client.txn([txn.held(lock)])).succeeded
+
+
+async def as_leader(client):
+    election = client.election("leader", "me")
+    async with election:
+        return await election.leader()
+
+
+async def concurrently(client):
+    """Concurrent calls are sent in batches, which have request kinds of their own."""
+    await asyncio.gather(*(client.put(f"many/{number}", "1") for number in range(5)))
+    found = await asyncio.gather(*(client.get(f"many/{number}") for number in range(6)))
+    deleted = await asyncio.gather(*(client.delete(f"many/{number}") for number in range(6)))
+    return [kv and kv.value for kv in found], [each.deleted for each in deleted]
+
+
+async def done(call):
+    """Await a call whose result contains revisions or ids that differ between clusters."""
+    await call
+
+
+OTHER_CALLS = {
+    "put": [
+        lambda client: client.put("k/a", "3", prev=True),
+        concurrently,
+        lambda client: done(client.put("expires", "1", ttl=600)),
+        lambda client: client.put("fenced", "1", fence=("door", 1)),
+        lambda client: client.put("leased", "1", lease=1),
+    ],
+    "delete": [lambda client: done(client.delete("k/e", prev=True)), lambda c: c.delete("k/a", fence=("door", 1))],
+    "txn": [
+        lambda client: done(client.txn([txn.lease("k/a") == 0], then=[txn.Put("k/a", "4")])),
+        lambda client: done(client.txn([txn.held(("door", 1))])),
+        lambda client: client.txn(then=[txn.Put("leased", "1", lease=1)]),
+    ],
+    "transact": [lambda client: client.transact(count_keys), lambda client: client.transact(store_count)],
+    "transactional": [lambda client: client.transactional(count_keys)()],
+    "transaction": [in_block],
+    "lease": [with_lease],
+    "lock": [with_lock],
+    "election": [as_leader],
+    "locks": [lambda client: done(client.locks())],
+    "leases": [lambda client: done(client.leases())],
+    "members": [lambda client: done(client.members())],
+    "shards": [lambda client: done(client.shards())],
+    "transfer_leader": [lambda client: client.transfer_leader(1, "n1")],
+    "compact": [lambda client: client.compact(Position.at(3, b"\0", b""))],
+    "finish_upgrade": [lambda client: done(client.finish_upgrade())],
+    "split": [lambda client: done(client.split("k/c"))],
+}
+"""Calls of every other method. The split comes last, so that the reads can be repeated across two shards."""
+
+NOT_COMPARED = {"status", "close", "balancer", "from_url", "from_env"}
+"""The harness calls the first two on every release. The others send no request."""
+
+
+def test_every_method_of_the_client_is_compared():
+    public = {name for name in dir(Client) if not name.startswith("_")}
+    assert public == READS.keys() | OTHER_CALLS.keys() | NOT_COMPARED
+
+
+async def outcome(call, client):
+    try:
+        return await call(client)
+    except NotUpgraded:
+        return NotUpgraded
+    except (OstrakaError, ValueError, TypeError) as error:
+        return type(error)
+
+
+async def compare(calls, old, today):
+    """Make each call on both clusters, and return the descriptions of those that the old one rejects."""
+    rejected = []
+    for description, call in calls:
+        theirs = await outcome(call, old)
+        if theirs is NotUpgraded:
+            rejected.append(description)
+            assert await outcome(call, today) is not NotUpgraded, description
+        else:
+            assert theirs == await outcome(call, today), description
+    return rejected
+
+
+@pytest.mark.e2e
+def test_a_call_has_todays_result_or_raises_not_upgraded(release, tmp_path):
+    async def run():
+        async with AsyncExitStack() as stack:
+            clients = []
+            for name, prefix in (("old", release.command_prefix), ("today", ())):
+                cluster = await stack.enter_async_context(
+                    running(tmp_path / name, size=1, wrapper=lambda _, p=prefix: p)
+                )
+                clients.append(await stack.enter_async_context(cluster.client(timeout=20.0)))
+            for client, value, key in product(clients, "21", KEYS):
+                await client.put(key, value + key)
+            rejected_reads = await compare(reads(), *clients)
+            others = [(name, call) for name, calls in OTHER_CALLS.items() for call in calls]
+            rejected_others = await compare(others, *clients)
+            if release.level >= Level.SHARDS:
+                rejected_reads += await compare(reads(), *clients)
+            return rejected_reads, rejected_others
+
+    rejected_reads, rejected_others = asyncio.run(run())
+    if release.level == Level.FIRST:
+        assert all(str(TWO_PARTS) in each or str(OTHER_KEYS) in each for each in rejected_reads)
+        assert {"lock", "lease", "split", "transact"} <= set(rejected_others)
+    else:
+        assert rejected_reads == rejected_others == []
