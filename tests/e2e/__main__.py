@@ -29,6 +29,7 @@ from tests.e2e.real_data import load_kill_dump
 from tests.e2e.stop import stops_and_transfers
 from tests.e2e.traced import traced_writes
 from tests.e2e.upgrade import rolls
+from tests.upgrade import releases
 
 Figures = dict[str, object]
 
@@ -66,7 +67,7 @@ PARTS: dict[str, Callable[[Path], Figures | Coroutine[object, object, Figures]]]
     "many-keys": lambda directory: holds_many_keys(directory, keys=1_000_000),
     "compaction": lambda directory: compacts_under_load(directory, revisions=1_000_000),
     "overload": lambda directory: bear_overload(directory, seconds=60),
-    "upgrade": lambda directory: rolls(directory, rounds=3, callers=100),
+    "upgrade": lambda directory: rolls(directory, releases.RELEASED[-1], rounds=3, callers=100),
     "clean-clone": clean_clone,
     "tests": _tests,
 }

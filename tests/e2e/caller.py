@@ -8,6 +8,7 @@ import argparse
 import asyncio
 import json
 import sys
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import ostraka
@@ -21,7 +22,7 @@ TIMEOUT_S = 5.0
 
 async def call(endpoints, prefix, callers, keep):
     """Ask until told to stop. Returns the figures; AssertionError where something is lost or was never so."""
-    async with Client(endpoints, timeout=TIMEOUT_S) as client:
+    async with Client(endpoints, timeout=TIMEOUT_S) as client, _features(endpoints, prefix) as features:
         load = Load(client, prefix, callers=callers)
         async with load:
             tell({"sdk": ostraka.__file__})
@@ -33,7 +34,24 @@ async def call(endpoints, prefix, callers, keep):
         "calls": len(operations),
         "not answered": len(operations) - len(answered),
         "slowest s": round(max(answered), 2),
+        **features,
     }
+
+
+@asynccontextmanager
+async def _features(endpoints, prefix):
+    """Run a `FeatureLoad` if this SDK has the features. Yields a dictionary that holds its counts afterwards."""
+    counts = {"completed": {}, "rejected": {}}
+    if not hasattr(Client, "transact"):
+        yield counts
+        return
+    from tests.e2e.feature_load import TIMEOUT_S, FeatureLoad
+
+    async with Client(endpoints, timeout=TIMEOUT_S) as client:
+        async with FeatureLoad(client, f"{prefix}features/") as load:
+            yield counts
+        await load.verify()
+    counts.update(completed=load.completed, rejected=load.rejected)
 
 
 def tell(document):

@@ -6,20 +6,20 @@ import zipfile
 import pytest
 
 from tests.e2e.commands import output
-from tests.e2e.upgrade import OLD_LEVEL, TODAY, rolls
+from tests.e2e.upgrade import TODAY, rolls
 from tests.upgrade import releases
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.parametrize("level", releases.RELEASED)]
 
 
-def test_nodes_of_the_old_release_become_todays_and_back_under_load(tmp_path):
-    figures = asyncio.run(rolls(tmp_path / "upgrade", rounds=1, callers=40, records_max=2000, short_log=True))
+def test_nodes_of_the_old_release_become_todays_and_back_under_load(tmp_path, level):
+    figures = asyncio.run(rolls(tmp_path / "upgrade", level, rounds=1, callers=40, records_max=2000, short_log=True))
     assert figures["calls"]
 
 
-def test_programs_of_the_old_release_say_the_same_with_its_sdk_and_with_todays(cluster, tmp_path):
-    old = releases.install(releases.wheel(OLD_LEVEL), tmp_path / "old")
-    zipfile.ZipFile(releases.folder(OLD_LEVEL) / "examples.zip").extractall(tmp_path)
+def test_programs_of_the_old_release_say_the_same_with_its_sdk_and_with_todays(cluster, tmp_path, level):
+    old = releases.install(releases.wheel(level), tmp_path / "old")
+    zipfile.ZipFile(releases.folder(level) / "examples.zip").extractall(tmp_path)
     programs = sorted((tmp_path / "examples").glob("*.py"))
     assert programs
     for program in programs:

@@ -1,8 +1,9 @@
-"""Rolling upgrades: the nodes of one release become those of the next one by one, under load, and back.
+"""Rolling upgrades and downgrades between a stored release and today's code, one node at a time and under load.
 
-Half of the callers have the SDK of the old release, half that of today. All are answered in time, whoever runs. Real
-records, loaded by the old release, are dumped under that load by the command line of either, and stay as they are. In
-the end the upgrade is finished, and the old release refused.
+Half of the callers use the SDK of the old release, and half use today's. Every call must complete in time. An SDK that
+has transactions, leases and locks also runs `FeatureLoad`. Real records are loaded by the old release and must be
+dumped unchanged by the command line of either release. Finally the upgrade is finished, after which a release that does
+not know the new feature level must refuse to start.
 """
 
 import asyncio
@@ -14,6 +15,7 @@ import sys
 from contextlib import asynccontextmanager
 from hashlib import sha256
 
+from ostraka_server.levels import HIGHEST, Level
 from tests.e2e.caller import TIMEOUT_S
 from tests.e2e.commands import output, run
 from tests.e2e.harness import configured, until
@@ -21,19 +23,19 @@ from tests.e2e.member import DIES_WITH_US, environment
 from tests.e2e.real_data import write_cities
 from tests.upgrade import releases
 
-OLD_LEVEL = 4
 TODAY = ()
 """Begins a command that is to run today's code."""
 REFUSED = 4
 SHORT_LOG = "\n[log]\nretain_entries = 20\n[store]\nflush_interval_ms = 200\n"
+FEATURES = {"append", "transfer", "lease", "lock", "read_position", "split"}
 
 
-async def rolls(directory, rounds, callers, records_max=None, *, short_log=False):
+async def rolls(directory, old_level, rounds, callers, records_max=None, *, short_log=False):
     """Figures of so many upgrades and downgrades. AssertionError where something is lost, or a call not answered.
 
     With a short log, nodes that were away take snapshots of those of the other release."""
     directory.mkdir()
-    old = releases.install(releases.wheel(OLD_LEVEL), directory / "old")
+    old = releases.install(releases.wheel(old_level), directory / "old")
     records = write_cities(directory / "cities.jsonl", records_max)
     runs = dict.fromkeys(("n1", "n2", "n3"), old)
     told = []
@@ -53,9 +55,12 @@ async def rolls(directory, rounds, callers, records_max=None, *, short_log=False
                 assert mixed.snapshots() > before or not short_log, "nobody took a snapshot"
             async with _callers(cluster, "last", callers, old, told):
                 await mixed.become(TODAY)
-                await mixed.finish(old)
+                await mixed.finish(old, old_level)
                 mixed.hold_the_cities(old)
             await mixed.agree()
+    assert set(told[-1]["completed"]) == FEATURES
+    if old_level > Level.FIRST:
+        assert all(set(each["completed"]) == FEATURES and not each["rejected"] for each in told)
     return {
         "records": records,
         "rounds": rounds,
@@ -80,21 +85,23 @@ class _Mixed:
             await _end_node(member, signal.SIGTERM if number else signal.SIGKILL)
             await self._start(member, release)
 
-    async def finish(self, old):
+    async def finish(self, old, old_level):
         """From here on the old release refuses the stores of a node, by name, and leaves them as they are."""
         member = self._cluster["n3"]
 
         async def raised():
             replicas = (await self._client.status(member.endpoint)).replicas
-            return all(replica.feature_level > OLD_LEVEL for replica in replicas)
+            return all(replica.feature_level == HIGHEST for replica in replicas)
 
         self.ostraka(TODAY, "upgrade", "--finish")
-        await until(raised, f"a higher feature level on {member.name}")
+        await until(raised, f"the highest feature level on {member.name}")
+        if old_level == HIGHEST:
+            return
         await _end_node(member, signal.SIGTERM)
         before = _stores(member)
         refusal = run(*old, sys.executable, "-m", "ostraka_server", "--config", str(member.node.config_file))
         assert refusal.returncode == REFUSED, refusal.stderr
-        assert re.search(r"has store format \d+, this version knows 4: use the version that wrote it", refusal.stderr)
+        assert re.search(rf"has (store format|feature level) {HIGHEST}\b", refusal.stderr)
         assert _stores(member) == before
         await self._start(member, TODAY)
 

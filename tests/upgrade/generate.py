@@ -22,7 +22,7 @@ from tests.e2e.harness import GROUP, Cluster, configured, data_replica, until
 from tests.e2e.member import Member
 from tests.e2e.packages import build
 from tests.repo.sources import ROOT
-from tests.upgrade import releases
+from tests.upgrade import releases, sharded
 from tests.upgrade.api import Api
 from tests.upgrade.contents import Json, answer, fill, seen, stage
 from tests.upgrade.sessions import commands
@@ -45,6 +45,7 @@ def main() -> None:
             for size in (1, 3)
             for end in ("stopped", "killed")
         ]
+        archives.append(asyncio.run(keep_sharded(directory / "sharded", begins)))
         folder = releases.folder(releases.level_of(directory / "stopped-1" / "n1" / "data"))
         folder.mkdir()
         for file in (wheel, *archives):
@@ -72,6 +73,18 @@ async def _keep(directory: Path, begins: tuple[str, ...], size: int, *, killed: 
             else:
                 assert set(cluster.terminate().values()) == {0}
     archive = directory.with_suffix(".tar.xz")
+    releases.pack(archive, {member.name: member.node.directory / "data" for member in cluster}, contents)
+    return archive
+
+
+async def keep_sharded(directory: Path, begins: tuple[str, ...]) -> Path:
+    """Return the archive of a cluster with the contents of `sharded.py`."""
+    with configured(directory, wrapper=lambda node: begins) as cluster:
+        cluster.start()
+        async with cluster.client(timeout=20.0) as client:
+            await cluster.until_ready(client)
+            contents = await sharded.fill_and_kill(cluster, client)
+    archive = directory.with_name(sharded.ARCHIVE)
     releases.pack(archive, {member.name: member.node.directory / "data" for member in cluster}, contents)
     return archive
 

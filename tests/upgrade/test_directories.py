@@ -8,7 +8,7 @@ from google.protobuf.json_format import ParseDict
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import PutRequest
 from tests.e2e.harness import configured, running
-from tests.upgrade import releases
+from tests.upgrade import releases, sharded
 from tests.upgrade.api import Api
 from tests.upgrade.contents import Stage, answer, seen
 
@@ -50,6 +50,22 @@ def test_a_directory_opens_whole(archive, tmp_path):
         assert not list(cluster.directory.rglob("*.damaged"))
         assert not any("snapshot installed" in member.log_text() for member in cluster), "not from its own files"
         assert set(cluster.terminate().values()) == {0}
+
+
+@pytest.mark.parametrize("level", [level for level in releases.RELEASED if level > FIRST_LEVEL])
+def test_shards_leases_locks_and_transactions_in_flight_survive(level, tmp_path):
+    contents = releases.unpack(releases.folder(level) / sharded.ARCHIVE, tmp_path / "kept")
+
+    async def verify(cluster):
+        async with cluster.client(timeout=30.0) as client:
+            await cluster.until_ready(client)
+            await sharded.verify(client, contents)
+
+    with configured(tmp_path / "cluster", settings=ALL_HISTORY) as cluster:
+        for member in cluster:
+            (tmp_path / "kept" / member.name).rename(member.node.directory / "data")
+        cluster.start()
+        asyncio.run(verify(cluster))
 
 
 async def _until_ready(cluster):
