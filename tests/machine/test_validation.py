@@ -124,7 +124,7 @@ def test_good_requests_pass(command: Command) -> None:
         ),
         # How it is put together
         (txn(Compare(key=b"k")), common_pb2.INVALID, "no target"),
-        (txn(Compare(key=b"k", version=1, operator=cast(Any, 9))), common_pb2.INVALID, "operator is not known"),
+        (txn(Compare(key=b"k", version=1, operator=cast(Any, 9))), common_pb2.INVALID, "invalid operator"),
         (Command(txn=TxnRequest(then=[Operation()])), common_pb2.INVALID, "no request"),
         (
             Command(txn=TxnRequest(then=[Operation(txn=TxnRequest(then=[Operation()]))])),
