@@ -1,13 +1,14 @@
-# Recorded series and alerts for clusters of Ostraka. docs/runbook.md says what to do about each alert, docs/metrics.md explains
-# the metrics.
+# Recording and alerting rules for Ostraka clusters. docs/runbook.md explains how to respond to each alert, and docs/metrics.md
+# explains the metrics.
 #
-# critical: calls fail or data is at risk, somebody has to get up. warning: one failure away from that.
-# `by (job, group)` puts together the nodes of one cluster: one job a cluster, with `ostraka` in its name.
+# Severity `critical` means that requests are failing or data is at risk, and needs an immediate response. Severity `warning` means
+# that one more failure could have that effect.
+# Use one job per cluster, with `ostraka` in its name. `by (job, group)` then aggregates over the nodes of one cluster.
 groups:
-  # What alerts judge and the dashboard shows. Names are level:metric:operations.
+  # Series that the alerts and the dashboard use. Names follow the pattern level:metric:operations.
   - name: ostraka-recorded
     rules:
-      # Errors that tell of the cluster, not of the request. Each attempt counts: the SDK tries again.
+      # Errors caused by the cluster rather than by the request. Each attempt counts, including the SDK's retries.
       - record: job:ostraka_operations_failed:ratio_rate5m
         expr: >-
           sum by (job) (rate(
@@ -24,7 +25,7 @@ groups:
       - record: instance:ostraka_log_sync_seconds:p99_rate5m
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(ostraka_log_sync_seconds_bucket[5m]))) >= 0
 
-      # Free space without the saw-tooth of log segments, checkpoints and snapshots, which come and go within the hour.
+      # Free space, ignoring the short-lived dips caused by log segments, checkpoints and snapshots.
       - record: instance:ostraka_disk_free_bytes:max1h
         expr: max_over_time(ostraka_disk_free_bytes[1h])
 
@@ -37,7 +38,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} cannot be scraped"
-          description: "The node is down or hangs. A cluster of three serves with two."
+          description: "The node is down or unresponsive. A three-node cluster keeps serving with two nodes."
           runbook: "docs/runbook.md#ostrakanodedown"
 
       - alert: OstrakaNodeNotReady
@@ -46,8 +47,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} runs, but is not ready"
-          description: "It is cut off, waits for a leader, or for its store. Its /readyz says what is missing."
+          summary: "{{ $labels.instance }} is running but not ready"
+          description: "The node lacks a link to another node, a leader or a store. Its /readyz endpoint gives the reason."
           runbook: "docs/runbook.md#ostrakanodenotready"
 
       - alert: OstrakaNoQuorum
@@ -59,8 +60,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "No majority of the nodes of {{ $labels.job }} is connected"
-          description: "Nothing is written, and linearizable reads fail. Start the nodes that are down, or mend the network."
+          summary: "{{ $labels.job }} has lost its quorum"
+          description: "No majority of the nodes is connected, so writes and linearizable reads fail. Start the nodes that are down, or repair the network."
           runbook: "docs/runbook.md#ostrakanoquorum"
 
       - alert: OstrakaNoLeader
@@ -70,7 +71,7 @@ groups:
           severity: critical
         annotations:
           summary: "Group {{ $labels.group }} of {{ $labels.job }} has no leader"
-          description: "Its calls wait and then fail. Is a majority of the nodes up, and do they reach one another (ostraka_member_reachable)?"
+          description: "Requests to this group wait and then fail. Check that a majority of the nodes is up and connected (ostraka_member_reachable)."
           runbook: "docs/runbook.md#ostrakanoleader"
 
       - alert: OstrakaLeaderUnstable
@@ -79,8 +80,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Group {{ $labels.group }} of {{ $labels.job }} keeps changing its leader"
-          description: "Overload, slow disks (ostraka_log_sync_seconds) or a bad network. Each change stops calls for a second."
+          summary: "The leader of group {{ $labels.group }} of {{ $labels.job }} changes frequently"
+          description: "Likely causes are overload, slow disks (ostraka_log_sync_seconds) and an unreliable network. Each change pauses requests for about a second."
           runbook: "docs/runbook.md#ostrakaleaderunstable"
 
       - alert: OstrakaDiskLow
@@ -89,8 +90,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of disk left"
-          description: "A leader refuses writes once less is free than ostraka_disk_reserve_bytes. Give space."
+          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of free disk space"
+          description: "A leader rejects writes when free space falls below ostraka_disk_reserve_bytes. Free some space or enlarge the disk."
           runbook: "docs/runbook.md#ostrakadisklow"
 
       - alert: OstrakaDiskFull
@@ -98,8 +99,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} lives off its reserve of disk"
-          description: "Where it leads, writes are refused; where it follows, it stops once the reserve is gone. Give space."
+          summary: "Free disk space on {{ $labels.instance }} is below the reserve"
+          description: "The node rejects writes to the shards that it leads, and stops when the reserve is used up. Free some space or enlarge the disk."
           runbook: "docs/runbook.md#ostrakadiskfull"
 
       - alert: OstrakaDiskFilling
@@ -110,8 +111,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The disk of {{ $labels.instance }} is full within a day if this goes on"
-          description: "Data, its history or something else on that disk grows."
+          summary: "The disk of {{ $labels.instance }} will be full within a day at the current rate"
+          description: "The data, its history or other files on that disk are growing."
           runbook: "docs/runbook.md#ostrakadiskfilling"
 
       - alert: OstrakaReplicaLost
@@ -121,7 +122,7 @@ groups:
           severity: warning
         annotations:
           summary: "The replica of group {{ $labels.group }} on {{ $labels.instance }} has no store"
-          description: "It votes, but waits for a snapshot. See the log of that node and ostraka_snapshot_received_bytes_total."
+          description: "The replica still votes, but is waiting for a snapshot. Check the node's log and ostraka_snapshot_received_bytes_total."
           runbook: "docs/runbook.md#ostrakareplicalost"
 
       - alert: OstrakaReplicaLagging
@@ -133,7 +134,7 @@ groups:
           severity: warning
         annotations:
           summary: "The replica of group {{ $labels.group }} on {{ $labels.instance }} is over a minute behind"
-          description: "Until it has caught up, the failure of another node stops the group. A slow disk or network?"
+          description: "Until it has caught up, the failure of another node can stall the group. Check its disk and network."
           runbook: "docs/runbook.md#ostrakareplicalagging"
 
       - alert: OstrakaReplicaDiverged
@@ -153,8 +154,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} found damaged data"
-          description: "The other replicas repair it, but what damaged it is still there: replace the disk, check memory and network."
+          summary: "{{ $labels.instance }} found corrupt data"
+          description: "The other replicas repair the data, but the cause remains. Replace the disk, and check the memory and the network."
           runbook: "docs/runbook.md#ostrakadamagefound"
 
       - alert: OstrakaDamageNotRepaired
@@ -163,8 +164,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} cannot have {{ $value }} damaged entries of group {{ $labels.group }} repaired"
-          description: "Are the other nodes up? Keep every node's directory as it is."
+          summary: "{{ $value }} corrupt log entries of group {{ $labels.group }} on {{ $labels.instance }} have not been repaired"
+          description: "Check that the other nodes are up. Do not change any node's data directory."
           runbook: "docs/runbook.md#ostrakadamagenotrepaired"
 
       - alert: OstrakaOverloaded
@@ -173,8 +174,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} refuses {{ $value | humanize }} calls a second"
-          description: "More is asked than it can do, or a disk is low. docs/limits.md names the bounds."
+          summary: "{{ $labels.instance }} rejects {{ $value | humanize }} requests/s"
+          description: "The load exceeds the node's capacity, or its disk is almost full. docs/limits.md lists the limits."
           runbook: "docs/runbook.md#ostrakaoverloaded"
 
       - alert: OstrakaCallsFailing
@@ -183,8 +184,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the calls to {{ $labels.job }} fail"
-          description: "The cluster cannot carry them out: ostraka_operations_refused_total names the reasons."
+          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.job }} fail"
+          description: "The cluster cannot execute these requests. ostraka_operations_refused_total shows the reasons."
           runbook: "docs/runbook.md#ostrakacallsfailing"
 
       - alert: OstrakaSlowCalls
@@ -193,8 +194,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "1 of 100 {{ $labels.operation }} calls to {{ $labels.job }} takes over {{ $value | humanizeDuration }}"
-          description: "Slow disks, a node without processor time, or leaders that change."
+          summary: "The p99 latency of {{ $labels.operation }} requests to {{ $labels.job }} is {{ $value | humanizeDuration }}"
+          description: "Likely causes are slow disks, a node that is short of CPU, and leader changes."
           runbook: "docs/runbook.md#ostrakaslowcalls"
 
       - alert: OstrakaSlowSync
@@ -203,8 +204,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "1 of 100 syncs on {{ $labels.instance }} takes over {{ $value | humanizeDuration }}"
-          description: "Every write waits for the disks of a majority. Does something else use this one?"
+          summary: "The p99 latency of log syncs on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+          description: "Every write waits for the disks of a majority. Check whether another program uses this disk."
           runbook: "docs/runbook.md#ostrakaslowsync"
 
       - alert: OstrakaTransactionStuck
@@ -213,21 +214,21 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A transaction has waited for {{ $value | humanizeDuration }} on {{ $labels.instance }}"
-          description: "Others wait for the keys that it holds. `ostraka txns` names its shards: one of them has no leader."
+          summary: "A cross-shard transaction on {{ $labels.instance }} has been unfinished for {{ $value | humanizeDuration }}"
+          description: "Other requests for its keys are blocked. `ostraka txns` lists its shards; one of them probably has no leader."
           runbook: "docs/runbook.md#ostrakatransactionstuck"
 
       - alert: OstrakaLockWaiters
         expr: >-
           max by (job, group) (ostraka_group_lock_waiters)
           > 10 + max by (job, group) (ostraka_group_lock_waiters offset 5m)
-        # Longer than the offset: of many who begin to wait together, such as candidates of an election, it says nothing.
+        # Longer than the offset, so that a single burst of waiters, such as the candidates of an election, does not fire it.
         for: 6m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $value }} callers wait for locks of group {{ $labels.group }} of {{ $labels.job }}, more every minute"
-          description: "A holder hangs, or keeps its lock for too long. `ostraka locks` shows which."
+          summary: "{{ $value }} clients are waiting for locks in group {{ $labels.group }} of {{ $labels.job }}, and the number is growing"
+          description: "A holder is stuck or holds its lock for too long. `ostraka locks` shows which one."
           runbook: "docs/runbook.md#ostrakalockwaiters"
 
       - alert: OstrakaCertificateExpiring
@@ -242,5 +243,5 @@ groups:
           severity: warning
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          description: "From then on neither clients nor other nodes connect to it. Renew it: no restart is needed."
+          description: "After that, neither clients nor other nodes can connect to the node. Renew the certificate; no restart is needed."
           runbook: "docs/runbook.md#ostrakacertificateexpiring"

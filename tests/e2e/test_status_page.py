@@ -42,7 +42,7 @@ def test_the_page_shows_the_cluster_and_sees_a_node_die(tmp_path: Path) -> None:
             async with client.lock(HARMFUL, timeout=60, label=HARMFUL):
                 with browser(tmp_path / "wide") as page:
                     page.get(address(cluster))
-                    await until_shown(page, "All is well: 3 of 3 nodes serve")
+                    await until_shown(page, "Healthy: 3 of 3 nodes are serving")
                     await until_shown(page, "1 held, 0 waiting.")
                     names = [cell.text for cell in page.find_elements(By.CSS_SELECTOR, "#locks bdi")]
                     assert names[0] == r"<img src=x onerror=document.title='broken'>\n\x1b[31m"
@@ -50,16 +50,16 @@ def test_the_page_shows_the_cluster_and_sees_a_node_die(tmp_path: Path) -> None:
                     assert "broken" not in page.title
                     assert page.get_log("browser") == []
                     cluster["n2"].signal(signal.SIGSTOP)
-                    await until_shown(page, "n2 does not answer.")
+                    await until_shown(page, "n2 is not responding.")
                     cluster["n2"].signal(signal.SIGCONT)
-                    await until_shown(page, "All is well: 3 of 3 nodes serve")
+                    await until_shown(page, "Healthy: 3 of 3 nodes are serving")
                     cluster["n3"].kill()
-                    await until_shown(page, "n3 cannot be reached.")
+                    await until_shown(page, "n3 is unreachable.")
                     await until_shown(page, "shards")
                     cluster["n3"].start()
-                    await until_shown(page, "All is well: 3 of 3 nodes serve")
+                    await until_shown(page, "Healthy: 3 of 3 nodes are serving")
                     cluster["n1"].kill()
-                    await until_shown(page, "This node has not answered for")
+                    await until_shown(page, "This node has not responded for")
 
     asyncio.run(look())
 
@@ -73,7 +73,7 @@ def test_the_page_fits_a_phone_and_tells_a_screen_reader_what_is_what(tmp_path: 
                     {"width": PHONE[0], "height": PHONE[1], "deviceScaleFactor": 2, "mobile": True},
                 )
                 page.get(address(cluster))
-                await until_shown(page, "All is well")
+                await until_shown(page, "Healthy")
                 assert page.execute_script("return document.documentElement.scrollWidth") <= PHONE[0]
                 assert page.find_element(By.ID, "summary").get_attribute("role") == "status"
                 regions = page.find_elements(By.CSS_SELECTOR, "[role=region]")

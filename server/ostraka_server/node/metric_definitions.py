@@ -1,8 +1,8 @@
-"""Every metric of a node: type, name, meaning, and where it is read. docs/metrics.md says what to do about each.
+"""Defines the type, name, description and source of every metric. docs/metrics.md explains how to interpret them.
 
-Units stand in the names, counters end in `_total` and count since the process started. Labels are words of this
-code and numbers of groups, never what a client sent. The `grpc_server_*` are those of the Go servers, so that
-dashboards made for them fit.
+Names include the unit. Counters end in `_total` and start at 0 with the process. Label values are constants, node names
+and group numbers, never data from clients. The `grpc_server_*` metrics match those of Go's gRPC servers, so that
+existing dashboards work.
 """
 
 from __future__ import annotations
@@ -105,73 +105,105 @@ def found_faulty(log: AcceptorLog, group: int) -> int:
 
 
 OF_GROUP: tuple[Metric[Group], ...] = (
-    Metric(G, "ostraka_group_leader", "1 while this node leads the group.", lambda g: g.leads),
-    Metric(G, "ostraka_group_has_leader", "1 while this node knows a leader.", lambda g: g.leader_node is not None),
-    Metric(C, "ostraka_group_leaders_total", "Leaders that this node has learned of.", lambda g: g.stats.leaders),
+    Metric(G, "ostraka_group_leader", "1 if this node leads the group.", lambda g: g.leads),
+    Metric(
+        G, "ostraka_group_has_leader", "1 if this node knows the group's leader.", lambda g: g.leader_node is not None
+    ),
+    Metric(C, "ostraka_group_leaders_total", "Leader changes that this node has observed.", lambda g: g.stats.leaders),
     Metric(C, "ostraka_group_elections_total", "Elections that this node has started.", lambda g: g.replica.elections),
-    Metric(G, "ostraka_group_feature_level", "Feature level in use.", lambda g: g.machine.level),
-    Metric(G, "ostraka_group_epoch", "Number of the membership.", lambda g: g.replica.epoch),
-    Metric(G, "ostraka_group_ballot_round", "Round of the ballot promised.", lambda g: g.replica.ballot.round),
-    Metric(G, "ostraka_group_decided_slot", "Last slot known decided.", lambda g: g.replica.decided_through),
-    Metric(G, "ostraka_group_applied_slot", "Last slot applied.", lambda g: g.machine.applied_slot),
-    Metric(G, "ostraka_group_checkpoint_slot", "Last slot written to the store.", checkpoint_slot),
+    Metric(G, "ostraka_group_feature_level", "Feature level that the group uses.", lambda g: g.machine.level),
+    Metric(G, "ostraka_group_epoch", "Version number of the group's membership.", lambda g: g.replica.epoch),
+    Metric(
+        G,
+        "ostraka_group_ballot_round",
+        "Round of the highest ballot that this replica has promised.",
+        lambda g: g.replica.ballot.round,
+    ),
+    Metric(
+        G,
+        "ostraka_group_decided_slot",
+        "Last log slot that this replica knows to be decided.",
+        lambda g: g.replica.decided_through,
+    ),
+    Metric(
+        G,
+        "ostraka_group_applied_slot",
+        "Last log slot that this replica has applied.",
+        lambda g: g.machine.applied_slot,
+    ),
+    Metric(G, "ostraka_group_checkpoint_slot", "Last slot that has been written to the store.", checkpoint_slot),
     Metric(
         G,
         "ostraka_group_unflushed_bytes",
-        "Bytes applied and not yet in the store.",
+        "Size of the applied changes that are not in the store yet.",
         lambda g: g.machine.unflushed_bytes,
     ),
-    Metric(G, "ostraka_group_store_lost", "1 while the replica has no usable store.", lambda g: g.lost),
-    Metric(C, "ostraka_group_damaged_stores_total", "Stores found damaged.", lambda g: g.stats.damaged_stores),
-    Metric(G, "ostraka_group_revision", "Revision of the shard.", lambda g: g.machine.revision),
+    Metric(G, "ostraka_group_store_lost", "1 if the replica has no usable store.", lambda g: g.lost),
+    Metric(
+        C,
+        "ostraka_group_damaged_stores_total",
+        "Times that the store was found to be corrupt.",
+        lambda g: g.stats.damaged_stores,
+    ),
+    Metric(G, "ostraka_group_revision", "Current revision of the shard.", lambda g: g.machine.revision),
     Metric(
         G, "ostraka_group_compact_revision", "Oldest revision that can be read.", lambda g: g.machine.compact_revision
     ),
-    Metric(G, "ostraka_group_history_revisions", "Revisions that can be read.", history),
-    Metric(G, "ostraka_group_leases", "Leases.", lambda g: len(g.machine.leasing.leases)),
+    Metric(G, "ostraka_group_history_revisions", "Number of revisions that can be read.", history),
+    Metric(G, "ostraka_group_leases", "Active leases.", lambda g: len(g.machine.leasing.leases)),
     Metric(
         C,
         "ostraka_group_expired_leases_total",
-        "Leases that ran out. Resets when a snapshot is installed.",
+        "Leases that have expired. Resets when a snapshot is installed.",
         lambda g: g.machine.leasing.expired,
     ),
-    Metric(G, "ostraka_group_locks_held", "Locks that are held.", lambda g: g.machine.leasing.locks.held),
-    Metric(G, "ostraka_group_lock_waiters", "Waiters for locks.", lambda g: g.machine.leasing.locks.waiting),
-    Metric(C, "ostraka_group_locks_lost_total", "Locks lost while this node led.", lambda g: g.stats.locks.lost),
+    Metric(G, "ostraka_group_locks_held", "Locks that are currently held.", lambda g: g.machine.leasing.locks.held),
+    Metric(
+        G,
+        "ostraka_group_lock_waiters",
+        "Clients that are waiting for a lock.",
+        lambda g: g.machine.leasing.locks.waiting,
+    ),
+    Metric(
+        C,
+        "ostraka_group_locks_lost_total",
+        "Locks that their holders lost while this node was the leader.",
+        lambda g: g.stats.locks.lost,
+    ),
     Metric(
         H,
         "ostraka_group_lock_wait_seconds",
-        "Time from asking for a lock to having it.",
+        "Time from requesting a lock to acquiring it.",
         lambda g: g.stats.locks.waits,
     ),
     Metric(H, "ostraka_group_lock_hold_seconds", "Time for which locks were held.", lambda g: g.stats.locks.holds),
-    Metric(G, "ostraka_group_sessions", "Sessions of clients.", lambda g: g.machine.sessions),
+    Metric(G, "ostraka_group_sessions", "Client sessions.", lambda g: g.machine.sessions),
     Metric(
         C,
         "ostraka_group_session_evictions_total",
-        "Sessions evicted to make room. Resets when a snapshot is installed.",
+        "Sessions evicted to make room for new ones. Resets when a snapshot is installed.",
         lambda g: g.machine.evictions,
     ),
     Metric(
         C,
         "ostraka_group_repeated_writes_total",
-        "Repeated writes answered without executing them again. Resets when a snapshot is installed.",
+        "Retried writes that were deduplicated. Resets when a snapshot is installed.",
         lambda g: g.machine.repeats,
     ),
-    Metric(G, "ostraka_group_queued_writes", "Writes waiting to be proposed.", lambda g: g.queued_writes),
-    Metric(G, "ostraka_group_pending_reads", "Reads waiting for their read point.", lambda g: g.pending_reads),
-    Metric(G, "ostraka_group_pending_entries", "Entries proposed, not decided yet.", undecided),
-    Metric(C, "ostraka_group_proposals_total", "Entries proposed.", lambda g: g.stats.proposals),
+    Metric(G, "ostraka_group_queued_writes", "Writes that are waiting to be proposed.", lambda g: g.queued_writes),
+    Metric(G, "ostraka_group_pending_reads", "Reads that are waiting for their read index.", lambda g: g.pending_reads),
+    Metric(G, "ostraka_group_pending_entries", "Log entries that are proposed but not decided yet.", undecided),
+    Metric(C, "ostraka_group_proposals_total", "Log entries proposed.", lambda g: g.stats.proposals),
     Metric(
         C,
         "ostraka_group_proposal_failures_total",
-        "Proposed entries that lost their slot to another one.",
+        "Proposed entries whose slot was decided with another entry.",
         lambda g: g.stats.proposal_failures,
     ),
-    Metric(H, "ostraka_group_entry_commands", "Commands in each entry proposed.", lambda g: g.stats.entry_commands),
+    Metric(H, "ostraka_group_entry_commands", "Commands per proposed log entry.", lambda g: g.stats.entry_commands),
     Metric(C, "ostraka_group_commands_applied_total", "Commands applied.", lambda g: g.stats.commands),
-    Metric(C, "ostraka_group_reads_total", "Reads answered by this replica.", lambda g: g.stats.reads),
-    Metric(C, "ostraka_group_ignored_messages_total", "Consensus messages without effect.", ignored, ("reason",)),
+    Metric(C, "ostraka_group_reads_total", "Reads served by this replica.", lambda g: g.stats.reads),
+    Metric(C, "ostraka_group_ignored_messages_total", "Consensus messages that were ignored.", ignored, ("reason",)),
 )
 OF_DIGEST_CHECK: tuple[Metric[DigestCheck], ...] = (
     Metric(
@@ -190,34 +222,43 @@ OF_DIGEST_CHECK: tuple[Metric[DigestCheck], ...] = (
 )
 OF_DRIVER: tuple[Metric[Driver], ...] = (
     Metric(
-        H, "ostraka_driver_turn_seconds", "Duration of a turn of all groups, with its sync.", lambda d: d.turn_seconds
+        H,
+        "ostraka_driver_turn_seconds",
+        "Duration of one iteration of the replication loop over all groups, including the log sync.",
+        lambda d: d.turn_seconds,
     ),
-    Metric(H, "ostraka_log_sync_seconds", "Time to write and sync a batch of the log.", lambda d: d.sync_seconds),
-    Metric(H, "ostraka_log_sync_entries", "Entries made durable by one sync.", lambda d: d.sync_entries),
-    Metric(H, "ostraka_log_sync_bytes", "Payload bytes made durable by one sync.", lambda d: d.sync_bytes),
+    Metric(H, "ostraka_log_sync_seconds", "Time to write and sync one batch of log records.", lambda d: d.sync_seconds),
+    Metric(H, "ostraka_log_sync_entries", "Log entries made durable per sync.", lambda d: d.sync_entries),
+    Metric(H, "ostraka_log_sync_bytes", "Payload bytes made durable per sync.", lambda d: d.sync_bytes),
     Metric(
         C,
         "ostraka_replica_messages_refused_total",
-        "Replica messages refused: malformed, or for another replica.",
+        "Replica messages that were rejected: malformed, or addressed to another replica.",
         lambda d: d.refused_messages,
     ),
 )
 OF_LOG: tuple[Metric[AcceptorLog], ...] = (
-    Metric(G, "ostraka_log_segments", "Segment files of the log.", lambda log: log.segments),
-    Metric(G, "ostraka_log_base_slot", "Last slot truncated.", of_group(AcceptorLog.base), BY_GROUP),
-    Metric(G, "ostraka_log_entries", "Entries in the log.", of_group(held_entries), BY_GROUP),
-    Metric(G, "ostraka_log_bytes", "Bytes of the entries in the log.", of_group(held_bytes), BY_GROUP),
+    Metric(G, "ostraka_log_segments", "Number of log segment files.", lambda log: log.segments),
+    Metric(
+        G,
+        "ostraka_log_base_slot",
+        "Last slot that has been truncated from the log.",
+        of_group(AcceptorLog.base),
+        BY_GROUP,
+    ),
+    Metric(G, "ostraka_log_entries", "Number of entries in the log.", of_group(held_entries), BY_GROUP),
+    Metric(G, "ostraka_log_bytes", "Size of the entries in the log.", of_group(held_bytes), BY_GROUP),
     Metric(
         G,
         "ostraka_log_faulty_slots",
-        "Damaged entries that are not repaired yet.",
+        "Corrupt log entries that have not been repaired yet.",
         of_group(AcceptorLog.unreadable),
         BY_GROUP,
     ),
     Metric(
         C,
         "ostraka_log_faulty_slots_found_total",
-        "Entries found damaged when the node started.",
+        "Corrupt log entries found when the node started.",
         of_group(found_faulty),
         BY_GROUP,
     ),
@@ -227,130 +268,164 @@ OF_FLUSHER: tuple[Metric[Flusher], ...] = (
     Metric(
         H,
         "ostraka_store_checkpoint_seconds",
-        "Time to sync the store, so that the log can be truncated.",
+        "Time to sync the store before the log is truncated.",
         lambda f: f.checkpoint_seconds,
     ),
-    Metric(G, "ostraka_store_past_rows", "Old versions in the store.", lambda f: f.store.past_rows),
+    Metric(G, "ostraka_store_past_rows", "Old key versions in the store.", lambda f: f.store.past_rows),
 )
 OF_RECLAIMER: tuple[Metric[Reclaimer], ...] = (
     Metric(
         H,
         "ostraka_store_reclaim_seconds",
-        "Time to remove a batch of compacted versions.",
+        "Time to remove one batch of compacted versions.",
         lambda r: r.batch_seconds,
     ),
 )
 OF_SOURCE: tuple[Metric[SnapshotSource], ...] = (
-    Metric(C, "ostraka_snapshots_taken_total", "Snapshots made for other replicas.", lambda s: s.taken),
-    Metric(C, "ostraka_snapshot_sent_bytes_total", "Bytes of snapshots sent.", lambda s: s.sent_bytes),
+    Metric(C, "ostraka_snapshots_taken_total", "Snapshots created for other replicas.", lambda s: s.taken),
+    Metric(C, "ostraka_snapshot_sent_bytes_total", "Snapshot bytes sent.", lambda s: s.sent_bytes),
 )
 OF_SINK: tuple[Metric[SnapshotSink], ...] = (
     Metric(
-        C, "ostraka_snapshots_installed_total", "Snapshots of other replicas installed here.", lambda s: s.installed
+        C,
+        "ostraka_snapshots_installed_total",
+        "Snapshots from other replicas that were installed on this node.",
+        lambda s: s.installed,
     ),
-    Metric(C, "ostraka_snapshots_refused_total", "Snapshots that arrived damaged.", lambda s: s.refused),
-    Metric(C, "ostraka_snapshot_received_bytes_total", "Bytes of snapshots received.", lambda s: s.received_bytes),
+    Metric(C, "ostraka_snapshots_refused_total", "Snapshots that were corrupt when they arrived.", lambda s: s.refused),
+    Metric(C, "ostraka_snapshot_received_bytes_total", "Snapshot bytes received.", lambda s: s.received_bytes),
 )
 OF_DISK: tuple[Metric[DiskReserve], ...] = (
-    Metric(G, "ostraka_disk_free_bytes", "Free space on the disk of the data directory.", lambda d: d.free_bytes),
     Metric(
-        G, "ostraka_disk_reserve_bytes", "Writes are refused while less than this is free.", lambda d: d.needed_bytes
+        G, "ostraka_disk_free_bytes", "Free space on the disk that holds the data directory.", lambda d: d.free_bytes
     ),
+    Metric(G, "ostraka_disk_reserve_bytes", "Free space below which writes are rejected.", lambda d: d.needed_bytes),
 )
 OF_GATEWAY: tuple[Metric[Gateway], ...] = (
-    Metric(G, "ostraka_calls_in_flight", "Calls accepted and not answered yet.", lambda g: g.in_flight),
-    Metric(G, "ostraka_calls_in_flight_bytes", "Bytes of the calls in flight.", lambda g: g.in_flight_bytes),
-    Metric(G, "ostraka_calls_parked", "Calls in flight that wait for a leader.", lambda g: g.parked),
-    Metric(C, "ostraka_operations_total", "Calls answered.", operations, ("operation", "code")),
-    Metric(C, "ostraka_operations_refused_total", "Calls answered by an error.", refused, ("reason",)),
-    Metric(H, "ostraka_operation_seconds", "Time from accepting a call to its answer.", latency, ("operation",)),
+    Metric(
+        G, "ostraka_calls_in_flight", "Requests that were admitted and have no response yet.", lambda g: g.in_flight
+    ),
+    Metric(G, "ostraka_calls_in_flight_bytes", "Size of the requests in flight.", lambda g: g.in_flight_bytes),
+    Metric(G, "ostraka_calls_parked", "Requests in flight that are waiting for a leader.", lambda g: g.parked),
+    Metric(C, "ostraka_operations_total", "Requests completed.", operations, ("operation", "code")),
+    Metric(C, "ostraka_operations_refused_total", "Requests that ended with an error.", refused, ("reason",)),
+    Metric(H, "ostraka_operation_seconds", "Request latency, from admission to response.", latency, ("operation",)),
 )
 OF_TRANSACTIONS: tuple[Metric[Coordinator], ...] = (
     Metric(
         C,
         "ostraka_transactions_total",
-        "Transactions over several shards that ended, of those coordinated here.",
+        "Cross-shard transactions that this node coordinated and that have ended.",
         lambda c: {(outcome.replace(" ", "_"),): count for outcome, count in c.stats.ended.items()},
         ("outcome",),
     ),
     Metric(
         C,
         "ostraka_transactions_repeated_total",
-        "Attempts at them that another one had to follow.",
+        "Attempts at cross-shard transactions that had to be retried.",
         lambda c: {(reason,): count for reason, count in c.stats.repeated.items()},
         ("reason",),
     ),
-    Metric(H, "ostraka_transaction_seconds", "Time from accepting one to its answer.", lambda c: c.stats.seconds),
+    Metric(
+        H,
+        "ostraka_transaction_seconds",
+        "Latency of cross-shard transactions, from admission to response.",
+        lambda c: c.stats.seconds,
+    ),
     Metric(
         G,
         "ostraka_transactions_unfinished",
-        "Staged, or committed and not resolved yet, in the shards led here.",
+        "Cross-shard transactions that are staged, or committed but not resolved, in the shards that this node leads.",
         lambda c: len(c.unfinished()),
     ),
     Metric(
         G,
         "ostraka_transactions_oldest_seconds",
-        "Age of the oldest of these.",
+        "Age of the oldest unfinished cross-shard transaction.",
         lambda c: c.oldest_s,
     ),
 )
 OF_FORWARDER: tuple[Metric[Forwarder], ...] = (
-    Metric(C, "ostraka_calls_forwarded_total", "Calls forwarded to the leader's node.", lambda f: f.calls),
+    Metric(C, "ostraka_calls_forwarded_total", "Requests forwarded to the leader's node.", lambda f: f.calls),
 )
 OF_EXCHANGE: tuple[Metric[ExchangeService], ...] = (
     Metric(G, "ostraka_exchange_streams", "Open Exchange streams.", lambda e: e.streams),
-    Metric(C, "ostraka_exchange_streams_cut_total", "Exchange streams cut off by this node.", lambda e: e.streams_cut),
-    Metric(G, "ostraka_exchange_unsent_bytes", "Replies that clients have not read yet.", lambda e: e.unsent_bytes),
+    Metric(
+        C,
+        "ostraka_exchange_streams_cut_total",
+        "Exchange streams that this node has terminated.",
+        lambda e: e.streams_cut,
+    ),
+    Metric(
+        G,
+        "ostraka_exchange_unsent_bytes",
+        "Size of the responses that clients have not read yet.",
+        lambda e: e.unsent_bytes,
+    ),
     Metric(
         C,
         "ostraka_exchange_replies_dropped_total",
-        "Replies to reads dropped because too much was unsent; the clients were told to retry.",
+        "Read responses dropped because too much data was unsent. The clients were told to retry.",
         lambda e: e.replies_dropped,
     ),
 )
 OF_PEERS: tuple[Metric[Peers], ...] = (
     Metric(C, "ostraka_replica_frames_sent_total", "Frames sent to other nodes.", lambda p: p.frames_sent),
     Metric(C, "ostraka_replica_sent_bytes_total", "Bytes sent to other nodes.", lambda p: p.bytes_sent),
-    Metric(G, "ostraka_replica_unsent_bytes", "Bytes waiting to be sent to a node.", unsent, ("member",)),
+    Metric(G, "ostraka_replica_unsent_bytes", "Bytes queued for sending to the member.", unsent, ("member",)),
     Metric(
         C,
         "ostraka_replica_frames_dropped_total",
-        "Frames dropped: no connection, or too much waiting.",
+        "Frames dropped because there was no connection or the send queue was full.",
         lambda p: p.frames_dropped,
     ),
-    Metric(C, "ostraka_replica_frames_received_total", "Frames from other nodes.", lambda p: p.frames_received),
-    Metric(C, "ostraka_replica_received_bytes_total", "Bytes from other nodes.", lambda p: p.bytes_received),
+    Metric(
+        C, "ostraka_replica_frames_received_total", "Frames received from other nodes.", lambda p: p.frames_received
+    ),
+    Metric(C, "ostraka_replica_received_bytes_total", "Bytes received from other nodes.", lambda p: p.bytes_received),
     Metric(
         C,
         "ostraka_replica_connections_refused_total",
-        "Connections to the replica port refused: unknown nodes or malformed bytes.",
+        "Connections to the replica port that were rejected: unknown nodes or malformed data.",
         lambda p: p.refused,
     ),
 )
 OF_NODE: tuple[Metric[NodeStatus], ...] = (
-    Metric(G, "ostraka_build_info", "Always 1.", lambda n: {(n.version,): 1}, ("version",)),
-    Metric(G, "ostraka_feature_level", "Highest feature level that this node's release knows.", lambda n: HIGHEST),
-    Metric(G, "ostraka_ready", "1 while every group can serve on this node, as /readyz says.", lambda n: n.ready),
-    Metric(G, "ostraka_member_reachable", "1 while this node is connected to the other.", reachable, ("member",)),
+    Metric(
+        G,
+        "ostraka_build_info",
+        "Always 1. The label gives the node's version.",
+        lambda n: {(n.version,): 1},
+        ("version",),
+    ),
+    Metric(G, "ostraka_feature_level", "Highest feature level that this node's release supports.", lambda n: HIGHEST),
+    Metric(G, "ostraka_ready", "1 if the node is ready, as reported by /readyz.", lambda n: n.ready),
+    Metric(
+        G,
+        "ostraka_member_reachable",
+        "1 if this node has an outgoing connection to the member.",
+        reachable,
+        ("member",),
+    ),
 )
 OF_CERTIFICATES: tuple[Metric[Certificates], ...] = (
     Metric(
         G,
         "ostraka_certificate_expiry_timestamp_seconds",
-        "When the node's certificate expires, in seconds since 1970.",
+        "Expiry time of the node's certificate, as a Unix timestamp.",
         lambda c: c.expiry(),
     ),
     Metric(
         G,
         "ostraka_certificate_start_timestamp_seconds",
-        "Since when the node's certificate is valid, in seconds since 1970.",
+        "Start of the validity period of the node's certificate, as a Unix timestamp.",
         lambda c: c.start(),
     ),
 )
 OF_METHOD: tuple[Metric[Rpcs], ...] = (
     Metric(C, "grpc_server_started_total", "RPCs started.", lambda m: m.started),
-    Metric(C, "grpc_server_handled_total", "RPCs ended.", handled, ("grpc_code",)),
-    Metric(H, "grpc_server_handling_seconds", "Time from the start of an RPC to its end.", lambda m: m.seconds),
+    Metric(C, "grpc_server_handled_total", "RPCs completed.", handled, ("grpc_code",)),
+    Metric(H, "grpc_server_handling_seconds", "Duration of RPCs.", lambda m: m.seconds),
 )
 
 

@@ -104,14 +104,14 @@ class Overview:
         for member in members:
             status = said[member.node]
             if not member.reachable:
-                yield f"{member.node} cannot be reached."
+                yield f"{member.node} is unreachable."
             elif self._is_silent(member.node):
-                yield f"{member.node} does not answer."
+                yield f"{member.node} is not responding."
             elif status is not None and not status.ready:
                 yield f"{member.node} is not ready."
         for shard in shards:
             if not shard["leader"]:
-                yield f"Shard {shard['shard']} has no leader: its keys cannot be written."
+                yield f"Shard {shard['shard']} has no leader, so its keys cannot be written."
         yield from _mismatches(status for status in said.values() if status is not None)
         if self.gateway.router is None:
             yield "The cluster is not formed yet."

@@ -1,4 +1,4 @@
-// Shows /status.json, again and again. What users named is put in as text, never as markup.
+// Polls /status.json and renders it. Names chosen by users are inserted as text, never as markup.
 "use strict";
 
 const EVERY_MS = 2000;
@@ -8,7 +8,7 @@ const WIDTH = 120, HEIGHT = 28;
 const byId = (id) => document.getElementById(id);
 const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const fine = new Intl.NumberFormat("en", { maximumSignificantDigits: 2 });
-const STATES = { serving: "serving", starting: "not ready", asked: "being asked", silent: "does not answer", unreachable: "cannot be reached" };
+const STATES = { serving: "serving", starting: "not ready", asked: "loading", silent: "not responding", unreachable: "unreachable" };
 
 function duration(ms) {
   const seconds = ms / 1000;
@@ -76,7 +76,7 @@ function drawn(values, what, format) {
   picture.setAttribute("preserveAspectRatio", "none");
   picture.setAttribute("role", "img");
   const most = Math.max(...values, 0);
-  picture.setAttribute("aria-label", `${what} of the last minutes: at most ${format(most)}`);
+  picture.setAttribute("aria-label", `${what} over the last few minutes: maximum ${format(most)}`);
   const line = document.createElementNS("http://www.w3.org/2000/svg", "polyline");
   const step = WIDTH / Math.max(values.length - 1, 1);
   const points = values.map((value, index) => `${(index * step).toFixed(1)},${(HEIGHT - 1 - (value / (most || 1)) * (HEIGHT - 2)).toFixed(1)}`);
@@ -86,13 +86,13 @@ function drawn(values, what, format) {
 }
 
 const FACTS = [
-  ["Calls a second", (node) => node.samples.map((each) => each.calls_per_s), whole.format],
-  ["Slowest 1 %", (node) => node.samples.map((each) => each.p99_ms), (ms) => `${fine.format(ms)} ms`],
-  ["Processor", (node) => node.samples.map((each) => 100 * each.cpu), (percent) => `${whole.format(percent)} %`],
+  ["Requests/s", (node) => node.samples.map((each) => each.calls_per_s), whole.format],
+  ["p99 latency", (node) => node.samples.map((each) => each.p99_ms), (ms) => `${fine.format(ms)} ms`],
+  ["CPU", (node) => node.samples.map((each) => 100 * each.cpu), (percent) => `${whole.format(percent)} %`],
 ];
 
 function newNode() {
-  const facts = [...FACTS.map(([name]) => [name, "drawn"]), ["Leads", ""], ["Up for", ""], ["Clients", ""]];
+  const facts = [...FACTS.map(([name]) => [name, "drawn"]), ["Leader of", ""], ["Uptime", ""], ["Address", ""]];
   const entries = facts.flatMap(([name, className]) => [make("dt", "", name), make("dd", className, make("span"))]);
   return make("li", "", make("h3", "", make("span"), make("span", "state")), make("dl", "", ...entries));
 }
@@ -105,7 +105,7 @@ function showNode(card, node) {
   const values = card.querySelectorAll("dd");
   FACTS.forEach(([what, of, format], index) => {
     const numbers = of(node), entry = values[index];
-    say(entry.querySelector("span"), numbers.length ? format(numbers.at(-1)) : "not known yet");
+    say(entry.querySelector("span"), numbers.length ? format(numbers.at(-1)) : "no data yet");
     entry.querySelector("svg")?.remove();
     if (numbers.length > 1) entry.append(drawn(numbers, what, format));
   });
@@ -113,11 +113,11 @@ function showNode(card, node) {
   rest.forEach((text, index) => say(values[FACTS.length + index], text));
 }
 
-// Nodes were asked at different moments: what a shard writes within some seconds is no lag.
+// Nodes are polled at different times, so a few seconds' worth of writes does not count as lag.
 function behind(shard) {
   const usual = 100 + 5 * (shard.writes_per_s ?? 0);
   const late = Object.entries(shard.behind).filter(([, entries]) => entries === null || entries > usual);
-  return late.map(([node, entries]) => `${node}: ${entries === null ? "not known" : whole.format(entries)}`).join(", ") || "nobody";
+  return late.map(([node, entries]) => `${node}: ${entries === null ? "unknown" : whole.format(entries)}`).join(", ") || "none";
 }
 
 function show(cluster) {
@@ -126,25 +126,25 @@ function show(cluster) {
   const summary = byId("summary"), serving = cluster.nodes.filter((node) => node.state === "serving").length;
   const isAsking = cluster.nodes.some((node) => node.state === "asked");
   summary.dataset.state = cluster.problems.length ? "bad" : isAsking ? "asked" : "good";
-  const well = isAsking ? "Asking the other nodes." : `All is well: ${serving} of ${cluster.nodes.length} nodes serve, and every shard has a leader.`;
+  const well = isAsking ? "Waiting for the other nodes." : `Healthy: ${serving} of ${cluster.nodes.length} nodes are serving, and every shard has a leader.`;
   const sentences = cluster.problems.length ? cluster.problems : [well];
   list(summary, sentences, (text) => text, () => make("p"), say);
-  say(byId("source"), `As ${cluster.node} sees it, every ${EVERY_MS / 1000} seconds.`);
+  say(byId("source"), `Reported by ${cluster.node}, refreshed every ${EVERY_MS / 1000} seconds.`);
   list(byId("nodes"), cluster.nodes, (node) => node.node, newNode, showNode);
   const number = (value) => [value === null ? "" : whole.format(value), "number"];
   rows("shards", cluster.shards, (shard) => shard.shard, (shard) => [
-    [String(shard.shard), ""], [shard.start || "(the first)", "name"], [shard.leader || "none", shard.leader ? "" : "bad"], number(shard.keys),
+    [String(shard.shard), ""], [shard.start || "(start of key space)", "name"], [shard.leader || "none", shard.leader ? "" : "bad"], number(shard.keys),
     [size(shard.bytes), "number"], number(shard.writes_per_s), number(shard.reads_per_s), [behind(shard), ""],
   ]);
   const { held, waiting, list: locks } = cluster.locks;
-  const most = locks.length < held ? ` These ${locks.length} are wanted most.` : "";
-  say(byId("locks-count"), held ? `${whole.format(held)} held, ${whole.format(waiting)} waiting.${most}` : "None is held.");
+  const most = locks.length < held ? ` Showing the ${locks.length} with the most waiters.` : "";
+  say(byId("locks-count"), held ? `${whole.format(held)} held, ${whole.format(waiting)} waiting.${most}` : "No locks are held.");
   rows("locks", locks, (lock) => lock.name, (lock) => [
-    [lock.name, "name"], [lock.holder || "not told", "name"], [duration(lock.held_ms), "number"], number(lock.waiting),
+    [lock.name, "name"], [lock.holder || "unknown", "name"], [duration(lock.held_ms), "number"], number(lock.waiting),
   ]);
   const { count, list: transactions } = cluster.transactions;
-  const oldest = transactions.length < count ? ` These ${transactions.length} are the oldest.` : "";
-  say(byId("transactions-count"), count ? `${whole.format(count)}, which hold keys that others may wait for.${oldest}` : "None.");
+  const oldest = transactions.length < count ? ` Showing the oldest ${transactions.length}.` : "";
+  say(byId("transactions-count"), count ? `${whole.format(count)} unfinished. They may block other requests for their keys.${oldest}` : "None.");
   rows("transactions", transactions, (each) => `${each.id} ${each.shard}`, (each) => [
     [each.id, ""], [String(each.shard), ""], [each.key, "name"], [each.state, ""], [duration(each.age_ms), "number"],
   ]);
@@ -156,13 +156,13 @@ let answered = Date.now();
 async function ask() {
   try {
     const answer = await fetch("/status.json", { signal: AbortSignal.timeout(TIMEOUT_MS) });
-    if (!answer.ok) throw new Error(`it answers ${answer.status}`);
+    if (!answer.ok) throw new Error(`HTTP status ${answer.status}`);
     show(await answer.json());
     answered = Date.now();
   } catch {
     const summary = byId("summary");
     summary.dataset.state = "bad";
-    const text = `This node has not answered for ${duration(Date.now() - answered)}. What is below may be outdated: open the page of another node.`;
+    const text = `This node has not responded for ${duration(Date.now() - answered)}. The data below may be outdated. Open the status page of another node.`;
     list(summary, [text], () => "lost", () => make("p"), say);
   }
   setTimeout(ask, EVERY_MS);
