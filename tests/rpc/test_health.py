@@ -59,7 +59,7 @@ def test_a_shard_without_quorum_does_not_take_the_node_with_it() -> None:
 
 def test_a_node_with_a_broken_link_is_not_serving_although_its_shards_are() -> None:
     problems = ["n3 has no connection to this node"]
-    cluster, health = Cluster(), Health([KV], lambda: problems)
+    cluster, health = Cluster(), Health([KV], lambda: not problems)
     cluster.elect("n1")
     for group in cluster.nodes["n2"].values():
         health.serve(group)

@@ -35,8 +35,8 @@ class MachinePorts:
         """Without certificates all ports speak plain text."""
         clock = BootClock()
         self._node = node
-        self._health = Health(SERVICES, node.links.problems)
-        node.reporter.listeners.append(self._health.wake_watchers)
+        self._health = Health(SERVICES, node.status.is_healthy)
+        node.reporter.listeners.append(self._health.refresh)
         self._rpcs = RpcCounter(clock, node.load)
         services = node.services
         add = partial(

@@ -38,7 +38,7 @@ class Reporter:
         self._sent_links = Report()
         self._problems: list[str] = []
         self.listeners: list[Callable[[], None]] = []
-        """Called when the problems with the links have changed."""
+        """Called before each periodic report, and when the problems with the links have changed."""
 
     async def run(self, checks: Mapping[int, DigestCheck]) -> None:
         """Send reports until cancelled. `checks` has an entry for each group, and grows when a shard is split."""
@@ -48,6 +48,7 @@ class Reporter:
         while True:
             now = self._clock.now()
             self._check_links()
+            self._notify()
             self._sent_links = self._links.report()
             report = Report()
             report.CopyFrom(self._sent_links)
@@ -81,5 +82,8 @@ class Reporter:
             if self._sent_links.has_joined and not self._problems:
                 log.warning("node is not ready: check the network", extra=fields(why="; ".join(problems)))
             self._problems = problems
-            for listener in self.listeners:
-                listener()
+            self._notify()
+
+    def _notify(self) -> None:
+        for listener in self.listeners:
+            listener()

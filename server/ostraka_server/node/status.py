@@ -19,6 +19,9 @@ from ostraka_server.replication.hosted_group import HostedGroup
 from ostraka_server.storage.data_directory import cluster_id
 from ostraka_server.transactions.listing import Unfinished
 
+STARTUP_S = 60.0
+"""How long after opening its groups a node reports itself unhealthy while waiting for some of its shards."""
+
 
 @dataclass(frozen=True, slots=True)
 class MemberView:
@@ -43,6 +46,7 @@ class NodeStatus:
         self._handshake = handshake
         self._clock = clock
         self._started_at = clock.now()
+        self._starting_until: float | None = None
         self.groups: Mapping[int, Group] = {}
         self.hosted: Mapping[int, HostedGroup] = {}
         self.digest_checks: Mapping[int, DigestCheck] = {}
@@ -77,6 +81,23 @@ class NodeStatus:
     def ready(self) -> bool:
         """Whether every group can serve here and the links to the other nodes work. /readyz lists what is missing."""
         return bool(self.groups) and not lacking(self.groups) and not self._links.problems()
+
+    def is_healthy(self) -> bool:
+        """Whether gRPC health may report the node as serving. Call this regularly once the groups are open.
+
+        A starting node must be `ready`, so that a rolling restart can wait for either. After that, or after
+        `STARTUP_S`, only the links count, because one failed shard must not take every node out of rotation.
+        """
+        if not self.groups:
+            return False
+        now = self._clock.now()
+        if self._starting_until is None:
+            self._starting_until = now + STARTUP_S
+        if now < self._starting_until:
+            if not self.ready:
+                return False
+            self._starting_until = now
+        return not self._links.problems()
 
     @property
     def awaited(self) -> list[str]:

@@ -1,9 +1,9 @@
 """The service grpc.health.v1: for this node, for each of its services, and for each shard (`shard-<number>`).
 
 A shard is SERVING if this node's replica reaches a quorum. The node and its services are SERVING if at least one shard
-is SERVING and the node's links work (`peers/links.py`). One shard that has lost its quorum must not take every node out
-of rotation, but a node that is cut off must leave it. Nothing is SERVING before the cluster is formed or while the node
-is stopping.
+is SERVING and the node is healthy: it has finished starting, and its links work (`peers/links.py`). One shard that has
+lost its quorum must not take every node out of rotation, but a node that is cut off must leave it. Nothing is SERVING
+before the cluster is formed or while the node is stopping.
 
 grpcio-health-checking's own servicer is not used: there the end of one Watch leaves the others of its service waiting
 for ever, and statuses are pushed into it one by one. Here they are read when asked.
@@ -12,7 +12,7 @@ for ever, and statuses are pushed into it one by one. Here they are read when as
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import grpc
@@ -32,9 +32,10 @@ UNKNOWN: int = HealthCheckResponse.SERVICE_UNKNOWN
 class Health:
     """One node's servicer."""
 
-    def __init__(self, services: Iterable[str], link_problems: Callable[[], Sequence[str]] = tuple) -> None:
-        """`link_problems` is `Links.problems`. Call `wake_watchers` when its result changes."""
-        self._link_problems = link_problems
+    def __init__(self, services: Iterable[str], is_healthy: Callable[[], bool] = lambda: True) -> None:
+        """`is_healthy` is `NodeStatus.is_healthy`. Call `refresh` whenever its result may have changed."""
+        self._is_healthy = is_healthy
+        self._was_healthy = False
         self._names = {NODE, *services}
         self._shards: dict[str, Group] = {}
         self._retired = False
@@ -43,18 +44,25 @@ class Health:
     def serve(self, group: Group) -> None:
         """The node serves this group, too, from now on."""
         self._shards[f"shard-{group.shard}"] = group
-        group.listeners.append(self.wake_watchers)
-        self.wake_watchers()
+        group.listeners.append(self._wake_watchers)
+        self._wake_watchers()
+
+    def refresh(self) -> None:
+        """Notify the watchers if the result of `is_healthy` has changed."""
+        is_healthy = self._is_healthy()
+        if is_healthy != self._was_healthy:
+            self._was_healthy = is_healthy
+            self._wake_watchers()
 
     def retire(self) -> None:
         """The node takes nothing any more."""
         self._retired = True
-        self.wake_watchers()
+        self._wake_watchers()
 
     def status(self, name: str) -> int:
         """A HealthCheckResponse.ServingStatus: what is known now."""
         if name in self._names:
-            serving = any(map(reaches_quorum, self._shards.values())) and not self._link_problems()
+            serving = any(map(reaches_quorum, self._shards.values())) and self._is_healthy()
         elif (group := self._shards.get(name)) is not None:
             serving = reaches_quorum(group)
         else:
@@ -81,7 +89,6 @@ class Health:
                 told = status
             await changed.wait()
 
-    def wake_watchers(self) -> None:
-        """Make every Watch call check whether its status has changed."""
+    def _wake_watchers(self) -> None:
         self._changed.set()
         self._changed = asyncio.Event()
