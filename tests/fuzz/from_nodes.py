@@ -31,13 +31,14 @@ def decoders(traffic: Traffic) -> list[Decoder]:
     detail = ErrorDetail(reason=NOT_LEADER, leader_node="n2", leader_address="n2:7401", retry_after_ms=5)
     answers, refusals = traffic.samples("response"), (OstrakaError,)
     unary = ("ostraka.transport:Method.call",)
+    routing = (*unary, "ostraka.transport.identity:_cluster_of")
     return [
         Decoder(
             "frame of replies", ("ostraka.transport.connection:Connection._read",), _replies,
             traffic.samples("replies"), shape=ExchangeResponse,
         ),
-        Decoder("layout to route by", unary, _look, answers, shape=ShardsResponse, share=3),
-        Decoder("members to route by", unary, _look, answers, shape=MembersResponse, share=3),
+        Decoder("layout to route by", routing, _look, answers, shape=ShardsResponse, share=3),
+        Decoder("members to route by", routing, _look, answers, shape=MembersResponse, share=3),
         Decoder("status", unary, _status, answers, refusals, StatusResponse, share=3),
         Decoder(
             "detail of an error", ("ostraka.transport.grpc:_error",), _detail, [detail.SerializeToString()],
@@ -109,7 +110,7 @@ def _replies(frame: bytes) -> None:
 
     @virtual_time
     async def use(clock: VirtualClock) -> None:
-        client = _client(_Node(answering, None), clock)
+        client = _client(_Node(answering, b""), clock)  # No stream is used before a unary call succeeds.
         await _use(client)
         await client.close()
 
