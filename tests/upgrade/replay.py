@@ -42,11 +42,16 @@ def empty_machine():
 
 
 def replay(log):
-    """Return the results and the state digest after each entry of `log`."""
+    """Return the results and the state digest after each entry of `log`.
+
+    The last item also names the records that the next checkpoint would store, which a downgraded node must read.
+    """
     state = empty_machine()
-    return [
+    steps = [
         {"results": plain(state.apply(slot, entry)), "digest": state.digest.hex()} for slot, entry in enumerate(log, 1)
     ]
+    steps[-1]["records"] = sorted(name.hex() for name in state.begin_flush().records)
+    return steps
 
 
 def plain(value):
