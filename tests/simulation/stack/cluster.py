@@ -127,6 +127,8 @@ class Cluster:
         self.random = Random(f"{seed} scenario")
         self.wires = Wires(timeline, Random(f"{seed} network"), trace)
         self.clients: list[SimulatedClient] = []
+        self.on_client: Callable[[SimulatedClient], object] = lambda client: None
+        """Called with each new client."""
         of = tuple(of)
         self.watch = Watch(trace, len(of))
         self._timeline = timeline
@@ -222,6 +224,7 @@ class Cluster:
         known = endpoints or [node.address for node in self.nodes]
         client = SimulatedClient(number, process, wire, known, random, **options)
         self.clients.append(client)
+        self.on_client(client)
         return client
 
     def cut_off(self, nodes: Iterable[Host], seconds: float, *, clients_too: bool = False) -> None:

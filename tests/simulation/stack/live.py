@@ -21,7 +21,9 @@ from tests.simulation.stack.conditions import Lasting
 from tests.simulation.stack.host import Host
 from tests.simulation.stack.injectors.all import Injectors
 from tests.simulation.stack.injectors.scene import Scene
+from tests.simulation.stack.liveness import Liveness
 from tests.simulation.stack.load import Load
+from tests.simulation.stack.outages import OutagePlan, Outages
 from tests.simulation.stack.plan import StackPlan
 from tests.simulation.stack.process import adopt
 from tests.simulation.timeline import Timeline
@@ -82,12 +84,15 @@ class Run:
     async def _suffer(self) -> None:
         """Faults for as long as the plan says, under load; then P14."""
         plan, cluster = self.plan, self._cluster
+        liveness = Liveness(cluster, self.timeline)
+        liveness.excuse_hidden_faults(plan)
         load = self._load(plan, cluster)
         scene = Scene(plan, self.timeline, cluster, plan.random("operator"))
         injectors = Injectors(scene, load)
         lasting = Lasting(plan, cluster, self.timeline)
         lasting.begin()
-        nemesis = Nemesis(plan, self.timeline, self.trace, injectors.by_fault)
+        outages = Outages(scene).by_fault if isinstance(plan, OutagePlan) else {}
+        nemesis = Nemesis(plan, self.timeline, self.trace, {**injectors.by_fault, **outages})
         if plan.dies_at is not None:
             self._doom(plan.dies_at)
         await cluster.sleep(plan.duration_s)
@@ -100,6 +105,7 @@ class Run:
         await self._heal(scene, load, injectors)
         load.check()
         audited.check(cluster.alive, disks_damaged=scene.damaged is not None)
+        liveness.check()
 
     def _doom(self, moment: str) -> None:
         """Whoever comes to the moment first dies."""

@@ -13,6 +13,7 @@ from tests.simulation.stack.lease_load import LeaseLoad
 from tests.simulation.stack.live import Run
 from tests.simulation.stack.load import Load
 from tests.simulation.stack.lock_load import BENT, LockLoad
+from tests.simulation.stack.outages import with_outages
 from tests.simulation.stack.plan import LASTING, SUDDEN, StackPlan
 from tests.simulation.stack.shard_load import ShardLoad
 from tests.simulation.stack.txn_load import TxnLoad
@@ -27,7 +28,9 @@ class StackTier:
     faults = LASTING | SUDDEN
 
     def draw(self, seed: int, always: frozenset[Fault] = frozenset()) -> StackPlan:
-        return stack_plan.draw(seed, always)
+        """One plan in eight has only long outages of a minority, so that the liveness check can judge failovers."""
+        plan = stack_plan.draw(seed, always)
+        return with_outages(plan) if seed % 8 == 7 and not always else plan
 
     def run(self, plan: StackPlan, recorder: Recorder | None = None) -> Outcome:
         run = Run(plan, recorder, self.load)

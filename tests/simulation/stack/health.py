@@ -1,0 +1,120 @@
+"""Determines whether a simulated cluster has a healthy majority, and which clients can reach it.
+
+A majority is healthy if its nodes run at full speed with complete data and reach each other, and if every other node is
+down, frozen, or cut off from all of them in at least one direction. There is no healthy majority during a gray failure,
+such as a slow node, a lossy network or a partial partition, because no short bound on latency holds then.
+
+The answer comes from the state of the simulator, not from the product's own failure detectors.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+from dataclasses import dataclass
+from itertools import combinations, permutations
+from math import inf
+
+from tests.simulation.faults import Fault
+from tests.simulation.network import Conditions
+from tests.simulation.stack.cluster import Cluster, SimulatedClient
+from tests.simulation.stack.disk import PLENTY
+from tests.simulation.stack.host import Host
+from tests.simulation.stack.lines import RETRANSMISSION_S
+from tests.simulation.stack.storage import WORK_S
+
+VISIBLE = frozenset({
+    Fault.LOSS, Fault.FLICKER, Fault.DELAY, Fault.REORDER, Fault.DUPLICATE, Fault.REPLAY, Fault.PARTITION,
+    Fault.ASYMMETRIC, Fault.RING, Fault.CLOG, Fault.BANDWIDTH, Fault.CRASH, Fault.CRASH_ALL, Fault.CRASH_AT_BOUNDARY,
+    Fault.PAUSE, Fault.SLOW_NODE, Fault.POWER_LOSS, Fault.TORN_WRITE, Fault.DECAY, Fault.STORE_DECAY, Fault.STRAY_WRITE,
+    Fault.TRUNCATION, Fault.IO_ERROR, Fault.DISK_FULL, Fault.SLOW_SYNC, Fault.WIPED_DISK, Fault.STALE_DISK, Fault.JUMP,
+    Fault.DRIFT, Fault.STROBE, Fault.SUSPEND, Fault.TRANSFER, Fault.LOST_STORE, Fault.SHORT_LOG, Fault.SPLIT,
+    Fault.OLDER_RELEASE, Fault.CLIENT_CRASH, Fault.MALFORMED, Fault.SLUGGISH, Fault.FEW_HEAR,
+})  # fmt: skip
+"""The fault classes that `Health` takes into account. Tiny limits are not among them: they make requests queue."""
+
+FULL_SPEED_S = 0.0001
+"""A process runs at full speed if an event costs it at most this much CPU time on average."""
+BACKLOG_S = 0.01
+"""A process that was slow has recovered once its queue of events is shorter than this."""
+LONGEST_WORK = 8
+"""A disk operation rarely takes longer than this multiple of its mean duration."""
+
+
+@dataclass(frozen=True, slots=True)
+class Majority:
+    """A healthy majority. Two samples are equal if none of its nodes was disturbed between them."""
+
+    nodes: tuple[Host, ...]
+    incarnations: tuple[Hashable, ...]
+
+
+class Health:
+    """Samples the health of one cluster. Call `majority` more often than the shortest fault lasts."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._lines, self._frames = cluster.wires.lines, cluster.wires.frames
+        self._links = list(permutations([node.number for node in cluster.nodes], 2))
+        self._gray_until = 0.0
+
+    def majority(self) -> Majority | None:
+        """Return the healthy majority, or None if there is none."""
+        nodes = self._cluster.nodes
+        running = [node for node in nodes if node.process is not None and not node.process.paused]
+        self._gray_until = max(self._gray_until, self._network_recovers_at(), *map(self._recovers_at, running), 0.0)
+        if self._cluster.now <= self._gray_until:
+            return None
+        for size in range(len(running), len(nodes) // 2, -1):
+            for members in combinations(running, size):
+                if self._is_healthy(members, [node for node in running if node not in members]):
+                    return Majority(members, tuple((node.process, node.process.disturbed) for node in members))
+        return None
+
+    def reaches(self, client: SimulatedClient, majority: Majority) -> bool:
+        """Return whether the client reads its responses, knows a node of the majority, and can reach all of them."""
+        if not client.process.alive or not all(each._reads.is_set() for each in client.wire._open):
+            return False
+        known = client._caller._nodes._all
+        return any(node.address in known for node in majority.nodes) and not any(
+            self._lines.blocked((client.number, node.number)) or self._lines.blocked((node.number, client.number))
+            for node in majority.nodes
+        )
+
+    def has_leaders(self, majority: Majority) -> bool:
+        """Return whether a node of the majority serves as the leader of each shard."""
+        groups = [group for node in majority.nodes for group in node.up.replicas.groups.values()]
+        return {group.id for group in groups} == {group.id for group in groups if group.replica.serving}
+
+    def _is_healthy(self, members: Sequence[Host], others: Sequence[Host]) -> bool:
+        blocked = self._lines.blocked
+        return (
+            not any(blocked((a.number, b.number)) for a, b in permutations(members, 2))
+            and all(
+                all(blocked((other.number, node.number)) for node in members)
+                or all(blocked((node.number, other.number)) for node in members)
+                for other in others
+            )
+            and all(map(self._is_intact, members))
+        )
+
+    def _is_intact(self, node: Host) -> bool:
+        return node.repaired and node.up.gateway.refusal is None and node.name not in self._cluster.watch.distrusted
+
+    def _network_recovers_at(self) -> float:
+        """Return the time by which every message that a gray failure has delayed so far will have arrived."""
+        lines, frames, now = self._lines, self._frames, self._cluster.now
+        ends = [frames.late_until, *map(lines.clogged_until, self._links), *frames._flickers_until.values()]
+        if lines.conditions != Conditions(straggle_s=lines.conditions.straggle_s):
+            straggle_s = lines.conditions.straggle_s if lines.conditions.straggle else 0.0
+            ends.append(now + RETRANSMISSION_S[1] + straggle_s)
+        if lines.bandwidth < inf or lines._garbled or frames.unheard:
+            ends.append(now)
+        return max(ends)
+
+    def _recovers_at(self, node: Host) -> float:
+        """Return the time until which a running node is slow, has a full disk, or has a clock with a wrong rate."""
+        process, now = node.process, self._cluster.now
+        if (slowness := max(node.disk.slowness.values(), default=1.0)) > 1.0:
+            return now + LONGEST_WORK * WORK_S * slowness
+        is_slow = process.busy_s > FULL_SPEED_S or process._busy_until > now + BACKLOG_S
+        return now if is_slow or node.clock._rate != 1.0 or node.disk.free_bytes < PLENTY else 0.0
