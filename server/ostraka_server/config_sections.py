@@ -186,8 +186,8 @@ class Limits:
     read_point_wait_ms: Annotated[
         int,
         About(
-            "How long a follower waits for the leader's read index before it rejects a read, so that the client can "
-            "try another node."
+            "How long a node waits for a leader, or for the leader's read index, before it rejects a request that "
+            "the client can send to another node."
         ),
     ] = 500
     bite_rows: Annotated[
