@@ -81,11 +81,15 @@ class Wire:
         self.calls: list[tuple[str, str, bytes]] = []
         """Address, method, request."""
         self.answer: bytes | Error = b""
+        self.shards = b""
+        """The response to Shards, which is not recorded."""
 
     async def open(self, address: str) -> Stream:
         raise TransportError(Error(code=14, message="no streams here"))
 
     async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
+        if method.endswith("/Shards"):
+            return self.shards
         self.calls.append((address, method, request))
         if isinstance(self.answer, Error):
             raise TransportError(self.answer)

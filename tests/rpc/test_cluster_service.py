@@ -192,6 +192,19 @@ def test_who_does_not_lead_passes_the_request_on_to_the_leader_once() -> None:
     asyncio.run(main())
 
 
+def test_a_request_is_not_passed_on_to_another_cluster() -> None:
+    async def main() -> None:
+        node = Node(elected("n1"), "n2")
+        node.wire.shards = pb.ShardsResponse(header={"cluster": CLUSTER + 1}).SerializeToString()
+        async with node.client() as stub:
+            _, message, detail = await refusal(stub.TransferLeader(pb.TransferLeaderRequest(shard=1, node="n3")))
+        assert "another cluster" in message
+        assert detail.surely_not_done
+        assert node.wire.calls == []
+
+    asyncio.run(main())
+
+
 def test_what_the_leader_refuses_is_refused_to_the_caller_in_its_words() -> None:
     async def main() -> None:
         node = Node(elected("n1"), "n2")

@@ -10,7 +10,8 @@ from google.protobuf.message import DecodeError, Message
 
 from ostraka.clock import Clock
 from ostraka.errors import Status, to_wire
-from ostraka.transport import SPLIT, TRANSFER_LEADER, Method, Transport, TransportError
+from ostraka.transport import SHARDS, SPLIT, TRANSFER_LEADER, Method, Transport, TransportError
+from ostraka.transport.identity import OneCluster
 from ostraka.v1 import cluster_pb2 as pb
 from ostraka.v1.cluster_pb2_grpc import ClusterServicer
 from ostraka.v1.common_pb2 import Reason, ResponseHeader
@@ -30,6 +31,7 @@ from ostraka_server.transactions.listing import Unfinished
 
 Response = TypeVar("Response", bound=Message)
 
+CHECK_TIMEOUT_S = 1.0
 TRANSFER_TIMEOUT_S = 5.0
 FINISH_TIMEOUT_S = SPLIT_TIMEOUT_S = 10.0
 
@@ -270,6 +272,12 @@ class ClusterService(ClusterServicer):
         if request.forwarded:
             await self._refuse(context, refusals.not_leader(group.shard, leader, address))
         request.forwarded = True
+        began = self._clock.now()
+        if (obstacle := await self._check_leader(address, min(CHECK_TIMEOUT_S, timeout_s / 2))) is not None:
+            reply = refusals.connection_lost(leader, surely_not_done=True)
+            reply.error.message += f" ({obstacle})"
+            await self._refuse(context, reply)
+        timeout_s -= self._clock.now() - began
         try:
             data = await self._transport.unary(address, method.path, request.SerializeToString(), timeout_s)
             return method.response.FromString(data)
@@ -278,6 +286,16 @@ class ClusterService(ClusterServicer):
         except DecodeError:
             expected = method.response.DESCRIPTOR.name
             await refuse(context, to_wire(Status.INTERNAL, f"the answer of {leader} is not a {expected}"))
+
+    async def _check_leader(self, address: str, timeout_s: float) -> str | None:
+        """Return why the node at this address is unusable (frozen, down or in another cluster), or None."""
+        transport = OneCluster(self._transport)
+        transport.cluster = self._view.cluster
+        try:
+            await transport.unary(address, SHARDS.path, b"", timeout_s)
+        except TransportError as failed:
+            return failed.error.message
+        return None
 
     async def _router(self, context: grpc.aio.ServicerContext[Any, Any]) -> Router:
         """Where shards are; refused while the cluster is being formed."""
