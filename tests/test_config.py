@@ -123,7 +123,7 @@ def test_members_are_listed_as_people_type_lists(text: str) -> None:
 )
 def test_no_kind_of_value_may_be_in_quotes(key: str) -> None:
     variable = "OSTRAKA_" + key.replace(".", "_").upper()
-    assert refusal(None, {variable: '"1"'}, **FLAGS).startswith(f'{variable}: the quotes of "1" are part of the value')
+    assert refusal(None, {variable: '"1"'}, **FLAGS).startswith(f'{variable}: the quotes in "1" are part of the value')
 
 
 def test_members_in_a_file_may_be_texts(file: Path) -> None:
@@ -145,7 +145,7 @@ def test_a_file_may_begin_with_a_byte_order_mark(file: Path, encoding: str) -> N
 def test_quotes_that_an_env_file_keeps_are_refused_by_name(key: str, quotes: str) -> None:
     text = quotes[0] + FLAGS[key] + quotes[1]
     said = refusal(None, {"OSTRAKA_" + key.upper(): text}, **{k: v for k, v in FLAGS.items() if k != key})
-    assert said.startswith(f"OSTRAKA_{key.upper()}: the quotes of {text} are part of the value: leave them out")
+    assert said.startswith(f"OSTRAKA_{key.upper()}: the quotes in {text} are part of the value: remove them")
 
 
 @pytest.mark.parametrize(
@@ -153,8 +153,14 @@ def test_quotes_that_an_env_file_keeps_are_refused_by_name(key: str, quotes: str
     [
         ("[paxos]\nhartbeat_ms = 1", "unknown key paxos.hartbeat_ms; did you mean paxos.heartbeat_ms?"),
         ("[paxo]\nheartbeat_ms = 1", "unknown key paxo"),
-        ("[limits]\nkey_bytes_max = 'four'", "must be an integer from 1 to 1099511627776: 'four' is no size: write"),
-        ("[limits]\nkey_bytes_max = '4KB'", "'4KB' may count in 1000s or 1024s: write 4KiB, or 4000 for the former"),
+        (
+            "[limits]\nkey_bytes_max = 'four'",
+            "must be an integer from 1 to 1099511627776: 'four' is not a valid size: use",
+        ),
+        (
+            "[limits]\nkey_bytes_max = '4KB'",
+            "'4KB' has an ambiguous unit: write 4KiB for powers of 1024, or 4000 for powers of 1000",
+        ),
         ("[limits]\nkey_bytes_max = 1.5", "limits.key_bytes_max must be an integer from 1 to"),
         ("[paxos]\nheartbeat_ms = '0.5ms'", "'0.5ms' is not a whole number of milliseconds"),
         ("[paxos]\nheartbeat_ms = '10 min'", "paxos.heartbeat_ms must be an integer from 1 to 60000, not 600000"),

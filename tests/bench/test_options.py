@@ -54,7 +54,7 @@ def test_times_may_have_units() -> None:
         ("--mix put --operation get", "not allowed with"),
         ("--callers 0", "'0' is not above 0"),
         ("--callers 1.5", "'1.5' is not a whole number"),
-        ("--seconds nan", "'nan' is no duration"),
+        ("--seconds nan", "'nan' is not a valid duration"),
         ("--seconds 0", "'0' is not above 0"),
         ("--rate inf", "'inf' is not a number of 0 or more"),
         ("--value-bytes 10-5", "'10-5': the smaller size comes first"),

@@ -223,7 +223,7 @@ async def test_arguments_that_make_no_sense_are_refused_here(clock: VirtualClock
         (":7401", "':7401' is not"),
         ("a:65536", "'a:65536' is not"),
         ("a:0", "'a:0' is not"),
-        ("::1:7401", "'::1:7401' is not of the form host:port, an IPv6 address in brackets"),
+        ("::1:7401", "'::1:7401' is not of the form host:port; write it like"),
         ("[a:1]:7401", "is not"),
         ("a?b:7401", "is not"),
         ([], "no endpoints"),

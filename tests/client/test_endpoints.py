@@ -53,9 +53,9 @@ def test_a_url_names_the_cluster(kind: type[ostraka.Client]) -> None:
         ("ostraka://a/0", "not of the form ostraka://host:port"),
         ("ostraka:///", "no endpoints given"),
         ("ostraka://a:x", "'a:x' is not of the form host:port"),
-        ("ostraka://a?timeout=soon", "'soon' is no duration"),
+        ("ostraka://a?timeout=soon", "'soon' is not a valid duration"),
         ("ostraka://a?timeout=0", "must be positive"),
-        ("ostraka://a?timeout=", "'' is no duration"),
+        ("ostraka://a?timeout=", "'' is not a valid duration"),
         ("ostraka://a?timout=2", "unknown option, 'timout'; there is only timeout"),
     ],
 )

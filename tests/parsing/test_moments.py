@@ -110,7 +110,7 @@ def test_parts_that_are_left_out_are_zero_or_today(utc: None) -> None:
         ("yesterday", "is not a valid time"),
         ("", "is not a valid time"),
         ("999999d", "before the year 1"),
-        ('"10m"', "leave them out"),
+        ('"10m"', "remove them"),
     ],
 )
 def test_what_has_no_or_several_meanings_is_refused(utc: None, text: str, says: str) -> None:

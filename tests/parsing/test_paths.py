@@ -40,9 +40,9 @@ def test_blanks_around_it_and_a_scheme_are_left_out() -> None:
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ('"/data"', 'the quotes of "/data" are part of the value: leave them out'),
-        ("'~/data'", "leave them out"),
-        ("“/data”", "leave them out"),
+        ('"/data"', 'the quotes in "/data" are part of the value: remove them'),
+        ("'~/data'", "remove them"),
+        ("“/data”", "remove them"),
         ("$HOME/data", "$HOME is not expanded here: write the full path"),
         ("/data/${NODE}", "${NODE} is not expanded here"),
         ("~nobody-of-this-name/data", "cannot find that user's home directory"),

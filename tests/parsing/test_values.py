@@ -84,11 +84,11 @@ def test_a_size(text: str, number: int) -> None:
     ("read", "text", "says"),
     [
         (host_and_port, "db1", "'db1' is not of the form host:port"),
-        (host_and_port, "::1:7401", "an IPv6 address in brackets"),
+        (host_and_port, "::1:7401", "[::1]:7401 for IPv6"),
         (host_and_port, "db1:70000", "is not of the form host:port"),
         (host_and_port, "http://db1:7401/path", "is not of the form host:port"),
         (host_and_port, "https://db1:7401", "has the unsupported scheme https"),
-        (host_and_port, '"db1:7401"', "leave them out"),
+        (host_and_port, '"db1:7401"', "remove them"),
         *(
             (duration, text, "such as 500ms, 30s")
             for text in ("", "m", "-5s", "-5", "10x", "1e3s", "nan", "inf", "1,5s")
@@ -97,10 +97,10 @@ def test_a_size(text: str, number: int) -> None:
         (duration, "10M", "could mean minutes or months: write 10min"),
         (duration, "9" * 400 + "d", "is too long"),
         (duration, "1e300", "is too long"),
-        (size, "64MB", "'64MB' may count in 1000s or 1024s: write 64MiB, or 64000000 for the former"),
-        (size, "64m", "write 64MiB, or 64000000"),
+        (size, "64MB", "'64MB' has an ambiguous unit: write 64MiB for powers of 1024, or 64000000 for powers of 1000"),
+        (size, "64m", "write 64MiB for powers of 1024, or 64000000"),
         (size, "0.3KiB", "is not a whole number of bytes"),
-        (size, "1,000", "is no size: write bytes as"),
+        (size, "1,000", "is not a valid size: use a number of bytes"),
         (whole_number, "1,000", "use only digits and optional underscores, such as 1_000_000"),
         (whole_number, "1.5", "is not an integer"),
         (boolean, "maybe", "must be true or false, not 'maybe'"),

@@ -27,7 +27,7 @@ def host_and_port(text: str, default_port: int | None = None) -> tuple[str, int]
     port = None if match is None else _port(match, default_port)
     if match is None or port is None:
         raise ValueError(
-            f"{text!r} is not of the form host:port, an IPv6 address in brackets: 127.0.0.1:7401 or [::1]:7401"
+            f"{text!r} is not of the form host:port; write it like 127.0.0.1:7401, or like [::1]:7401 for IPv6"
         )
     if match["scheme"] is not None and match["scheme"].lower() not in _SCHEMES:
         raise ValueError(f"{text!r} has the unsupported scheme {match['scheme']}: write only host:port")

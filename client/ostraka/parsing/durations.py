@@ -59,4 +59,4 @@ def _of_parts(text: str) -> timedelta:
 
 
 def _no_duration(text: str) -> ValueError:
-    return ValueError(f"{text!r} is no duration: use a form such as 500ms, 30s, 10min, 1h30m or 2d")
+    return ValueError(f"{text!r} is not a valid duration: use a form such as 500ms, 30s, 10min, 1h30m or 2d")

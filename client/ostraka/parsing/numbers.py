@@ -27,12 +27,17 @@ def size(text: str) -> int:
         try:
             return whole_number(text)
         except ValueError:
-            raise ValueError(f"{text!r} is no size: write bytes as 67108864, or 64MiB, 512KiB, 1GiB") from None
+            raise ValueError(
+                f"{text!r} is not a valid size: use a number of bytes such as 67108864, or a form such as 512KiB, "
+                "64MiB or 1GiB"
+            ) from None
     number, prefix = Decimal(match[1]), (match[2] or "").lower()
     power = " kmgt".index(prefix or " ")
     if prefix and not match[3]:
         binary, decimal = f"{match[1]}{prefix.upper()}iB", number * 1000**power
-        raise ValueError(f"{text!r} may count in 1000s or 1024s: write {binary}, or {decimal:f} for the former")
+        raise ValueError(
+            f"{text!r} has an ambiguous unit: write {binary} for powers of 1024, or {decimal:f} for powers of 1000"
+        )
     if (number := number * 1024**power) % 1:
         raise ValueError(f"{text!r} is not a whole number of bytes")
     return int(number)

@@ -32,7 +32,7 @@ def check_unquoted(text: str) -> None:
     """Raise ValueError if `text` is still enclosed in straight or typographic quotes."""
     if text and (text[0] in QUOTES or text[-1] in '"”'):
         raise ValueError(
-            f"the quotes of {text} are part of the value: leave them out (some tools, such as `docker "
+            f"the quotes in {text} are part of the value: remove them (some tools, such as `docker "
             "--env-file`, do not strip quotes)"
         )
 
