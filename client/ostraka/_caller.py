@@ -25,10 +25,12 @@ from ostraka.clock import Clock
 from ostraka.errors import (
     ClientClosed,
     DeadlineExceeded,
+    NoLeader,
     OstrakaError,
     OutcomeUnknown,
     Retryable,
     Status,
+    _NoLeaderTimeout,
     from_wire,
     to_wire,
 )
@@ -391,7 +393,8 @@ class Caller:
         if len(reasons) > 1 and error.detail.reason == REASON_UNSPECIFIED:
             tried.message = _no_node(reasons)
         tried.message += f"; tried {attempts} times in {timeout:.3g} s"
-        return from_wire(tried, write=False, origin=address)
+        failure = from_wire(tried, write=False, origin=address)
+        return _NoLeaderTimeout(failure.why, detail=failure.detail) if isinstance(failure, NoLeader) else failure
 
     def _pick(self, key: bytes | None, now: float) -> str:
         self._check_usable()

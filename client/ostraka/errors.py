@@ -121,6 +121,10 @@ class DeadlineExceeded(Retryable):
     remedy = "Nothing was changed; try again, with a longer timeout= if the cluster is slow or far away."
 
 
+class _NoLeaderTimeout(NoLeader, DeadlineExceeded):
+    """The deadline passed while the shard had no leader. Programs may catch either base class."""
+
+
 class ConnectionLost(Retryable):
     """No node could be reached, or the connection broke before the answer to a read."""
 

@@ -220,8 +220,9 @@ async def test_what_stood_in_the_way_is_what_is_raised(clock: VirtualClock) -> N
     cluster = FakeCluster()
     cluster.leader = None
     async with client_of(cluster, clock) as client:
-        with pytest.raises(errors.NoLeader, match=r"tried \d+ times in 1 s"):
+        with pytest.raises(errors.NoLeader, match=r"tried \d+ times in 1 s") as raised:
             await client.put("k", "v", timeout=1.0)
+        assert isinstance(raised.value, errors.DeadlineExceeded)  # Programs of earlier releases catch this.
         for node in cluster.nodes:
             node.die()
         with pytest.raises(errors.ConnectionLost):
