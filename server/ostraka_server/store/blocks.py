@@ -57,7 +57,7 @@ def cut(rows: Sequence[PastFields], page_bytes: int) -> Iterator[Sequence[PastFi
 def _filling_bytes(cell_bytes: int, page_bytes: int) -> int:
     """Return the largest size up to `cell_bytes` at which a table row leaves no overflow page partly empty.
 
-    SQLite keeps up to a quarter of a page in the B-tree and the rest in whole overflow pages
+    SQLite keeps up to 25 % of a page in the B-tree and the rest in whole overflow pages
     (sqlite.org/fileformat2.html, section 1.6)."""
     local_bytes, overflow_bytes = (page_bytes - 12) * 64 // 255 - 23, page_bytes - 4
     return min(cell_bytes, cell_bytes // overflow_bytes * overflow_bytes + local_bytes)

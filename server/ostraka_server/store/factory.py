@@ -12,7 +12,7 @@ from typing import NamedTuple, Protocol
 from ostraka_server.store.snapshot import FileImage, Image, MemoryImage
 
 PAGE_BYTES = 8192
-"""The page size of new store files. A row that is longer than a quarter of a page spills into overflow pages, which are
+"""The page size of new store files. A row that is longer than 25 % of a page spills into overflow pages, which are
 mostly empty if the row is not much longer. Existing files keep their page size, so no other code may assume one."""
 
 _WAL_BYTES = 64 << 20
