@@ -178,6 +178,15 @@ STORAGE: Line = (
         unit="s",
     ),
     Graph(
+        "Diverged replicas",
+        "The number of groups in which a node's replica has a different state from other replicas. It should be 0.",
+        {
+            "{{member}}": "sum by (member) "
+            '(max by (group, member) (ostraka_group_replica_diverged{job="$job", group=~"$group"}))'
+        },
+        unit="short",
+    ),
+    Graph(
         "Snapshots received",
         "By replicas that were away for long, or had lost their store.",
         {
