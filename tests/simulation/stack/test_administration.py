@@ -62,15 +62,15 @@ def _replica_on(cluster: Cluster, node: str) -> int:
 def test_a_split_is_not_mistaken_for_an_earlier_one_that_timed_out():
     async def scenario(cluster: Cluster) -> None:
         client, leader = cluster.client(), cluster.must_lead
-        await client.split("x")
-        await cluster.sleep(0.3)
-        await client.transfer_leader(1, leader.name)
+        await client.finish_upgrade()
         await cluster.sleep(2.0)
-        cluster.cut_off([leader], 0.5)  # Too short for an election.
-        with pytest.raises(OutcomeUnknown):
-            await cluster.client(leader.address).split("m", timeout=0.2)
-        await client.split("f")
-        await cluster.sleep(1.0)
-        assert [shard.start for shard in (await client.shards()).shards] == [b"", b"f", b"m", b"x"]
+        splitter, process = leader.up.node.splitter, leader.process
+        cluster.cut_off([leader], 0.6)  # Too short for an election.
+        first = await process.start(splitter.split(1, b"m", process.clock.now() + 0.3))
+        assert not first.error.detail.surely_not_done
+        second = await process.start(splitter.split(1, b"f", process.clock.now() + 5.0))
+        assert [birth.start for birth in leader.up.group.machine.domain.births] == [b"m"]
+        assert second != b"f"
+        assert second.error.detail.surely_not_done
 
     run(scenario)
