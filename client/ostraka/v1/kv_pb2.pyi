@@ -27,18 +27,19 @@ class _SortOrder:
 class _SortOrderEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SortOrder.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     ORDER_UNSPECIFIED: _SortOrder.ValueType  # 0
-    """ascending"""
+    """The same as ASCENDING."""
     ASCENDING: _SortOrder.ValueType  # 1
     DESCENDING: _SortOrder.ValueType  # 2
-    """the ascending order reversed"""
+    """The exact reverse of the ascending order."""
 
-class SortOrder(_SortOrder, metaclass=_SortOrderEnumTypeWrapper): ...
+class SortOrder(_SortOrder, metaclass=_SortOrderEnumTypeWrapper):
+    """The direction in which a range is sorted."""
 
 ORDER_UNSPECIFIED: SortOrder.ValueType  # 0
-"""ascending"""
+"""The same as ASCENDING."""
 ASCENDING: SortOrder.ValueType  # 1
 DESCENDING: SortOrder.ValueType  # 2
-"""the ascending order reversed"""
+"""The exact reverse of the ascending order."""
 Global___SortOrder: _TypeAlias = SortOrder  # noqa: Y015
 
 class _SortTarget:
@@ -54,7 +55,7 @@ class _SortTargetEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SortTarget
     BY_VALUE: _SortTarget.ValueType  # 4
 
 class SortTarget(_SortTarget, metaclass=_SortTargetEnumTypeWrapper):
-    """Keys that are equal in it follow one another by key."""
+    """The field by which a range is sorted. Ties are ordered by key."""
 
 BY_KEY: SortTarget.ValueType  # 0
 BY_VERSION: SortTarget.ValueType  # 1
@@ -75,14 +76,20 @@ class GetRequest(_message.Message):
     AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     strength: _common_pb2.Strength.ValueType
+    """The consistency level of the read. The default is LINEARIZABLE."""
     revision: _builtins.int
-    """as of this revision; 0: the present"""
+    """Reads the key as it was at this revision of its shard. 0 reads the current state."""
     max_staleness_ms: _builtins.int
-    """of a BOUNDED read"""
+    """For a BOUNDED read, the maximum acceptable age of the data."""
     min_revision: _builtins.int
-    """not before the shard has come to this revision: one's own writes, say"""
+    """The node responds only after it has applied this revision of the key's shard. Pass the revision of your last write
+    to read your own writes.
+    """
     at_unix_ms: _builtins.int
-    """as of the last revision made by then, by the leaders' clocks; 0: the present"""
+    """Reads the key at the last revision created by this time, in milliseconds since the Unix epoch. The time is that of
+    the leaders' clocks, with a precision of about one second. 0 reads the current state. It cannot be combined with
+    `revision`.
+    """
     def __init__(
         self,
         *,
@@ -110,15 +117,17 @@ class GetResponse(_message.Message):
     READ_REVISION_FIELD_NUMBER: _builtins.int
     STALENESS_MS_FIELD_NUMBER: _builtins.int
     read_revision: _builtins.int
-    """the revision that was read"""
+    """The revision at which the key was read."""
     staleness_ms: _builtins.int
-    """of a BOUNDED read: the answer is at most so old"""
+    """For a BOUNDED read, an upper bound on the age of the data."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader:
-        """header.revision is the shard's at the answer, also where an older one was read"""
+        """`header.revision` is the shard's revision when the node responded, even if an older revision was read."""
 
     @_builtins.property
-    def kv(self) -> _common_pb2.KeyValue: ...
+    def kv(self) -> _common_pb2.KeyValue:
+        """The key and its value. It is unset if the key does not exist."""
+
     def __init__(
         self,
         *,
@@ -137,9 +146,10 @@ Global___GetResponse: _TypeAlias = GetResponse  # noqa: Y015
 
 @_typing.final
 class GetsRequest(_message.Message):
-    """Many linearizable gets at the price of one. A RangeResponse answers them: the keys that exist, in the order in which they
-    were asked for. `more`: the response's size cut it short; only so many keys as `count` says were looked at, ask again for
-    the others.
+    """A batch of linearizable gets, which costs about as much as a single get. Send it as a Command on an Exchange stream.
+
+    The response is a RangeResponse with the keys that exist, in the order of the request. If its `more` is set, the
+    response reached the size limit and only the first `count` keys were read. Request the remaining keys again.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -148,14 +158,17 @@ class GetsRequest(_message.Message):
     ANY_SHARDS_FIELD_NUMBER: _builtins.int
     TAKES_COLUMNS_FIELD_NUMBER: _builtins.int
     any_shards: _builtins.bool
-    """Or of several. Their rows then come in any order, under the header of the first key's shard. Refused as INVALID
-    where one of the shards cannot answer at once: ask each by itself then.
+    """Allows keys from several shards. The results then come in any order, with the header of the first key's shard. If
+    one of the shards cannot respond immediately, the request fails with INVALID; send a separate request for each
+    shard in that case.
     """
     takes_columns: _builtins.bool
-    """The node may answer with `columns` in place of `kvs`, which costs both sides half as much."""
+    """Allows the node to return `columns` instead of `kvs`, which takes about half the CPU time on both sides. The client
+    must accept both forms.
+    """
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """of one shard"""
+        """The keys to read, 1 to 4096. They must be in one shard unless `any_shards` is set."""
 
     def __init__(
         self,
@@ -174,7 +187,7 @@ Global___GetsRequest: _TypeAlias = GetsRequest  # noqa: Y015
 
 @_typing.final
 class Columns(_message.Message):
-    """Keys that exist, field by field: all lists are as long, and in the same order. Leases are not told."""
+    """Existing keys in columnar form. All lists have the same length and order. Leases are not included."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -233,33 +246,46 @@ class RangeRequest(_message.Message):
     AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     WITHOUT_COUNT_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
+    """The first key of the range. It must not be empty; use one zero byte to start at the lowest key."""
     range_end: _builtins.bytes
-    """exclusive. Empty: the one key. One zero byte: every key from `key` on"""
+    """The exclusive end of the range. If it is empty, the range is the single key `key`. If it is one zero byte, the
+    range has every key from `key` on.
+    """
     strength: _common_pb2.Strength.ValueType
+    """The consistency level of the read. The default is LINEARIZABLE."""
     limit: _builtins.int
-    """at most so many keys; 0: no limit but the response's size"""
+    """The maximum number of keys to return. With 0, only the size of the response is limited."""
     keys_only: _builtins.bool
+    """Returns the keys with empty values."""
     count_only: _builtins.bool
+    """Returns only `count`, and no keys."""
     revision: _builtins.int
-    """as of this revision; 0: the present"""
+    """Reads the range as it was at this revision. 0 reads the current state. A revision belongs to one shard, so use
+    `position` for a range that spans shards.
+    """
     sort_order: Global___SortOrder.ValueType
     sort_target: Global___SortTarget.ValueType
     min_mod_revision: _builtins.int
-    """only keys last put at this revision or later; 0: no bound"""
+    """Returns only keys whose mod_revision is at least this. For this filter and the next three, 0 means no bound."""
     max_mod_revision: _builtins.int
+    """Returns only keys whose mod_revision is at most this."""
     min_create_revision: _builtins.int
+    """Returns only keys whose create_revision is at least this."""
     max_create_revision: _builtins.int
+    """Returns only keys whose create_revision is at most this."""
     max_staleness_ms: _builtins.int
-    """of a BOUNDED read"""
+    """For a BOUNDED read, the maximum acceptable age of the data."""
     min_revision: _builtins.int
-    """not before the shard has come to this revision"""
+    """The node responds only after it has applied this revision of the shard."""
     at_unix_ms: _builtins.int
-    """as of the last revision made by then, by the leaders' clocks; 0: the present"""
+    """Reads the range as it was at this time. See GetRequest.at_unix_ms."""
     without_count: _builtins.bool
-    """leave `count` 0: it costs a walk over all of the range"""
+    """Leaves `count` at 0. Set it if you do not need the count, because counting scans the whole range."""
     @_builtins.property
     def position(self) -> _common_pb2.Position:
-        """as of it, not in a transaction; `revision` is of one shard only"""
+        """Reads each shard at its revision in this position, which an earlier response returned. It is not allowed in a
+        transaction.
+        """
 
     def __init__(
         self,
@@ -304,24 +330,28 @@ class RangeResponse(_message.Message):
     POSITION_FIELD_NUMBER: _builtins.int
     COLUMNS_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
-    """the limit or the response's size cut the result: go on after the last key"""
+    """True if `limit` or the size limit truncated the result. In ascending key order, request the next page with `key`
+    set to the last key followed by a zero byte.
+    """
     count: _builtins.int
-    """keys in the range, whatever limit and filters"""
+    """The number of keys in the whole range, regardless of `limit` and the revision filters."""
     read_revision: _builtins.int
-    """the revision that was read: ask for it to go on with the same state"""
+    """The revision at which the range was read. Pass it as `revision` to read further pages from the same snapshot."""
     staleness_ms: _builtins.int
-    """of a BOUNDED read: the answer is at most so old"""
+    """For a BOUNDED read, an upper bound on the age of the data."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
     def kvs(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.KeyValue]: ...
     @_builtins.property
     def position(self) -> _common_pb2.Position:
-        """where keys of several shards were read: ask for it, and not for the revision, to go on"""
+        """Set if the range spans shards. To read further pages at the same revisions, pass it as `position` instead of
+        passing `read_revision`.
+        """
 
     @_builtins.property
     def columns(self) -> Global___Columns:
-        """further keys, for a GetsRequest that takes them so"""
+        """Keys in addition to those in `kvs`. It is used only for a GetsRequest with `takes_columns`."""
 
     def __init__(
         self,
@@ -351,9 +381,10 @@ class PutRequest(_message.Message):
     VALUE_FIELD_NUMBER: _builtins.int
     PREV_KV_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
+    """The key must not be empty."""
     value: _builtins.bytes
     prev_kv: _builtins.bool
-    """answer with what was there before"""
+    """Returns the previous key and value in the response."""
     def __init__(
         self,
         *,
@@ -376,9 +407,13 @@ class PutResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     PREV_KV_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def header(self) -> _common_pb2.ResponseHeader: ...
+    def header(self) -> _common_pb2.ResponseHeader:
+        """`header.revision` is the revision that the put created."""
+
     @_builtins.property
-    def prev_kv(self) -> _common_pb2.KeyValue: ...
+    def prev_kv(self) -> _common_pb2.KeyValue:
+        """The key before the put. It is set if the request had `prev_kv` and the key existed."""
+
     def __init__(
         self,
         *,
@@ -395,8 +430,10 @@ Global___PutResponse: _TypeAlias = PutResponse  # noqa: Y015
 
 @_typing.final
 class PutsRequest(_message.Message):
-    """Many puts at the price of one. The same as a PutRequest for each key, one after the other: each raises the revision by one.
-    All of them are done, or none. One PutResponse answers them; its revision is that of the last.
+    """A batch of puts, which costs about as much as a single put. Send it as a Command on an Exchange stream.
+
+    It has the effect of one PutRequest for each key, in order, and each put increments the revision. Either all puts are
+    applied or none is. The response is one PutResponse with the revision of the last put.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -405,11 +442,11 @@ class PutsRequest(_message.Message):
     VALUES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """of one shard; one that comes twice is put twice"""
+        """The keys to set, 1 to 4096, all in one shard. A key that occurs twice is put twice."""
 
     @_builtins.property
     def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """as many"""
+        """One value for each key."""
 
     def __init__(
         self,
@@ -427,7 +464,9 @@ Global___PutsRequest: _TypeAlias = PutsRequest  # noqa: Y015
 
 @_typing.final
 class LeasedPutRequest(_message.Message):
-    """A put whose key is attached to a lease, and deleted when that ends. Any other put of the key detaches it."""
+    """A put that attaches the key to a lease. The key is deleted when the lease ends. A later put of the key without this
+    lease detaches it.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -435,9 +474,9 @@ class LeasedPutRequest(_message.Message):
     LEASE_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
     lease: _builtins.int
-    """of the key's shard"""
+    """The id of a lease in the key's shard. It may be 0 only in Lease.Put with `ttl_ms`; the server then chooses an id."""
     ttl_ms: _builtins.int
-    """not 0: grant the lease where there is none"""
+    """If this is not 0 and the lease does not exist, the lease is granted with this TTL. It must be 0 in a transaction."""
     @_builtins.property
     def put(self) -> Global___PutRequest: ...
     def __init__(
@@ -464,8 +503,9 @@ class DeleteRequest(_message.Message):
     PREV_KV_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     range_end: _builtins.bytes
-    """as in RangeRequest"""
+    """The exclusive end of the range to delete, as in RangeRequest. If it is empty, only `key` is deleted."""
     prev_kv: _builtins.bool
+    """Returns the deleted keys and values in the response."""
     def __init__(
         self,
         *,
@@ -489,10 +529,13 @@ class DeleteResponse(_message.Message):
     DELETED_FIELD_NUMBER: _builtins.int
     PREV_KVS_FIELD_NUMBER: _builtins.int
     deleted: _builtins.int
+    """The number of keys that were deleted."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
-    def prev_kvs(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.KeyValue]: ...
+    def prev_kvs(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.KeyValue]:
+        """The deleted keys and values, if the request had `prev_kv`."""
+
     def __init__(
         self,
         *,
@@ -510,7 +553,7 @@ Global___DeleteResponse: _TypeAlias = DeleteResponse  # noqa: Y015
 
 @_typing.final
 class TxnRequest(_message.Message):
-    """A write, or a read where none of its operations, of either list, writes."""
+    """An atomic if/then/else. If neither branch contains a write, the transaction is executed as a linearizable read."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -519,12 +562,16 @@ class TxnRequest(_message.Message):
     OTHERWISE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def compares(self) -> _containers.RepeatedCompositeFieldContainer[Global___Compare]:
-        """all of them must hold for `then`; none: it does"""
+        """The conditions. An empty list counts as true."""
 
     @_builtins.property
-    def then(self) -> _containers.RepeatedCompositeFieldContainer[Global___Operation]: ...
+    def then(self) -> _containers.RepeatedCompositeFieldContainer[Global___Operation]:
+        """The operations to execute if all compares are true."""
+
     @_builtins.property
-    def otherwise(self) -> _containers.RepeatedCompositeFieldContainer[Global___Operation]: ...
+    def otherwise(self) -> _containers.RepeatedCompositeFieldContainer[Global___Operation]:
+        """The operations to execute if any compare is false."""
+
     def __init__(
         self,
         *,
@@ -542,6 +589,11 @@ Global___TxnRequest: _TypeAlias = TxnRequest  # noqa: Y015
 
 @_typing.final
 class Compare(_message.Message):
+    """A condition of a transaction, of the form "current state `operator` target".
+
+    A key that does not exist has version, revisions and lease 0, and every comparison of its value is false.
+    """
+
     DESCRIPTOR: _descriptor.Descriptor
 
     class _Operator:
@@ -573,18 +625,23 @@ class Compare(_message.Message):
     UNCHANGED_SINCE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     range_end: _builtins.bytes
-    """as in RangeRequest: must then hold for every key there"""
+    """The exclusive end of a range, as in RangeRequest. The condition must then be true for every key in the range. A
+    range without keys is treated as one key that does not exist.
+    """
     operator: Global___Compare.Operator.ValueType
-    """what is there, compared with the target: GREATER holds if it is greater"""
+    """For example, GREATER is true if the stored field is greater than the target."""
     value: _builtins.bytes
     version: _builtins.int
     create_revision: _builtins.int
     mod_revision: _builtins.int
     lease: _builtins.int
+    """Compares the id of the lease that the key is attached to, or 0 if it has none."""
     held: _builtins.int
-    """`key` is the name of a lock, compared is the token with which it is held; 0: nobody holds it"""
+    """Treats `key` as the name of a lock and compares the holder's fencing token, or 0 if the lock is free."""
     unchanged_since: _builtins.int
-    """with EQUAL: the keys are as they were at this revision, none more and none fewer"""
+    """True if no key in the range was created, modified or deleted after this revision, apart from keys that were both
+    created and deleted since. It is false if the revision cannot be read. The operator must be EQUAL.
+    """
     def __init__(
         self,
         *,
@@ -611,8 +668,11 @@ Global___Compare: _TypeAlias = Compare  # noqa: Y015
 
 @_typing.final
 class Operation(_message.Message):
-    """Reads see the writes before them; compares, those of nested transactions too, look at what was there before them all. No
-    list writes a key twice, its nested transactions included; a key that both alternatives of one write is not written twice.
+    """One step of a transaction.
+
+    Reads see the earlier writes of the transaction. Compares, including those of nested transactions, see the state
+    before the transaction. A branch, including its nested transactions, must not put a key twice or both put and delete
+    it. The two branches of one transaction may write the same key.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -625,7 +685,7 @@ class Operation(_message.Message):
     LEASED_PUT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def get(self) -> Global___GetRequest:
-        """strength, min_revision and at_unix_ms belong to requests of their own"""
+        """A read in a transaction must not set `strength`, `max_staleness_ms`, `min_revision` or `at_unix_ms`."""
 
     @_builtins.property
     def range(self) -> Global___RangeRequest: ...
@@ -634,10 +694,12 @@ class Operation(_message.Message):
     @_builtins.property
     def delete(self) -> Global___DeleteRequest: ...
     @_builtins.property
-    def txn(self) -> Global___TxnRequest: ...
+    def txn(self) -> Global___TxnRequest:
+        """A nested transaction."""
+
     @_builtins.property
     def leased_put(self) -> Global___LeasedPutRequest:
-        """answered by `put`"""
+        """Its response is OperationResponse.put."""
 
     def __init__(
         self,
@@ -667,11 +729,13 @@ class TxnResponse(_message.Message):
     SUCCEEDED_FIELD_NUMBER: _builtins.int
     RESPONSES_FIELD_NUMBER: _builtins.int
     succeeded: _builtins.bool
-    """all compares held: `then` was done, else `otherwise`"""
+    """True if all compares were true and `then` was executed. False if `otherwise` was executed."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
-    def responses(self) -> _containers.RepeatedCompositeFieldContainer[Global___OperationResponse]: ...
+    def responses(self) -> _containers.RepeatedCompositeFieldContainer[Global___OperationResponse]:
+        """One response for each operation of the executed branch, in order."""
+
     def __init__(
         self,
         *,
@@ -732,9 +796,9 @@ class CompactRequest(_message.Message):
     SHARD_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
-    """0: the only one, where there is but one"""
+    """The shard to compact. It may be 0 if the cluster has only one shard."""
     revision: _builtins.int
-    """can still be read afterwards"""
+    """The oldest revision to keep. It remains readable."""
     def __init__(
         self,
         *,

@@ -26,7 +26,10 @@ if _version_not_supported:
 
 
 class KVStub(object):
-    """Keys, values and their revisions. An empty shard is at revision 1; every applied write raises it by one.
+    """Reads and writes keys.
+
+    Each shard has a revision counter. An empty shard is at revision 1, and every write that changes something increments
+    it. Revisions of different shards cannot be compared. Any node accepts any request and forwards it if necessary.
     """
 
     def __init__(self, channel):
@@ -68,46 +71,51 @@ class KVStub(object):
 
 
 class KVServicer(object):
-    """Keys, values and their revisions. An empty shard is at revision 1; every applied write raises it by one.
+    """Reads and writes keys.
+
+    Each shard has a revision counter. An empty shard is at revision 1, and every write that changes something increments
+    it. Revisions of different shards cannot be compared. Any node accepts any request and forwards it if necessary.
     """
 
     def Get(self, request, context):
-        """One key. A key that is absent is OK without kv.
+        """Returns one key. If the key does not exist, the call succeeds and `kv` is unset.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Range(self, request, context):
-        """The keys of [key, range_end) in ascending order.
+        """Returns the keys in [key, range_end), by default in ascending order. The range may span shards.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Put(self, request, context):
-        """Sets a key. Raises the shard's revision by one, also when the value stays the same.
+        """Sets a key. It increments the shard's revision even if the value does not change.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Delete(self, request, context):
-        """Deletes one key or the keys of [key, range_end). Raises the revision by one unless there was nothing to delete.
+        """Deletes one key, or atomically deletes the keys in [key, range_end). It increments the revision unless there was
+        nothing to delete.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Txn(self, request, context):
-        """Compares, then does one list of operations or the other: all at once, under one revision.
+        """Evaluates the compares, then executes either `then` or `otherwise`. The transaction is atomic and may span shards.
+        All of its writes in one shard get the same revision.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Compact(self, request, context):
-        """Gives up the history before a revision: older ones can no longer be read.
+        """Discards a shard's history before a revision. Reads at older revisions then fail with COMPACTED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -155,7 +163,10 @@ def add_KVServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class KV(object):
-    """Keys, values and their revisions. An empty shard is at revision 1; every applied write raises it by one.
+    """Reads and writes keys.
+
+    Each shard has a revision counter. An empty shard is at revision 1, and every write that changes something increments
+    it. Revisions of different shards cannot be compared. Any node accepts any request and forwards it if necessary.
     """
 
     @staticmethod

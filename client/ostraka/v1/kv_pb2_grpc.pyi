@@ -27,45 +27,65 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class KVStub:
-    """Keys, values and their revisions. An empty shard is at revision 1; every applied write raises it by one."""
+    """Reads and writes keys.
+
+    Each shard has a revision counter. An empty shard is at revision 1, and every write that changes something increments
+    it. Revisions of different shards cannot be compared. Any node accepts any request and forwards it if necessary.
+    """
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> KVAsyncStub: ...
     Get: _grpc.UnaryUnaryMultiCallable[_kv_pb2.GetRequest, _kv_pb2.GetResponse]
-    """One key. A key that is absent is OK without kv."""
+    """Returns one key. If the key does not exist, the call succeeds and `kv` is unset."""
     Range: _grpc.UnaryUnaryMultiCallable[_kv_pb2.RangeRequest, _kv_pb2.RangeResponse]
-    """The keys of [key, range_end) in ascending order."""
+    """Returns the keys in [key, range_end), by default in ascending order. The range may span shards."""
     Put: _grpc.UnaryUnaryMultiCallable[_kv_pb2.PutRequest, _kv_pb2.PutResponse]
-    """Sets a key. Raises the shard's revision by one, also when the value stays the same."""
+    """Sets a key. It increments the shard's revision even if the value does not change."""
     Delete: _grpc.UnaryUnaryMultiCallable[_kv_pb2.DeleteRequest, _kv_pb2.DeleteResponse]
-    """Deletes one key or the keys of [key, range_end). Raises the revision by one unless there was nothing to delete."""
+    """Deletes one key, or atomically deletes the keys in [key, range_end). It increments the revision unless there was
+    nothing to delete.
+    """
     Txn: _grpc.UnaryUnaryMultiCallable[_kv_pb2.TxnRequest, _kv_pb2.TxnResponse]
-    """Compares, then does one list of operations or the other: all at once, under one revision."""
+    """Evaluates the compares, then executes either `then` or `otherwise`. The transaction is atomic and may span shards.
+    All of its writes in one shard get the same revision.
+    """
     Compact: _grpc.UnaryUnaryMultiCallable[_kv_pb2.CompactRequest, _kv_pb2.CompactResponse]
-    """Gives up the history before a revision: older ones can no longer be read."""
+    """Discards a shard's history before a revision. Reads at older revisions then fail with COMPACTED."""
 
 @_typing.type_check_only
 class KVAsyncStub(KVStub):
-    """Keys, values and their revisions. An empty shard is at revision 1; every applied write raises it by one."""
+    """Reads and writes keys.
+
+    Each shard has a revision counter. An empty shard is at revision 1, and every write that changes something increments
+    it. Revisions of different shards cannot be compared. Any node accepts any request and forwards it if necessary.
+    """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Get: _aio.UnaryUnaryMultiCallable[_kv_pb2.GetRequest, _kv_pb2.GetResponse]  # type: ignore[assignment]
-    """One key. A key that is absent is OK without kv."""
+    """Returns one key. If the key does not exist, the call succeeds and `kv` is unset."""
     Range: _aio.UnaryUnaryMultiCallable[_kv_pb2.RangeRequest, _kv_pb2.RangeResponse]  # type: ignore[assignment]
-    """The keys of [key, range_end) in ascending order."""
+    """Returns the keys in [key, range_end), by default in ascending order. The range may span shards."""
     Put: _aio.UnaryUnaryMultiCallable[_kv_pb2.PutRequest, _kv_pb2.PutResponse]  # type: ignore[assignment]
-    """Sets a key. Raises the shard's revision by one, also when the value stays the same."""
+    """Sets a key. It increments the shard's revision even if the value does not change."""
     Delete: _aio.UnaryUnaryMultiCallable[_kv_pb2.DeleteRequest, _kv_pb2.DeleteResponse]  # type: ignore[assignment]
-    """Deletes one key or the keys of [key, range_end). Raises the revision by one unless there was nothing to delete."""
+    """Deletes one key, or atomically deletes the keys in [key, range_end). It increments the revision unless there was
+    nothing to delete.
+    """
     Txn: _aio.UnaryUnaryMultiCallable[_kv_pb2.TxnRequest, _kv_pb2.TxnResponse]  # type: ignore[assignment]
-    """Compares, then does one list of operations or the other: all at once, under one revision."""
+    """Evaluates the compares, then executes either `then` or `otherwise`. The transaction is atomic and may span shards.
+    All of its writes in one shard get the same revision.
+    """
     Compact: _aio.UnaryUnaryMultiCallable[_kv_pb2.CompactRequest, _kv_pb2.CompactResponse]  # type: ignore[assignment]
-    """Gives up the history before a revision: older ones can no longer be read."""
+    """Discards a shard's history before a revision. Reads at older revisions then fail with COMPACTED."""
 
 class KVServicer(metaclass=_abc_1.ABCMeta):
-    """Keys, values and their revisions. An empty shard is at revision 1; every applied write raises it by one."""
+    """Reads and writes keys.
+
+    Each shard has a revision counter. An empty shard is at revision 1, and every write that changes something increments
+    it. Revisions of different shards cannot be compared. Any node accepts any request and forwards it if necessary.
+    """
 
     @_abc_1.abstractmethod
     def Get(
@@ -73,7 +93,7 @@ class KVServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.GetRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.GetResponse, _abc.Awaitable[_kv_pb2.GetResponse]]:
-        """One key. A key that is absent is OK without kv."""
+        """Returns one key. If the key does not exist, the call succeeds and `kv` is unset."""
 
     @_abc_1.abstractmethod
     def Range(
@@ -81,7 +101,7 @@ class KVServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.RangeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.RangeResponse, _abc.Awaitable[_kv_pb2.RangeResponse]]:
-        """The keys of [key, range_end) in ascending order."""
+        """Returns the keys in [key, range_end), by default in ascending order. The range may span shards."""
 
     @_abc_1.abstractmethod
     def Put(
@@ -89,7 +109,7 @@ class KVServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.PutRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.PutResponse, _abc.Awaitable[_kv_pb2.PutResponse]]:
-        """Sets a key. Raises the shard's revision by one, also when the value stays the same."""
+        """Sets a key. It increments the shard's revision even if the value does not change."""
 
     @_abc_1.abstractmethod
     def Delete(
@@ -97,7 +117,9 @@ class KVServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.DeleteRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.DeleteResponse, _abc.Awaitable[_kv_pb2.DeleteResponse]]:
-        """Deletes one key or the keys of [key, range_end). Raises the revision by one unless there was nothing to delete."""
+        """Deletes one key, or atomically deletes the keys in [key, range_end). It increments the revision unless there was
+        nothing to delete.
+        """
 
     @_abc_1.abstractmethod
     def Txn(
@@ -105,7 +127,9 @@ class KVServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.TxnRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.TxnResponse, _abc.Awaitable[_kv_pb2.TxnResponse]]:
-        """Compares, then does one list of operations or the other: all at once, under one revision."""
+        """Evaluates the compares, then executes either `then` or `otherwise`. The transaction is atomic and may span shards.
+        All of its writes in one shard get the same revision.
+        """
 
     @_abc_1.abstractmethod
     def Compact(
@@ -113,6 +137,6 @@ class KVServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.CompactRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.CompactResponse, _abc.Awaitable[_kv_pb2.CompactResponse]]:
-        """Gives up the history before a revision: older ones can no longer be read."""
+        """Discards a shard's history before a revision. Reads at older revisions then fail with COMPACTED."""
 
 def add_KVServicer_to_server(servicer: KVServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

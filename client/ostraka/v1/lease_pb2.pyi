@@ -27,11 +27,13 @@ class GrantRequest(_message.Message):
     LEASE_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
-    """any key of the shard that is to keep the lease; may be empty where there is one shard"""
+    """Any key of the shard that is to store the lease. It may be empty if the cluster has only one shard."""
     lease: _builtins.int
-    """chosen by the caller, not 0; Grant draws one for 0"""
+    """The id of the lease, chosen by the caller. If it is 0, Lease.Grant chooses a random id. In a Command it must not be
+    0.
+    """
     ttl_ms: _builtins.int
-    """100 ms to 366 days"""
+    """The time to live, from 100 ms to 366 days."""
     def __init__(
         self,
         *,
@@ -55,7 +57,9 @@ class GrantResponse(_message.Message):
     REMAINING_MS_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
     remaining_ms: _builtins.int
+    """The time until the lease expires unless it is renewed."""
     lease: _builtins.int
+    """The id of the lease."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     def __init__(
@@ -83,18 +87,18 @@ class RenewRequest(_message.Message):
     ADD_FIELD_NUMBER: _builtins.int
     SHARDS_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
-    """as in GrantRequest"""
+    """Selects the shard, as in GrantRequest."""
     ttl_ms: _builtins.int
-    """a new time to live from now on; 0: as it was"""
+    """A new TTL for this and later renewals. 0 keeps the current TTL."""
     add: _builtins.bool
-    """add `ttl_ms` to what is left, once, instead"""
+    """Adds `ttl_ms` to the remaining time once, and leaves the TTL unchanged."""
     @_builtins.property
     def leases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """at most 4096"""
+        """The ids of the leases to renew, 1 to 4096."""
 
     @_builtins.property
     def shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """shards that have keys of these leases, too, from now on: other answers will name them"""
+        """Records that these shards also have keys of the leases. Later responses list them."""
 
     def __init__(
         self,
@@ -124,11 +128,11 @@ class RenewResponse(_message.Message):
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
     def remaining_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """of each lease, in the order asked for; 0: there is no such lease"""
+        """The remaining time of each lease, in the order of the request. 0 means that the lease does not exist."""
 
     @_builtins.property
     def shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """that have keys or locks of these leases, too: renew them there as well"""
+        """Other shards that have keys or locks of these leases. Renew the leases in those shards as well."""
 
     def __init__(
         self,
@@ -152,7 +156,7 @@ class RevokeRequest(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
-    """as in GrantRequest"""
+    """Selects the shard, as in GrantRequest."""
     lease: _builtins.int
     def __init__(
         self,
@@ -177,14 +181,14 @@ class RevokeResponse(_message.Message):
     DELETED_FIELD_NUMBER: _builtins.int
     SHARDS_FIELD_NUMBER: _builtins.int
     revoked: _builtins.bool
-    """false: there was no such lease"""
+    """False if the lease did not exist."""
     deleted: _builtins.int
-    """keys"""
+    """The number of keys that were deleted."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
     def shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """as in RenewResponse: revoke it there as well"""
+        """Other shards that have keys or locks of the lease. Revoke the lease in those shards as well."""
 
     def __init__(
         self,
@@ -213,15 +217,15 @@ class LeasesRequest(_message.Message):
     START_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
-    """any key of the shard that is asked; empty: all shards"""
+    """Any key of the shard to query. If it is empty, all shards are queried."""
     lease: _builtins.int
-    """this one alone; 0: all, by their ids"""
+    """Returns only the lease with this id. 0 returns all leases, ordered by id."""
     after: _builtins.int
-    """go on after this id"""
+    """Returns only leases with a higher id. Pass the last id of a page to get the next page."""
     limit: _builtins.int
-    """at most 1000, which 0 stands for"""
+    """The maximum number of leases to return. The default and the maximum are 1000."""
     start: _builtins.bytes
-    """of the shard that must have all keys of [start, end): what nodes ask one another"""
+    """Internal to the cluster. Selects the shard that holds all keys in [start, end)."""
     end: _builtins.bytes
     def __init__(
         self,
@@ -249,6 +253,7 @@ class LeasesResponse(_message.Message):
     LEASES_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
+    """True if there are more leases after this page."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -281,12 +286,14 @@ class LeaseInfo(_message.Message):
     lease: _builtins.int
     ttl_ms: _builtins.int
     remaining_ms: _builtins.int
+    """The time until the lease expires unless it is renewed."""
     key_count: _builtins.int
+    """The total number of attached keys."""
     lock: _builtins.bytes
-    """the lock that is held by it"""
+    """The name of the lock that is held with this lease, or empty if there is none."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """the first 1000 of those attached"""
+        """The first 1000 attached keys."""
 
     def __init__(
         self,

@@ -27,8 +27,11 @@ if _version_not_supported:
 
 
 class LeaseStub(object):
-    """Leases: what is attached to one goes when it ends. It ends when it is revoked, or was not renewed for its time to live.
-    Late, never early: time stands still while the shard has no leader.
+    """Manages leases. A lease ends when it is revoked or when its time to live (TTL) passes without a renewal. Its keys are
+    then deleted, and its lock is released.
+
+    A lease may expire late but never early, because its clock stops while the shard has no leader. A lease is stored in
+    a shard, which each request selects with `key`.
     """
 
     def __init__(self, channel):
@@ -75,52 +78,58 @@ class LeaseStub(object):
 
 
 class LeaseServicer(object):
-    """Leases: what is attached to one goes when it ends. It ends when it is revoked, or was not renewed for its time to live.
-    Late, never early: time stands still while the shard has no leader.
+    """Manages leases. A lease ends when it is revoked or when its time to live (TTL) passes without a renewal. Its keys are
+    then deleted, and its lock is released.
+
+    A lease may expire late but never early, because its clock stops while the shard has no leader. A lease is stored in
+    a shard, which each request selects with `key`.
     """
 
     def Grant(self, request, context):
-        """Grants a lease. A repeat with the same id is safe: it renews.
+        """Creates a lease. The call is safe to retry with the same id, because granting an existing lease renews it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Renew(self, request, context):
-        """Gives leases their whole time to live again.
+        """Resets leases to their full TTL.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def KeepAlive(self, request_iterator, context):
-        """The same again and again, for many leases on one stream. Ends when the client half-closes; the leases stay.
+        """Renews leases repeatedly on one stream, with one response for each request. The stream ends when the client
+        half-closes it, which does not revoke the leases.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Revoke(self, request, context):
-        """Ends a lease now, and deletes its keys.
+        """Ends a lease immediately and deletes its keys.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Describe(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns the lease with the id `lease`. The list in the response is empty if the lease does not exist.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def List(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns a page of leases, ordered by id.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Put(self, request, context):
-        """Sets a key that goes with a lease.
+        """Sets a key and attaches it to a lease.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -173,8 +182,11 @@ def add_LeaseServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Lease(object):
-    """Leases: what is attached to one goes when it ends. It ends when it is revoked, or was not renewed for its time to live.
-    Late, never early: time stands still while the shard has no leader.
+    """Manages leases. A lease ends when it is revoked or when its time to live (TTL) passes without a renewal. Its keys are
+    then deleted, and its lock is released.
+
+    A lease may expire late but never early, because its clock stops while the shard has no leader. A lease is stored in
+    a shard, which each request selects with `key`.
     """
 
     @staticmethod

@@ -28,8 +28,11 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class LeaseStub:
-    """Leases: what is attached to one goes when it ends. It ends when it is revoked, or was not renewed for its time to live.
-    Late, never early: time stands still while the shard has no leader.
+    """Manages leases. A lease ends when it is revoked or when its time to live (TTL) passes without a renewal. Its keys are
+    then deleted, and its lock is released.
+
+    A lease may expire late but never early, because its clock stops while the shard has no leader. A lease is stored in
+    a shard, which each request selects with `key`.
     """
 
     @_typing.overload
@@ -37,41 +40,55 @@ class LeaseStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> LeaseAsyncStub: ...
     Grant: _grpc.UnaryUnaryMultiCallable[_lease_pb2.GrantRequest, _lease_pb2.GrantResponse]
-    """Grants a lease. A repeat with the same id is safe: it renews."""
+    """Creates a lease. The call is safe to retry with the same id, because granting an existing lease renews it."""
     Renew: _grpc.UnaryUnaryMultiCallable[_lease_pb2.RenewRequest, _lease_pb2.RenewResponse]
-    """Gives leases their whole time to live again."""
+    """Resets leases to their full TTL."""
     KeepAlive: _grpc.StreamStreamMultiCallable[_lease_pb2.RenewRequest, _lease_pb2.RenewResponse]
-    """The same again and again, for many leases on one stream. Ends when the client half-closes; the leases stay."""
+    """Renews leases repeatedly on one stream, with one response for each request. The stream ends when the client
+    half-closes it, which does not revoke the leases.
+    """
     Revoke: _grpc.UnaryUnaryMultiCallable[_lease_pb2.RevokeRequest, _lease_pb2.RevokeResponse]
-    """Ends a lease now, and deletes its keys."""
+    """Ends a lease immediately and deletes its keys."""
     Describe: _grpc.UnaryUnaryMultiCallable[_lease_pb2.LeasesRequest, _lease_pb2.LeasesResponse]
+    """Returns the lease with the id `lease`. The list in the response is empty if the lease does not exist."""
     List: _grpc.UnaryUnaryMultiCallable[_lease_pb2.LeasesRequest, _lease_pb2.LeasesResponse]
+    """Returns a page of leases, ordered by id."""
     Put: _grpc.UnaryUnaryMultiCallable[_kv_pb2.LeasedPutRequest, _kv_pb2.PutResponse]
-    """Sets a key that goes with a lease."""
+    """Sets a key and attaches it to a lease."""
 
 @_typing.type_check_only
 class LeaseAsyncStub(LeaseStub):
-    """Leases: what is attached to one goes when it ends. It ends when it is revoked, or was not renewed for its time to live.
-    Late, never early: time stands still while the shard has no leader.
+    """Manages leases. A lease ends when it is revoked or when its time to live (TTL) passes without a renewal. Its keys are
+    then deleted, and its lock is released.
+
+    A lease may expire late but never early, because its clock stops while the shard has no leader. A lease is stored in
+    a shard, which each request selects with `key`.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Grant: _aio.UnaryUnaryMultiCallable[_lease_pb2.GrantRequest, _lease_pb2.GrantResponse]  # type: ignore[assignment]
-    """Grants a lease. A repeat with the same id is safe: it renews."""
+    """Creates a lease. The call is safe to retry with the same id, because granting an existing lease renews it."""
     Renew: _aio.UnaryUnaryMultiCallable[_lease_pb2.RenewRequest, _lease_pb2.RenewResponse]  # type: ignore[assignment]
-    """Gives leases their whole time to live again."""
+    """Resets leases to their full TTL."""
     KeepAlive: _aio.StreamStreamMultiCallable[_lease_pb2.RenewRequest, _lease_pb2.RenewResponse]  # type: ignore[assignment]
-    """The same again and again, for many leases on one stream. Ends when the client half-closes; the leases stay."""
+    """Renews leases repeatedly on one stream, with one response for each request. The stream ends when the client
+    half-closes it, which does not revoke the leases.
+    """
     Revoke: _aio.UnaryUnaryMultiCallable[_lease_pb2.RevokeRequest, _lease_pb2.RevokeResponse]  # type: ignore[assignment]
-    """Ends a lease now, and deletes its keys."""
+    """Ends a lease immediately and deletes its keys."""
     Describe: _aio.UnaryUnaryMultiCallable[_lease_pb2.LeasesRequest, _lease_pb2.LeasesResponse]  # type: ignore[assignment]
+    """Returns the lease with the id `lease`. The list in the response is empty if the lease does not exist."""
     List: _aio.UnaryUnaryMultiCallable[_lease_pb2.LeasesRequest, _lease_pb2.LeasesResponse]  # type: ignore[assignment]
+    """Returns a page of leases, ordered by id."""
     Put: _aio.UnaryUnaryMultiCallable[_kv_pb2.LeasedPutRequest, _kv_pb2.PutResponse]  # type: ignore[assignment]
-    """Sets a key that goes with a lease."""
+    """Sets a key and attaches it to a lease."""
 
 class LeaseServicer(metaclass=_abc_1.ABCMeta):
-    """Leases: what is attached to one goes when it ends. It ends when it is revoked, or was not renewed for its time to live.
-    Late, never early: time stands still while the shard has no leader.
+    """Manages leases. A lease ends when it is revoked or when its time to live (TTL) passes without a renewal. Its keys are
+    then deleted, and its lock is released.
+
+    A lease may expire late but never early, because its clock stops while the shard has no leader. A lease is stored in
+    a shard, which each request selects with `key`.
     """
 
     @_abc_1.abstractmethod
@@ -80,7 +97,7 @@ class LeaseServicer(metaclass=_abc_1.ABCMeta):
         request: _lease_pb2.GrantRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_lease_pb2.GrantResponse, _abc.Awaitable[_lease_pb2.GrantResponse]]:
-        """Grants a lease. A repeat with the same id is safe: it renews."""
+        """Creates a lease. The call is safe to retry with the same id, because granting an existing lease renews it."""
 
     @_abc_1.abstractmethod
     def Renew(
@@ -88,7 +105,7 @@ class LeaseServicer(metaclass=_abc_1.ABCMeta):
         request: _lease_pb2.RenewRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_lease_pb2.RenewResponse, _abc.Awaitable[_lease_pb2.RenewResponse]]:
-        """Gives leases their whole time to live again."""
+        """Resets leases to their full TTL."""
 
     @_abc_1.abstractmethod
     def KeepAlive(
@@ -96,7 +113,9 @@ class LeaseServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_lease_pb2.RenewRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_lease_pb2.RenewResponse], _abc.AsyncIterator[_lease_pb2.RenewResponse]]:
-        """The same again and again, for many leases on one stream. Ends when the client half-closes; the leases stay."""
+        """Renews leases repeatedly on one stream, with one response for each request. The stream ends when the client
+        half-closes it, which does not revoke the leases.
+        """
 
     @_abc_1.abstractmethod
     def Revoke(
@@ -104,21 +123,23 @@ class LeaseServicer(metaclass=_abc_1.ABCMeta):
         request: _lease_pb2.RevokeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_lease_pb2.RevokeResponse, _abc.Awaitable[_lease_pb2.RevokeResponse]]:
-        """Ends a lease now, and deletes its keys."""
+        """Ends a lease immediately and deletes its keys."""
 
     @_abc_1.abstractmethod
     def Describe(
         self,
         request: _lease_pb2.LeasesRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_lease_pb2.LeasesResponse, _abc.Awaitable[_lease_pb2.LeasesResponse]]: ...
+    ) -> _typing.Union[_lease_pb2.LeasesResponse, _abc.Awaitable[_lease_pb2.LeasesResponse]]:
+        """Returns the lease with the id `lease`. The list in the response is empty if the lease does not exist."""
 
     @_abc_1.abstractmethod
     def List(
         self,
         request: _lease_pb2.LeasesRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_lease_pb2.LeasesResponse, _abc.Awaitable[_lease_pb2.LeasesResponse]]: ...
+    ) -> _typing.Union[_lease_pb2.LeasesResponse, _abc.Awaitable[_lease_pb2.LeasesResponse]]:
+        """Returns a page of leases, ordered by id."""
 
     @_abc_1.abstractmethod
     def Put(
@@ -126,6 +147,6 @@ class LeaseServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.LeasedPutRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.PutResponse, _abc.Awaitable[_kv_pb2.PutResponse]]:
-        """Sets a key that goes with a lease."""
+        """Sets a key and attaches it to a lease."""
 
 def add_LeaseServicer_to_server(servicer: LeaseServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -21,8 +21,10 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class LoadReport(_message.Message):
-    """How busy a node is. Byte for byte an xds.data.orca.v3.OrcaLoadReport, which gRPC's `weighted_round_robin` and others
-    understand: unary calls have it in the trailer `endpoint-load-metrics-bin`, an Exchange in its frames, and
+    """Reports the load of a node. It is wire-compatible with xds.data.orca.v3.OrcaLoadReport, which gRPC's
+    `weighted_round_robin` and other load balancers understand.
+
+    Unary calls return it in the trailer `endpoint-load-metrics-bin`, an Exchange stream includes it in its frames, and
     /xds.service.orca.v3.OpenRcaService/StreamCoreMetrics streams it.
     """
 
@@ -54,16 +56,16 @@ class LoadReport(_message.Message):
     EPS_FIELD_NUMBER: _builtins.int
     APPLICATION_UTILIZATION_FIELD_NUMBER: _builtins.int
     cpu_utilization: _builtins.float
-    """processor time a second; a node hardly uses more than one core"""
+    """CPU seconds used per second. A node rarely uses more than one core."""
     rps_fractional: _builtins.float
-    """requests answered a second"""
+    """Requests completed per second."""
     eps: _builtins.float
-    """of those, refused for the node's state: no leader, overload, out of time"""
+    """Requests per second that failed because of the node's state: no leader, overload or a timeout."""
     application_utilization: _builtins.float
-    """the node is full at 1"""
+    """The overall utilization. The node is saturated at 1."""
     @_builtins.property
     def utilization(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
-        """what `application_utilization` is the largest of: cpu, queue, lag, sync"""
+        """The components `cpu`, `queue`, `lag` and `sync`. `application_utilization` is their maximum."""
 
     def __init__(
         self,
@@ -84,7 +86,7 @@ Global___LoadReport: _TypeAlias = LoadReport  # noqa: Y015
 
 @_typing.final
 class LoadReportRequest(_message.Message):
-    """Byte for byte an xds.service.orca.v3.OrcaLoadReportRequest."""
+    """Requests a stream of load reports. It is wire-compatible with xds.service.orca.v3.OrcaLoadReportRequest."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -94,7 +96,7 @@ class LoadReportRequest(_message.Message):
     def report_interval(self) -> _duration_pb2.Duration: ...
     @_builtins.property
     def request_cost_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """without effect: requests have no costs"""
+        """This field is ignored, because Ostraka does not report request costs."""
 
     def __init__(
         self,

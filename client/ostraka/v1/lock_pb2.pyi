@@ -32,15 +32,19 @@ class AcquireRequest(_message.Message):
     VALUE_FIELD_NUMBER: _builtins.int
     name: _builtins.bytes
     owner: _builtins.int
-    """a number of the caller's choice for this acquisition, not 0; Acquire draws one for 0"""
+    """A unique id for this acquisition, chosen by the caller. If it is 0, Lock.Acquire chooses a random id. In a Command
+    it must not be 0.
+    """
     ttl_ms: _builtins.int
-    """of the lease that comes with the lock; 100 ms to 366 days"""
+    """The TTL of the lease that is granted with the lock, from 100 ms to 366 days."""
     no_wait: _builtins.bool
-    """do not queue"""
+    """Returns immediately instead of joining the queue if the lock is held."""
     value: _builtins.bytes
-    """as for Proclaim"""
+    """The initial value that observers see, at most 4096 bytes. See Lock.Proclaim."""
     @_builtins.property
-    def by(self) -> Global___LockClient: ...
+    def by(self) -> Global___LockClient:
+        """Identifies the client in listings."""
+
     def __init__(
         self,
         *,
@@ -61,7 +65,7 @@ Global___AcquireRequest: _TypeAlias = AcquireRequest  # noqa: Y015
 
 @_typing.final
 class LockClient(_message.Message):
-    """Who asks, as people want to see it."""
+    """Describes a lock's client to operators. It has no effect on locking."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -97,14 +101,15 @@ class AcquireResponse(_message.Message):
     OWNER_FIELD_NUMBER: _builtins.int
     WAITED_MS_FIELD_NUMBER: _builtins.int
     token: _builtins.int
-    """rises with every grant; 0: not held"""
+    """The fencing token, which increases with every grant of the lock. 0 means that the lock was not acquired."""
     remaining_ms: _builtins.int
-    """of the lease"""
+    """The remaining time of the owner's lease."""
     position: _builtins.int
-    """in the queue, from 1; 0: not in it"""
+    """The owner's position in the queue, starting at 1. 0 means that the owner is not waiting."""
     owner: _builtins.int
+    """The owner id, which is also the id of the lease to renew."""
     waited_ms: _builtins.int
-    """for so long the leader kept the call, at least"""
+    """A lower bound on how long the request waited at the leader."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     def __init__(
@@ -136,12 +141,13 @@ class ReleaseRequest(_message.Message):
     FORCE_FIELD_NUMBER: _builtins.int
     name: _builtins.bytes
     owner: _builtins.int
+    """The owner id that was used to acquire the lock. It must be 0 if `force` is set."""
     only_waiting: _builtins.bool
-    """leave the queue, but keep the lock if it is held by now"""
+    """Leaves the queue, but keeps the lock if the owner has acquired it in the meantime."""
     reason: _builtins.str
-    """of a release by force, for the log"""
+    """The reason for a forced release, which is written to the node's log."""
     force: _builtins.bool
-    """take it from whoever holds it; there is no owner then"""
+    """Releases the lock regardless of who holds it."""
     def __init__(
         self,
         *,
@@ -166,7 +172,7 @@ class ReleaseResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     RELEASED_FIELD_NUMBER: _builtins.int
     released: _builtins.bool
-    """false: the owner did not hold it"""
+    """False if the request did not release the lock, for example because the owner did not hold it."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     def __init__(
@@ -214,10 +220,11 @@ class VerifyResponse(_message.Message):
     TOKEN_FIELD_NUMBER: _builtins.int
     REMAINING_MS_FIELD_NUMBER: _builtins.int
     held: _builtins.bool
+    """True if the lock is held with the token in the request."""
     token: _builtins.int
-    """the present one; 0: nobody holds it"""
+    """The current holder's token, or 0 if the lock is free."""
     remaining_ms: _builtins.int
-    """of the holder's lease"""
+    """The remaining time of the holder's lease."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     def __init__(
@@ -238,7 +245,9 @@ Global___VerifyResponse: _TypeAlias = VerifyResponse  # noqa: Y015
 
 @_typing.final
 class WaitRequest(_message.Message):
-    """Answered once `owner` does not wait for the lock any more, or the call's time is nearly up."""
+    """Waits until `owner` is no longer in the lock's queue, or until shortly before the deadline. Send it as a Command on
+    an Exchange stream, after an AcquireRequest that joined the queue. The response is an AcquireResponse.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -272,16 +281,19 @@ class LocksRequest(_message.Message):
     START_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
     name: _builtins.bytes
+    """The name of the lock, or a prefix of names. If it is empty, all locks are returned."""
     prefix: _builtins.bool
-    """all whose names begin so"""
+    """Returns all locks whose names start with `name`."""
     after: _builtins.bytes
-    """go on after this name"""
+    """Returns only names that sort after this one. Pass the last name of a page to get the next page."""
     limit: _builtins.int
-    """at most 1000, which 0 stands for"""
+    """The maximum number of locks to return. The default and the maximum are 1000."""
     after_revision: _builtins.int
-    """of one lock: answer once it changed later than that, or the call's time is nearly up"""
+    """For a single lock, delays the response until the lock has changed after this revision, or until shortly before the
+    deadline.
+    """
     start: _builtins.bytes
-    """only names of [start, end), which one shard must have: what nodes ask one another"""
+    """Internal to the cluster. Returns only names in [start, end), which must be within one shard."""
     end: _builtins.bytes
     def __init__(
         self,
@@ -310,6 +322,7 @@ class LocksResponse(_message.Message):
     LOCKS_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
+    """True if there are more locks after this page."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -341,19 +354,20 @@ class LockInfo(_message.Message):
     PAST_FIELD_NUMBER: _builtins.int
     name: _builtins.bytes
     revision: _builtins.int
-    """of the last change of its holder, or of the holder's value"""
+    """The revision at which the holder or the holder's value last changed."""
     waiter_count: _builtins.int
+    """The total number of waiters."""
     @_builtins.property
     def holder(self) -> Global___LockOwner:
-        """absent: it is free"""
+        """The current holder. It is unset if the lock is free."""
 
     @_builtins.property
     def waiters(self) -> _containers.RepeatedCompositeFieldContainer[Global___LockOwner]:
-        """the first 100, in order"""
+        """The first 100 waiters, in queue order."""
 
     @_builtins.property
     def past(self) -> _containers.RepeatedCompositeFieldContainer[Global___LockOwner]:
-        """the last holders, the latest first"""
+        """Up to five previous holders, most recent first."""
 
     def __init__(
         self,
@@ -375,6 +389,8 @@ Global___LockInfo: _TypeAlias = LockInfo  # noqa: Y015
 
 @_typing.final
 class LockOwner(_message.Message):
+    """A current holder, a waiter or a previous holder of a lock."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     OWNER_FIELD_NUMBER: _builtins.int
@@ -388,16 +404,18 @@ class LockOwner(_message.Message):
     LOST_FIELD_NUMBER: _builtins.int
     owner: _builtins.int
     token: _builtins.int
+    """The fencing token, or 0 for a waiter."""
     value: _builtins.bytes
+    """The value set by Acquire or Proclaim."""
     ttl_ms: _builtins.int
     remaining_ms: _builtins.int
-    """of the holder's lease"""
+    """The remaining time of the lease. It is set only for the current holder."""
     waited_ms: _builtins.int
-    """for the lock, so far or in all"""
+    """How long the owner waited for the lock, or has waited so far."""
     held_ms: _builtins.int
-    """so far, or in all"""
+    """How long the owner held the lock, or has held it so far."""
     lost: _builtins.bool
-    """of past ones: the lease ran out, or was ended by somebody else"""
+    """For a previous holder, true if its lease expired or was revoked, or if the lock was released by force."""
     @_builtins.property
     def by(self) -> Global___LockClient: ...
     def __init__(
@@ -430,7 +448,9 @@ class ProclaimRequest(_message.Message):
     VALUE_FIELD_NUMBER: _builtins.int
     name: _builtins.bytes
     token: _builtins.int
+    """The fencing token with which the lock is held."""
     value: _builtins.bytes
+    """The new value, at most 4096 bytes."""
     def __init__(
         self,
         *,
@@ -468,6 +488,8 @@ Global___ProclaimResponse: _TypeAlias = ProclaimResponse  # noqa: Y015
 
 @_typing.final
 class Fence(_message.Message):
+    """The condition that the lock `name` is held with the fencing token `token`."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
@@ -490,6 +512,8 @@ Global___Fence: _TypeAlias = Fence  # noqa: Y015
 
 @_typing.final
 class FencedRequest(_message.Message):
+    """A write that is protected by locks."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     FENCES_FIELD_NUMBER: _builtins.int
@@ -499,7 +523,7 @@ class FencedRequest(_message.Message):
     LEASED_PUT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def fences(self) -> _containers.RepeatedCompositeFieldContainer[Global___Fence]:
-        """1 to 16, all of which must hold when the write takes effect; else FENCED"""
+        """1 to 16 fences. All must hold at the moment when the write is applied, or the request fails with FENCED."""
 
     @_builtins.property
     def put(self) -> _kv_pb2.PutRequest: ...
@@ -530,6 +554,8 @@ Global___FencedRequest: _TypeAlias = FencedRequest  # noqa: Y015
 
 @_typing.final
 class FencedResponse(_message.Message):
+    """The response to the write. A `leased_put` returns `put`."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     PUT_FIELD_NUMBER: _builtins.int

@@ -26,8 +26,10 @@ if _version_not_supported:
 
 
 class LockStub(object):
-    """Locks: held by one owner at a time, in the order of asking. An owner holds a lock by a lease, which has the owner's id and
-    is granted with the lock. Names are a space of their own; a lock lives in the shard of the key that is called like it.
+    """Provides distributed locks with fencing tokens. A lock has at most one holder, and waiters get it in FIFO order.
+
+    Acquiring a lock grants a lease whose id is the owner id. Renew that lease with the Lease service to keep the lock.
+    Lock names are a namespace separate from keys. A lock is stored in the shard that would hold a key of the same name.
     """
 
     def __init__(self, channel):
@@ -79,60 +81,64 @@ class LockStub(object):
 
 
 class LockServicer(object):
-    """Locks: held by one owner at a time, in the order of asking. An owner holds a lock by a lease, which has the owner's id and
-    is granted with the lock. Names are a space of their own; a lock lives in the shard of the key that is called like it.
+    """Provides distributed locks with fencing tokens. A lock has at most one holder, and waiters get it in FIFO order.
+
+    Acquiring a lock grants a lease whose id is the owner id. Renew that lease with the Lease service to keep the lock.
+    Lock names are a namespace separate from keys. A lock is stored in the shard that would hold a key of the same name.
     """
 
     def Acquire(self, request, context):
-        """Acquires a lock, or waits for it until the call's deadline. A call that ends before is out of the queue.
+        """Acquires a lock, waiting for it until shortly before the call's deadline. If the lock was not acquired, the token
+        in the response is 0. A call that times out or is cancelled leaves the queue.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Release(self, request, context):
-        """Releases it, or leaves the queue. The keys of the owner's lease go.
+        """Releases a lock, or removes the owner from its queue. Releasing deletes the keys attached to the owner's lease.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Verify(self, request, context):
-        """Whether a lock is held with this token: for what is protected outside of the store.
+        """Checks whether a lock is held with the given token. Use it to protect resources outside the store.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Describe(self, request, context):
-        """One lock, or those with a prefix.
+        """Returns one lock. The list in the response is empty if the lock is neither held nor was held recently.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def List(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns a page of the locks whose names start with `name`, ordered by name.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Observe(self, request, context):
-        """A lock now, and again whenever its holder or the holder's value changes.
+        """Streams the current state of a lock, and then its new state whenever the holder or the holder's value changes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Proclaim(self, request, context):
-        """Sets the value that the holder shows to observers.
+        """Sets the value that observers see for the holder. It fails with FENCED unless the lock is held with the token.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Write(self, request, context):
-        """A write that takes effect only while locks are held.
+        """Executes a write only if the given locks are still held with the given tokens. Otherwise it fails with FENCED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -190,8 +196,10 @@ def add_LockServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Lock(object):
-    """Locks: held by one owner at a time, in the order of asking. An owner holds a lock by a lease, which has the owner's id and
-    is granted with the lock. Names are a space of their own; a lock lives in the shard of the key that is called like it.
+    """Provides distributed locks with fencing tokens. A lock has at most one holder, and waiters get it in FIFO order.
+
+    Acquiring a lock grants a lease whose id is the owner id. Renew that lease with the Lease service to keep the lock.
+    Lock names are a namespace separate from keys. A lock is stored in the shard that would hold a key of the same name.
     """
 
     @staticmethod

@@ -27,8 +27,10 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class LockStub:
-    """Locks: held by one owner at a time, in the order of asking. An owner holds a lock by a lease, which has the owner's id and
-    is granted with the lock. Names are a space of their own; a lock lives in the shard of the key that is called like it.
+    """Provides distributed locks with fencing tokens. A lock has at most one holder, and waiters get it in FIFO order.
+
+    Acquiring a lock grants a lease whose id is the owner id. Renew that lease with the Lease service to keep the lock.
+    Lock names are a namespace separate from keys. A lock is stored in the shard that would hold a key of the same name.
     """
 
     @_typing.overload
@@ -36,47 +38,57 @@ class LockStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> LockAsyncStub: ...
     Acquire: _grpc.UnaryUnaryMultiCallable[_lock_pb2.AcquireRequest, _lock_pb2.AcquireResponse]
-    """Acquires a lock, or waits for it until the call's deadline. A call that ends before is out of the queue."""
+    """Acquires a lock, waiting for it until shortly before the call's deadline. If the lock was not acquired, the token
+    in the response is 0. A call that times out or is cancelled leaves the queue.
+    """
     Release: _grpc.UnaryUnaryMultiCallable[_lock_pb2.ReleaseRequest, _lock_pb2.ReleaseResponse]
-    """Releases it, or leaves the queue. The keys of the owner's lease go."""
+    """Releases a lock, or removes the owner from its queue. Releasing deletes the keys attached to the owner's lease."""
     Verify: _grpc.UnaryUnaryMultiCallable[_lock_pb2.VerifyRequest, _lock_pb2.VerifyResponse]
-    """Whether a lock is held with this token: for what is protected outside of the store."""
+    """Checks whether a lock is held with the given token. Use it to protect resources outside the store."""
     Describe: _grpc.UnaryUnaryMultiCallable[_lock_pb2.LocksRequest, _lock_pb2.LocksResponse]
-    """One lock, or those with a prefix."""
+    """Returns one lock. The list in the response is empty if the lock is neither held nor was held recently."""
     List: _grpc.UnaryUnaryMultiCallable[_lock_pb2.LocksRequest, _lock_pb2.LocksResponse]
+    """Returns a page of the locks whose names start with `name`, ordered by name."""
     Observe: _grpc.UnaryStreamMultiCallable[_lock_pb2.LocksRequest, _lock_pb2.LocksResponse]
-    """A lock now, and again whenever its holder or the holder's value changes."""
+    """Streams the current state of a lock, and then its new state whenever the holder or the holder's value changes."""
     Proclaim: _grpc.UnaryUnaryMultiCallable[_lock_pb2.ProclaimRequest, _lock_pb2.ProclaimResponse]
-    """Sets the value that the holder shows to observers."""
+    """Sets the value that observers see for the holder. It fails with FENCED unless the lock is held with the token."""
     Write: _grpc.UnaryUnaryMultiCallable[_lock_pb2.FencedRequest, _lock_pb2.FencedResponse]
-    """A write that takes effect only while locks are held."""
+    """Executes a write only if the given locks are still held with the given tokens. Otherwise it fails with FENCED."""
 
 @_typing.type_check_only
 class LockAsyncStub(LockStub):
-    """Locks: held by one owner at a time, in the order of asking. An owner holds a lock by a lease, which has the owner's id and
-    is granted with the lock. Names are a space of their own; a lock lives in the shard of the key that is called like it.
+    """Provides distributed locks with fencing tokens. A lock has at most one holder, and waiters get it in FIFO order.
+
+    Acquiring a lock grants a lease whose id is the owner id. Renew that lease with the Lease service to keep the lock.
+    Lock names are a namespace separate from keys. A lock is stored in the shard that would hold a key of the same name.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Acquire: _aio.UnaryUnaryMultiCallable[_lock_pb2.AcquireRequest, _lock_pb2.AcquireResponse]  # type: ignore[assignment]
-    """Acquires a lock, or waits for it until the call's deadline. A call that ends before is out of the queue."""
+    """Acquires a lock, waiting for it until shortly before the call's deadline. If the lock was not acquired, the token
+    in the response is 0. A call that times out or is cancelled leaves the queue.
+    """
     Release: _aio.UnaryUnaryMultiCallable[_lock_pb2.ReleaseRequest, _lock_pb2.ReleaseResponse]  # type: ignore[assignment]
-    """Releases it, or leaves the queue. The keys of the owner's lease go."""
+    """Releases a lock, or removes the owner from its queue. Releasing deletes the keys attached to the owner's lease."""
     Verify: _aio.UnaryUnaryMultiCallable[_lock_pb2.VerifyRequest, _lock_pb2.VerifyResponse]  # type: ignore[assignment]
-    """Whether a lock is held with this token: for what is protected outside of the store."""
+    """Checks whether a lock is held with the given token. Use it to protect resources outside the store."""
     Describe: _aio.UnaryUnaryMultiCallable[_lock_pb2.LocksRequest, _lock_pb2.LocksResponse]  # type: ignore[assignment]
-    """One lock, or those with a prefix."""
+    """Returns one lock. The list in the response is empty if the lock is neither held nor was held recently."""
     List: _aio.UnaryUnaryMultiCallable[_lock_pb2.LocksRequest, _lock_pb2.LocksResponse]  # type: ignore[assignment]
+    """Returns a page of the locks whose names start with `name`, ordered by name."""
     Observe: _aio.UnaryStreamMultiCallable[_lock_pb2.LocksRequest, _lock_pb2.LocksResponse]  # type: ignore[assignment]
-    """A lock now, and again whenever its holder or the holder's value changes."""
+    """Streams the current state of a lock, and then its new state whenever the holder or the holder's value changes."""
     Proclaim: _aio.UnaryUnaryMultiCallable[_lock_pb2.ProclaimRequest, _lock_pb2.ProclaimResponse]  # type: ignore[assignment]
-    """Sets the value that the holder shows to observers."""
+    """Sets the value that observers see for the holder. It fails with FENCED unless the lock is held with the token."""
     Write: _aio.UnaryUnaryMultiCallable[_lock_pb2.FencedRequest, _lock_pb2.FencedResponse]  # type: ignore[assignment]
-    """A write that takes effect only while locks are held."""
+    """Executes a write only if the given locks are still held with the given tokens. Otherwise it fails with FENCED."""
 
 class LockServicer(metaclass=_abc_1.ABCMeta):
-    """Locks: held by one owner at a time, in the order of asking. An owner holds a lock by a lease, which has the owner's id and
-    is granted with the lock. Names are a space of their own; a lock lives in the shard of the key that is called like it.
+    """Provides distributed locks with fencing tokens. A lock has at most one holder, and waiters get it in FIFO order.
+
+    Acquiring a lock grants a lease whose id is the owner id. Renew that lease with the Lease service to keep the lock.
+    Lock names are a namespace separate from keys. A lock is stored in the shard that would hold a key of the same name.
     """
 
     @_abc_1.abstractmethod
@@ -85,7 +97,9 @@ class LockServicer(metaclass=_abc_1.ABCMeta):
         request: _lock_pb2.AcquireRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_lock_pb2.AcquireResponse, _abc.Awaitable[_lock_pb2.AcquireResponse]]:
-        """Acquires a lock, or waits for it until the call's deadline. A call that ends before is out of the queue."""
+        """Acquires a lock, waiting for it until shortly before the call's deadline. If the lock was not acquired, the token
+        in the response is 0. A call that times out or is cancelled leaves the queue.
+        """
 
     @_abc_1.abstractmethod
     def Release(
@@ -93,7 +107,7 @@ class LockServicer(metaclass=_abc_1.ABCMeta):
         request: _lock_pb2.ReleaseRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_lock_pb2.ReleaseResponse, _abc.Awaitable[_lock_pb2.ReleaseResponse]]:
-        """Releases it, or leaves the queue. The keys of the owner's lease go."""
+        """Releases a lock, or removes the owner from its queue. Releasing deletes the keys attached to the owner's lease."""
 
     @_abc_1.abstractmethod
     def Verify(
@@ -101,7 +115,7 @@ class LockServicer(metaclass=_abc_1.ABCMeta):
         request: _lock_pb2.VerifyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_lock_pb2.VerifyResponse, _abc.Awaitable[_lock_pb2.VerifyResponse]]:
-        """Whether a lock is held with this token: for what is protected outside of the store."""
+        """Checks whether a lock is held with the given token. Use it to protect resources outside the store."""
 
     @_abc_1.abstractmethod
     def Describe(
@@ -109,14 +123,15 @@ class LockServicer(metaclass=_abc_1.ABCMeta):
         request: _lock_pb2.LocksRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_lock_pb2.LocksResponse, _abc.Awaitable[_lock_pb2.LocksResponse]]:
-        """One lock, or those with a prefix."""
+        """Returns one lock. The list in the response is empty if the lock is neither held nor was held recently."""
 
     @_abc_1.abstractmethod
     def List(
         self,
         request: _lock_pb2.LocksRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_lock_pb2.LocksResponse, _abc.Awaitable[_lock_pb2.LocksResponse]]: ...
+    ) -> _typing.Union[_lock_pb2.LocksResponse, _abc.Awaitable[_lock_pb2.LocksResponse]]:
+        """Returns a page of the locks whose names start with `name`, ordered by name."""
 
     @_abc_1.abstractmethod
     def Observe(
@@ -124,7 +139,7 @@ class LockServicer(metaclass=_abc_1.ABCMeta):
         request: _lock_pb2.LocksRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_lock_pb2.LocksResponse], _abc.AsyncIterator[_lock_pb2.LocksResponse]]:
-        """A lock now, and again whenever its holder or the holder's value changes."""
+        """Streams the current state of a lock, and then its new state whenever the holder or the holder's value changes."""
 
     @_abc_1.abstractmethod
     def Proclaim(
@@ -132,7 +147,7 @@ class LockServicer(metaclass=_abc_1.ABCMeta):
         request: _lock_pb2.ProclaimRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_lock_pb2.ProclaimResponse, _abc.Awaitable[_lock_pb2.ProclaimResponse]]:
-        """Sets the value that the holder shows to observers."""
+        """Sets the value that observers see for the holder. It fails with FENCED unless the lock is held with the token."""
 
     @_abc_1.abstractmethod
     def Write(
@@ -140,6 +155,6 @@ class LockServicer(metaclass=_abc_1.ABCMeta):
         request: _lock_pb2.FencedRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_lock_pb2.FencedResponse, _abc.Awaitable[_lock_pb2.FencedResponse]]:
-        """A write that takes effect only while locks are held."""
+        """Executes a write only if the given locks are still held with the given tokens. Otherwise it fails with FENCED."""
 
 def add_LockServicer_to_server(servicer: LockServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

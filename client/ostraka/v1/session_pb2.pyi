@@ -24,9 +24,9 @@ class RegisterRequest(_message.Message):
     SHARD_FIELD_NUMBER: _builtins.int
     CLIENT_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
-    """0: the only one, where there is but one"""
+    """The shard to register with. It may be 0 if the cluster has only one shard."""
     client: _builtins.int
-    """drawn at random by the client; not 0"""
+    """A random id chosen by the client. It must not be 0."""
     def __init__(
         self,
         *,
@@ -68,6 +68,7 @@ class CloseRequest(_message.Message):
     SHARD_FIELD_NUMBER: _builtins.int
     CLIENT_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
+    """The shard, as in RegisterRequest."""
     client: _builtins.int
     def __init__(
         self,

@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class SessionStub(object):
-    """Who registers and numbers its writes may send them again: each takes effect at most once, and every try gets the same
-    answer. See Command in exchange.proto.
+    """Makes writes safe to retry. A client registers with a shard and gives each write a sequence number. The shard applies
+    each write at most once and returns the same response to every retry. See Command in exchange.proto.
     """
 
     def __init__(self, channel):
@@ -49,19 +49,19 @@ class SessionStub(object):
 
 
 class SessionServicer(object):
-    """Who registers and numbers its writes may send them again: each takes effect at most once, and every try gets the same
-    answer. See Command in exchange.proto.
+    """Makes writes safe to retry. A client registers with a shard and gives each write a sequence number. The shard applies
+    each write at most once and returns the same response to every retry. See Command in exchange.proto.
     """
 
     def Register(self, request, context):
-        """Makes a client known to a shard. An id is registered once: if in doubt, register another.
+        """Registers a client with a shard. Never register an id twice; if the outcome is unknown, register a new id.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Close(self, request, context):
-        """Forgets a client and its answers.
+        """Removes a client's session and its saved responses.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -89,8 +89,8 @@ def add_SessionServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Session(object):
-    """Who registers and numbers its writes may send them again: each takes effect at most once, and every try gets the same
-    answer. See Command in exchange.proto.
+    """Makes writes safe to retry. A client registers with a shard and gives each write a sequence number. The shard applies
+    each write at most once and returns the same response to every retry. See Command in exchange.proto.
     """
 
     @staticmethod

@@ -27,8 +27,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class SessionStub:
-    """Who registers and numbers its writes may send them again: each takes effect at most once, and every try gets the same
-    answer. See Command in exchange.proto.
+    """Makes writes safe to retry. A client registers with a shard and gives each write a sequence number. The shard applies
+    each write at most once and returns the same response to every retry. See Command in exchange.proto.
     """
 
     @_typing.overload
@@ -36,25 +36,25 @@ class SessionStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> SessionAsyncStub: ...
     Register: _grpc.UnaryUnaryMultiCallable[_session_pb2.RegisterRequest, _session_pb2.RegisterResponse]
-    """Makes a client known to a shard. An id is registered once: if in doubt, register another."""
+    """Registers a client with a shard. Never register an id twice; if the outcome is unknown, register a new id."""
     Close: _grpc.UnaryUnaryMultiCallable[_session_pb2.CloseRequest, _session_pb2.CloseResponse]
-    """Forgets a client and its answers."""
+    """Removes a client's session and its saved responses."""
 
 @_typing.type_check_only
 class SessionAsyncStub(SessionStub):
-    """Who registers and numbers its writes may send them again: each takes effect at most once, and every try gets the same
-    answer. See Command in exchange.proto.
+    """Makes writes safe to retry. A client registers with a shard and gives each write a sequence number. The shard applies
+    each write at most once and returns the same response to every retry. See Command in exchange.proto.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Register: _aio.UnaryUnaryMultiCallable[_session_pb2.RegisterRequest, _session_pb2.RegisterResponse]  # type: ignore[assignment]
-    """Makes a client known to a shard. An id is registered once: if in doubt, register another."""
+    """Registers a client with a shard. Never register an id twice; if the outcome is unknown, register a new id."""
     Close: _aio.UnaryUnaryMultiCallable[_session_pb2.CloseRequest, _session_pb2.CloseResponse]  # type: ignore[assignment]
-    """Forgets a client and its answers."""
+    """Removes a client's session and its saved responses."""
 
 class SessionServicer(metaclass=_abc_1.ABCMeta):
-    """Who registers and numbers its writes may send them again: each takes effect at most once, and every try gets the same
-    answer. See Command in exchange.proto.
+    """Makes writes safe to retry. A client registers with a shard and gives each write a sequence number. The shard applies
+    each write at most once and returns the same response to every retry. See Command in exchange.proto.
     """
 
     @_abc_1.abstractmethod
@@ -63,7 +63,7 @@ class SessionServicer(metaclass=_abc_1.ABCMeta):
         request: _session_pb2.RegisterRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_session_pb2.RegisterResponse, _abc.Awaitable[_session_pb2.RegisterResponse]]:
-        """Makes a client known to a shard. An id is registered once: if in doubt, register another."""
+        """Registers a client with a shard. Never register an id twice; if the outcome is unknown, register a new id."""
 
     @_abc_1.abstractmethod
     def Close(
@@ -71,6 +71,6 @@ class SessionServicer(metaclass=_abc_1.ABCMeta):
         request: _session_pb2.CloseRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_session_pb2.CloseResponse, _abc.Awaitable[_session_pb2.CloseResponse]]:
-        """Forgets a client and its answers."""
+        """Removes a client's session and its saved responses."""
 
 def add_SessionServicer_to_server(servicer: SessionServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

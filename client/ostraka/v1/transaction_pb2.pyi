@@ -23,10 +23,13 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class Attempt(_message.Message):
-    """What nodes ask of one another to carry out a transaction over several shards: two-phase commit, whose last participant, the
-    anchor, decides. Clients send a TxnRequest instead.
+    """The messages that nodes exchange to execute a cross-shard transaction. They are internal to the cluster; clients send
+    a TxnRequest instead.
 
-    One try to carry out a transaction.
+    The protocol is two-phase commit. Every shard except one stages (prepares) its part. The remaining shard, the anchor,
+    then applies its own part, which commits the transaction.
+
+    Identifies one attempt to execute a transaction.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -37,14 +40,14 @@ class Attempt(_message.Message):
     NUMBER_FIELD_NUMBER: _builtins.int
     ANCHOR_FIELD_NUMBER: _builtins.int
     group: _builtins.int
-    """the anchor's, whose log tells whether it was committed"""
+    """The anchor's group. Its log records whether the attempt committed."""
     round: _builtins.int
-    """with `replica`: the ballot under which its leader coordinates"""
+    """`round` and `replica` are the ballot of the anchor's leader, which coordinates the attempt."""
     replica: _builtins.int
     number: _builtins.int
-    """of that leader's attempts"""
+    """Distinguishes the attempts of that leader."""
     anchor: _builtins.bytes
-    """the lowest key that the transaction names"""
+    """The lowest key in the transaction."""
     def __init__(
         self,
         *,
@@ -64,13 +67,13 @@ Global___Attempt: _TypeAlias = Attempt  # noqa: Y015
 
 @_typing.final
 class Part(_message.Message):
-    """What a transaction does in one shard, if its compares turn out as they are guessed to."""
+    """The work of a transaction in one shard, assuming that its compares have the outcomes that the coordinator guessed."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
     class Check(_message.Message):
-        """Those of one list of compares that are about the shard."""
+        """The compares of one list that concern this shard."""
 
         DESCRIPTOR: _descriptor.Descriptor
 
@@ -84,7 +87,9 @@ class Part(_message.Message):
             ALL_HOLD: Part.Check._Expected.ValueType  # 1
             SOME_FAIL: Part.Check._Expected.ValueType  # 2
 
-        class Expected(_Expected, metaclass=_ExpectedEnumTypeWrapper): ...
+        class Expected(_Expected, metaclass=_ExpectedEnumTypeWrapper):
+            """The outcome that the coordinator's guess requires."""
+
         ANY: Part.Check.Expected.ValueType  # 0
         ALL_HOLD: Part.Check.Expected.ValueType  # 1
         SOME_FAIL: Part.Check.Expected.ValueType  # 2
@@ -97,7 +102,7 @@ class Part(_message.Message):
         def compares(self) -> _containers.RepeatedCompositeFieldContainer[_kv_pb2.Compare]: ...
         @_builtins.property
         def partial(self) -> _containers.RepeatedCompositeFieldContainer[_kv_pb2.Compare]:
-            """of ranges that go on in other shards: they hold where there is no key"""
+            """Compares of ranges that extend into other shards. Each is true if this shard has no key in its range."""
 
         def __init__(
             self,
@@ -118,7 +123,7 @@ class Part(_message.Message):
     def checks(self) -> _containers.RepeatedCompositeFieldContainer[Global___Part.Check]: ...
     @_builtins.property
     def operations(self) -> _containers.RepeatedCompositeFieldContainer[_kv_pb2.Operation]:
-        """of all lists that are to be done, in order; no transactions"""
+        """The operations of all selected branches, in order. Nested transactions are flattened."""
 
     def __init__(
         self,
@@ -136,7 +141,7 @@ Global___Part: _TypeAlias = Part  # noqa: Y015
 
 @_typing.final
 class Staged(_message.Message):
-    """The entry that has staged a part, and the keys that it is about."""
+    """Identifies the log entry that staged a part, and the key range of the part."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -149,9 +154,9 @@ class Staged(_message.Message):
     slot: _builtins.int
     start: _builtins.bytes
     end: _builtins.bytes
-    """exclusive; empty: no end"""
+    """The exclusive end of the range. Empty means unbounded."""
     many: _builtins.bool
-    """it may change any number of keys"""
+    """True if the part may change an unbounded number of keys."""
     def __init__(
         self,
         *,
@@ -171,7 +176,9 @@ Global___Staged: _TypeAlias = Staged  # noqa: Y015
 
 @_typing.final
 class StageRequest(_message.Message):
-    """Claims what a part names until it is resolved. Nothing is claimed where a check turns out otherwise than expected."""
+    """Prepares a part by claiming its keys, locks and leases until it is resolved. If a check does not have the expected
+    outcome, nothing is claimed.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -181,11 +188,11 @@ class StageRequest(_message.Message):
     START_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
     waits: _builtins.bool
-    """for others' claims; else it is refused at once"""
+    """Waits for conflicting claims to be released. Otherwise a conflict fails the request immediately."""
     start: _builtins.bytes
-    """of the keys that it is about"""
+    """The start of the part's key range."""
     end: _builtins.bytes
-    """exclusive; empty: no end"""
+    """The exclusive end of the range. Empty means unbounded."""
     @_builtins.property
     def attempt(self) -> Global___Attempt: ...
     @_builtins.property
@@ -218,12 +225,12 @@ class StageResponse(_message.Message):
     RESPONSES_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     slot: _builtins.int
-    """0: nothing is staged"""
+    """The log slot that staged the part, or 0 if nothing was staged."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
     def held(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
-        """of each check, whether all its compares hold"""
+        """For each check, whether all of its compares were true."""
 
     @_builtins.property
     def responses(self) -> _containers.RepeatedCompositeFieldContainer[_kv_pb2.OperationResponse]: ...
@@ -246,19 +253,21 @@ Global___StageResponse: _TypeAlias = StageResponse  # noqa: Y015
 
 @_typing.final
 class Others(_message.Message):
-    """What the coordinator puts down of the other parts, to make the same answer of it again."""
+    """The results of the other parts. They are saved with the commit so that a retry gets the same response."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
     class Answered(_message.Message):
+        """The responses of one part."""
+
         DESCRIPTOR: _descriptor.Descriptor
 
         START_FIELD_NUMBER: _builtins.int
         END_FIELD_NUMBER: _builtins.int
         RESPONSES_FIELD_NUMBER: _builtins.int
         start: _builtins.bytes
-        """of the shard's keys, as they were then"""
+        """The shard's key range at the time of the attempt is [start, end)."""
         end: _builtins.bytes
         @_builtins.property
         def responses(self) -> _containers.RepeatedCompositeFieldContainer[_kv_pb2.OperationResponse]: ...
@@ -279,11 +288,11 @@ class Others(_message.Message):
     PARTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def guesses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
-        """of the transaction's compares and of those within it, in the order of doing"""
+        """The outcome of each list of compares, including those of nested transactions, in execution order."""
 
     @_builtins.property
     def parts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Others.Answered]:
-        """the anchor's first, without its responses"""
+        """The anchor's part comes first and has no responses."""
 
     def __init__(
         self,
@@ -301,7 +310,7 @@ Global___Others: _TypeAlias = Others  # noqa: Y015
 
 @_typing.final
 class CommitRequest(_message.Message):
-    """Does the anchor's part, and with that decides that all the others are done."""
+    """Applies the anchor's part and thereby commits all staged parts."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -313,15 +322,18 @@ class CommitRequest(_message.Message):
     START_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
     waits: _builtins.bool
+    """As in StageRequest."""
     start: _builtins.bytes
-    """as in StageRequest, from the anchor's key on"""
+    """The key range, as in StageRequest. It starts at the anchor key."""
     end: _builtins.bytes
     @_builtins.property
     def attempt(self) -> Global___Attempt: ...
     @_builtins.property
     def part(self) -> Global___Part: ...
     @_builtins.property
-    def staged(self) -> _containers.RepeatedCompositeFieldContainer[Global___Staged]: ...
+    def staged(self) -> _containers.RepeatedCompositeFieldContainer[Global___Staged]:
+        """The parts that the commit covers."""
+
     @_builtins.property
     def others(self) -> Global___Others: ...
     def __init__(
@@ -356,10 +368,12 @@ class CommitResponse(_message.Message):
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
     def attempt(self) -> Global___Attempt:
-        """which one is committed: it may be an earlier one of the same write. Absent: none"""
+        """The attempt that committed, which may be an earlier attempt of the same write. It is unset if none did."""
 
     @_builtins.property
-    def held(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]: ...
+    def held(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
+        """As in StageResponse."""
+
     @_builtins.property
     def responses(self) -> _containers.RepeatedCompositeFieldContainer[_kv_pb2.OperationResponse]: ...
     @_builtins.property
@@ -383,7 +397,7 @@ Global___CommitResponse: _TypeAlias = CommitResponse  # noqa: Y015
 
 @_typing.final
 class ResolveRequest(_message.Message):
-    """Ends what is staged: what the commit has named is done, all else of the attempt is dropped."""
+    """Finishes the staged parts of an attempt. The parts listed in the commit are applied, and all others are discarded."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -392,13 +406,13 @@ class ResolveRequest(_message.Message):
     END_FIELD_NUMBER: _builtins.int
     STAGED_FIELD_NUMBER: _builtins.int
     start: _builtins.bytes
-    """of the keys to be resolved"""
+    """The key range to resolve is [start, end)."""
     end: _builtins.bytes
     @_builtins.property
     def attempt(self) -> Global___Attempt: ...
     @_builtins.property
     def staged(self) -> _containers.RepeatedCompositeFieldContainer[Global___Staged]:
-        """as the commit names them; none: it is not committed"""
+        """The parts listed in the commit. It is empty if the attempt did not commit."""
 
     def __init__(
         self,
@@ -438,7 +452,7 @@ Global___ResolveResponse: _TypeAlias = ResolveResponse  # noqa: Y015
 
 @_typing.final
 class OutcomeRequest(_message.Message):
-    """Asks the anchor what became of an attempt, and sees to it that this stays so."""
+    """Asks the anchor for the outcome of an attempt. Unless the attempt is pending, the reported outcome is final."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -466,12 +480,12 @@ class OutcomeResponse(_message.Message):
     PENDING_FIELD_NUMBER: _builtins.int
     STAGED_FIELD_NUMBER: _builtins.int
     pending: _builtins.bool
-    """its coordinator is at work"""
+    """True if the coordinator is still working on the attempt."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
     def staged(self) -> _containers.RepeatedCompositeFieldContainer[Global___Staged]:
-        """it is committed; none: it is not, and never will be"""
+        """The committed parts. If it is empty and `pending` is false, the attempt did not commit and never will."""
 
     def __init__(
         self,
@@ -490,7 +504,7 @@ Global___OutcomeResponse: _TypeAlias = OutcomeResponse  # noqa: Y015
 
 @_typing.final
 class ForgetRequest(_message.Message):
-    """These attempts are committed, and resolved everywhere: the anchor need not know them any more."""
+    """Removes the anchor's commit records of attempts that have been resolved in every shard."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

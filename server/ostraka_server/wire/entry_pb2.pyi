@@ -20,7 +20,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class Entry(_message.Message):
-    """What one slot of a group's log decides. An empty payload (no bytes at all) is a no-op."""
+    """The payload of one slot in a group's log. An empty payload (zero bytes) is a no-op."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -33,22 +33,24 @@ class Entry(_message.Message):
     SPLIT_FIELD_NUMBER: _builtins.int
     WALL_MS_FIELD_NUMBER: _builtins.int
     format: _builtins.int
-    """the feature level"""
+    """The feature level at which the entry was proposed."""
     proposer: _builtins.int
-    """with round and number: no two entries ever proposed are equal"""
+    """Together, `proposer`, `round` and `number` make every proposed entry unique."""
     round: _builtins.int
     number: _builtins.int
     group_ms: _builtins.int
-    """the group's time, as leases count it; from feature level 6 on"""
+    """The group time, which determines when leases expire. It requires feature level 6."""
     wall_ms: _builtins.int
-    """the proposer's clock, ms since 1970: tells when revisions were made, and nothing else"""
+    """The proposer's wall clock, in milliseconds since the Unix epoch. It records when revisions were created, and seeds
+    the generation of fencing tokens.
+    """
     @_builtins.property
     def commands(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """each an ostraka.v1.Command, in its sender's own bytes"""
+        """Each is an ostraka.v1.Command, exactly as its sender serialized it."""
 
     @_builtins.property
     def split(self) -> Global___Split:
-        """from feature level 7 on"""
+        """Splits the shard. It requires feature level 7."""
 
     def __init__(
         self,
@@ -72,7 +74,9 @@ Global___Entry: _TypeAlias = Entry  # noqa: Y015
 
 @_typing.final
 class Split(_message.Message):
-    """The shard keeps the keys below `at`. The others are those of a new shard, served by a new group of the same number."""
+    """The shard keeps the keys below `at`. The remaining keys move to a new shard, whose shard number and group number are
+    both `group`.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 

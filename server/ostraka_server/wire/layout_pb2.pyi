@@ -20,7 +20,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class Layout(_message.Message):
-    """The value under the system group's key `layout`."""
+    """The assignment of key ranges to shards. It is stored under the key `layout` in the system group."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -38,7 +38,7 @@ class Layout(_message.Message):
         start: _builtins.bytes
         end: _builtins.bytes
         next: _builtins.int
-        """the number of the shard that is split off from this one next; 0: not allotted yet"""
+        """The number reserved for the next child of this shard, or 0 if none has been reserved yet."""
         def __init__(
             self,
             *,
@@ -58,8 +58,9 @@ class Layout(_message.Message):
     SHARDS_FIELD_NUMBER: _builtins.int
     ALLOTTED_FIELD_NUMBER: _builtins.int
     number: _builtins.int
+    """The version of the layout."""
     allotted: _builtins.int
-    """the highest number that was ever given to a shard, or set aside as `next`"""
+    """The highest number ever assigned to a shard or reserved as `next`."""
     @_builtins.property
     def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___Layout.Shard]: ...
     def __init__(

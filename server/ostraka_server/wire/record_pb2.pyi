@@ -23,16 +23,17 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class Compacted(_message.Message):
-    """What the state machine keeps beside rows, under names of its own. No map fields: bytes must not depend on their order.
+    """The named records that the state machine stores in addition to rows. Do not use map fields here, because the
+    serialized bytes must be deterministic.
 
-    Under `compacted`.
+    The record `compacted`.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
 
     REVISION_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
-    """the oldest that can still be read"""
+    """The oldest readable revision."""
     def __init__(
         self,
         *,
@@ -48,7 +49,7 @@ Global___Compacted: _TypeAlias = Compacted  # noqa: Y015
 
 @_typing.final
 class Domain(_message.Message):
-    """Under `domain`: which keys the shard has. Absent: all."""
+    """The record `domain`, which holds the shard's key range. A shard without this record holds all keys."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -59,14 +60,14 @@ class Domain(_message.Message):
     PARENT_FIELD_NUMBER: _builtins.int
     BIRTHS_FIELD_NUMBER: _builtins.int
     group: _builtins.int
-    """whose record it is: a new shard begins with those of the one that it was split from"""
+    """The shard that wrote the record. A child shard starts with the records of its parent."""
     start: _builtins.bytes
     end: _builtins.bytes
-    """empty: no end"""
+    """The exclusive end of the range. Empty means unbounded."""
     began: _builtins.int
-    """the slot of the other one's log after which it began"""
+    """The slot in the parent's log after which this shard started."""
     parent: _builtins.int
-    """that one"""
+    """The shard from which this shard was split."""
     @_builtins.property
     def births(self) -> _containers.RepeatedCompositeFieldContainer[Global___Birth]: ...
     def __init__(
@@ -89,7 +90,7 @@ Global___Domain: _TypeAlias = Domain  # noqa: Y015
 
 @_typing.final
 class Birth(_message.Message):
-    """A shard that was split off."""
+    """A child shard that was created by a split."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -103,7 +104,7 @@ class Birth(_message.Message):
     start: _builtins.bytes
     end: _builtins.bytes
     revision: _builtins.int
-    """of both shards then"""
+    """The revision of both shards at the time of the split."""
     def __init__(
         self,
         *,
@@ -123,7 +124,9 @@ Global___Birth: _TypeAlias = Birth  # noqa: Y015
 
 @_typing.final
 class Moments(_message.Message):
-    """Under `moments/` and the number of a span of time, 8 bytes: what was noted within it. Both lists ascend and are as long."""
+    """The times of the revisions created within one interval. The record's name is `moments/` followed by the 8-byte number
+    of the interval. Both lists are ascending and have the same length.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -149,7 +152,7 @@ Global___Moments: _TypeAlias = Moments  # noqa: Y015
 
 @_typing.final
 class Session(_message.Message):
-    """Under `session/` and the client's id, 8 bytes: a client, and the answers that it may ask for again."""
+    """A client and the responses saved for its retries. The record's name is `session/` followed by the 8-byte client id."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -157,7 +160,7 @@ class Session(_message.Message):
     ANSWERED_BELOW_FIELD_NUMBER: _builtins.int
     ANSWERS_FIELD_NUMBER: _builtins.int
     used: _builtins.int
-    """the higher, the later its last command; nothing but the order of sessions follows from it"""
+    """Orders the sessions by last use, with higher values more recent. It has no other meaning."""
     answered_below: _builtins.int
     @_builtins.property
     def answers(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeptAnswer]: ...
@@ -201,6 +204,8 @@ Global___KeptAnswer: _TypeAlias = KeptAnswer  # noqa: Y015
 
 @_typing.final
 class Answer(_message.Message):
+    """The saved result of a write."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     PUT_FIELD_NUMBER: _builtins.int
@@ -222,11 +227,11 @@ class Answer(_message.Message):
     def txn(self) -> Global___TxnAnswer: ...
     @_builtins.property
     def row(self) -> Global___RowAnswer:
-        """within a transaction"""
+        """It occurs only inside a transaction."""
 
     @_builtins.property
     def range(self) -> Global___RangeAnswer:
-        """within a transaction"""
+        """It occurs only inside a transaction."""
 
     @_builtins.property
     def compact(self) -> Global___CompactAnswer: ...
@@ -236,13 +241,13 @@ class Answer(_message.Message):
     def lost(self) -> Global___LostAnswer: ...
     @_builtins.property
     def numbers(self) -> Global___NumbersAnswer:
-        """from feature level 6 on, as all below"""
+        """This field and `batch` require feature level 6."""
 
     @_builtins.property
     def batch(self) -> Global___BatchAnswer: ...
     @_builtins.property
     def commit(self) -> Global___CommitAnswer:
-        """from feature level 8 on"""
+        """It requires feature level 8."""
 
     def __init__(
         self,
@@ -355,7 +360,7 @@ class RowAnswer(_message.Message):
     read_revision: _builtins.int
     @_builtins.property
     def row(self) -> _common_pb2.KeyValue:
-        """absent where there was none"""
+        """It is unset if the key did not exist."""
 
     def __init__(
         self,
@@ -453,7 +458,7 @@ Global___Refusal: _TypeAlias = Refusal  # noqa: Y015
 
 @_typing.final
 class LostAnswer(_message.Message):
-    """The write took effect; its answer was too large to keep."""
+    """The write was applied, but its response was too large to save."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -470,7 +475,7 @@ Global___LostAnswer: _TypeAlias = LostAnswer  # noqa: Y015
 
 @_typing.final
 class NumbersAnswer(_message.Message):
-    """To a command about a lease or lock: the numbers of its response, in the order of its fields."""
+    """The result of a lease or lock command: the numeric fields of its response, in field order."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -518,7 +523,7 @@ Global___BatchAnswer: _TypeAlias = BatchAnswer  # noqa: Y015
 
 @_typing.final
 class CommitAnswer(_message.Message):
-    """To a transaction over several shards, by its anchor."""
+    """The anchor's result of a cross-shard transaction."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -551,7 +556,7 @@ Global___CommitAnswer: _TypeAlias = CommitAnswer  # noqa: Y015
 
 @_typing.final
 class HighestBallot(_message.Message):
-    """Under `ballot`: the highest under which an applied entry was proposed."""
+    """The record `ballot`, which holds the highest ballot under which an applied entry was proposed."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -559,7 +564,7 @@ class HighestBallot(_message.Message):
     ROUND_FIELD_NUMBER: _builtins.int
     REPLICA_FIELD_NUMBER: _builtins.int
     group: _builtins.int
-    """whose: those of a shard that was split off begin anew"""
+    """The group that the ballot belongs to. A child shard ignores its parent's ballot."""
     round: _builtins.int
     replica: _builtins.int
     def __init__(
@@ -579,7 +584,9 @@ Global___HighestBallot: _TypeAlias = HighestBallot  # noqa: Y015
 
 @_typing.final
 class StagedPart(_message.Message):
-    """Under `stage/` and numbers of the attempt and of the entry that staged it: a part of a transaction over several shards."""
+    """A prepared part of a cross-shard transaction. The record's name is `stage/` followed by the ids of the attempt and of
+    the entry that staged the part.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -589,7 +596,7 @@ class StagedPart(_message.Message):
     GROUP_FIELD_NUMBER: _builtins.int
     SLOT_FIELD_NUMBER: _builtins.int
     group: _builtins.int
-    """whose entry staged it"""
+    """`group` and `slot` identify the entry that staged the part."""
     slot: _builtins.int
     @_builtins.property
     def attempt(self) -> _transaction_pb2.Attempt: ...
@@ -597,7 +604,7 @@ class StagedPart(_message.Message):
     def claims(self) -> _containers.RepeatedCompositeFieldContainer[Global___Claim]: ...
     @_builtins.property
     def writes(self) -> _containers.RepeatedCompositeFieldContainer[_kv_pb2.Operation]:
-        """to be done once it is committed"""
+        """The writes to apply if the transaction commits."""
 
     def __init__(
         self,
@@ -643,7 +650,9 @@ Global___Claim: _TypeAlias = Claim  # noqa: Y015
 
 @_typing.final
 class Commit(_message.Message):
-    """Under `commit/` and numbers of the attempt: parts that are yet to be resolved."""
+    """A committed attempt whose parts may still be unresolved. The record's name is `commit/` followed by the id of the
+    attempt.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -669,7 +678,7 @@ Global___Commit: _TypeAlias = Commit  # noqa: Y015
 
 @_typing.final
 class GroupTime(_message.Message):
-    """Under `group time`."""
+    """The record `group time`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -677,7 +686,7 @@ class GroupTime(_message.Message):
     GENERATION_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
     generation: _builtins.int
-    """of the tokens"""
+    """The high bits of the shard's fencing tokens."""
     def __init__(
         self,
         *,
@@ -694,7 +703,7 @@ Global___GroupTime: _TypeAlias = GroupTime  # noqa: Y015
 
 @_typing.final
 class Lease(_message.Message):
-    """Under `lease/` and the lease's id, 8 bytes."""
+    """A lease. The record's name is `lease/` followed by the 8-byte lease id."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -705,14 +714,14 @@ class Lease(_message.Message):
     ALSO_FIELD_NUMBER: _builtins.int
     ttl_ms: _builtins.int
     deadline_ms: _builtins.int
-    """in the group's time"""
+    """The expiry time, in group time."""
     lock: _builtins.bytes
-    """that is held by it"""
+    """The name of the lock that is held with this lease."""
     of_key: _builtins.bool
-    """it came with a key, and goes with it"""
+    """True if a put with a TTL created the lease. Such a lease ends when it has no keys left."""
     @_builtins.property
     def also(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """shards that have some of its keys, or its lock, since a split"""
+        """Other shards that have some of the lease's keys, or its lock, because of a split."""
 
     def __init__(
         self,
@@ -733,7 +742,7 @@ Global___Lease: _TypeAlias = Lease  # noqa: Y015
 
 @_typing.final
 class Leased(_message.Message):
-    """Under `leased/` and a key: what the key is attached to."""
+    """Attaches a key to a lease. The record's name is `leased/` followed by the key."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -741,7 +750,7 @@ class Leased(_message.Message):
     SIZE_FIELD_NUMBER: _builtins.int
     lease: _builtins.int
     size: _builtins.int
-    """memory that its delete takes, by estimate"""
+    """The estimated memory needed to delete the key."""
     def __init__(
         self,
         *,
@@ -758,7 +767,7 @@ Global___Leased: _TypeAlias = Leased  # noqa: Y015
 
 @_typing.final
 class Lock(_message.Message):
-    """Under `lock/` and the lock's name."""
+    """A lock. The record's name is `lock/` followed by the lock's name."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -805,12 +814,12 @@ class LockClaim(_message.Message):
     owner: _builtins.int
     ttl_ms: _builtins.int
     by: _builtins.bytes
-    """an ostraka.v1.LockClient"""
+    """A serialized ostraka.v1.LockClient."""
     value: _builtins.bytes
     since_ms: _builtins.int
-    """asked for, in the group's time"""
+    """When the lock was requested, in group time."""
     held_ms: _builtins.int
-    """granted"""
+    """When the lock was granted, in group time."""
     token: _builtins.int
     ended_ms: _builtins.int
     lost: _builtins.bool
