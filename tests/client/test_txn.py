@@ -175,7 +175,7 @@ def test_optimistic_change_of_a_key(client: Client) -> None:
         ([Put("k", "1"), Put("k", "2")], InvalidRequest, "b'k' is put twice"),
         ([Put("k", "1"), Delete(prefix="k")], InvalidRequest, "b'k' is put twice"),
         ([Get("")], InvalidRequest, "key is empty"),
-        ([Get("a")] * 129, TooLarge, "txn_operations_max, 128"),
+        ([Get("a")] * 129, TooLarge, "txn_operations_max \\(128\\)"),
     ],
 )
 def test_what_the_cluster_refuses(

@@ -50,7 +50,7 @@ REPLICA_BYTES = {
     "no hello first": (encode(Frame(messages=[b"\xff" * 40])), "messages before a hello"),
     "a stranger": (_hello(), "not among the other members"),
     "the node's own name": (_hello(self=Identity(node="n1")), "not among the other members"),
-    "another directory of a member": (_hello(self=Identity(node="n2")), "not the recorded member's"),
+    "another directory of a member": (_hello(self=Identity(node="n2")), "not the one recorded for that member"),
     "another cluster": (_hello(cluster_name="other"), "belongs to cluster 'other'"),
     "another version": (_hello(format=2), "wire format 2"),
     "an unknown stage": (_hello(stage=99), "a stage of formation (99)"),

@@ -121,7 +121,7 @@ def test_an_empty_directory_where_a_members_was(cluster: Cluster, n3: Member, tm
     config = _with(n3, tmp_path / "node.toml", data_dir=str(tmp_path / "empty"))
     said = _refusal(cluster, config, tmp_path, REFUSED)
     assert "the data directory of node 'n3' is new" in said
-    assert "Put the old directory back" in said
+    assert "Restore the old directory" in said
     assert "`ostraka dump` against the remaining majority and `ostraka load` into a new cluster" in said
 
 

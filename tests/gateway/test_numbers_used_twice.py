@@ -40,7 +40,7 @@ def test_an_answer_that_cannot_be_one_to_it_is_not_given(first, second):
     async def check(clock):
         error = (await answer_to_the_second(clock, first, second)).error
         assert error.detail.reason == INVALID
-        assert "another request" in error.message
+        assert "a different request" in error.message
 
     check()
 

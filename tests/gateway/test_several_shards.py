@@ -47,7 +47,7 @@ def test_what_one_shard_has_to_do_alone_is_refused_over_two_by_name(command: Com
         node = two_shards(clock)
         (reply,) = node.ask(command)
         assert reply.error.detail.reason == Reason.INVALID
-        assert f"what the {command.WhichOneof('request')} names is in shards 1 and 2" in reply.error.message
+        assert f"the {command.WhichOneof('request')} request spans shards 1 and 2" in reply.error.message
         assert {group.machine.revision for group in node.groups.values()} == {1}, "nothing was done"
 
     check()

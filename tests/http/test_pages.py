@@ -33,7 +33,9 @@ def missing(gateway: Gateway) -> list[str]:
 def test_a_node_is_not_ready_while_its_cluster_is_being_formed() -> None:
     gateway = Cluster().gateway("n1")
     gateway.waits_for(["n2", "n3"])
-    assert missing(gateway) == ["the cluster is being formed and waits for n2, n3; try again"]
+    assert missing(gateway) == [
+        "the cluster is still forming and is waiting for n2, n3: start every node, then try again"
+    ]
 
 
 def test_a_node_is_ready_once_every_group_has_a_leader() -> None:
@@ -52,7 +54,7 @@ def test_a_node_that_is_being_stopped_is_not_ready() -> None:
     gateway = cluster.open_gateway("n1")
     cluster.elect("n1")
     asyncio.run(gateway.close())
-    assert missing(gateway) == ["node n1 is shutting down: ask another node"]
+    assert missing(gateway) == ["node n1 is shutting down: send the request to another node"]
 
 
 def test_a_node_that_answers_is_alive_even_if_it_is_not_ready() -> None:

@@ -160,7 +160,7 @@ def test_a_new_shard_finds_itself_in_its_parents_records_and_then_keeps_its_own(
 def test_records_of_a_shard_that_has_not_split_off_this_one_are_malformed():
     parent = Domain(2)
     parent.split(5, 3, b"m", 9)
-    with pytest.raises(MalformedRecord, match="of shard 4 is shard 2's"):
+    with pytest.raises(MalformedRecord, match="of shard 4 has the key range of shard 2"):
         restarted(parent, group=4)
 
 
@@ -199,6 +199,8 @@ def test_an_empty_range_at_the_end_is_answered():
 
 def test_who_names_keys_of_several_shards_is_told_those_of_this_one():
     refused = domain_of(b"c", b"m").refuse("range", requested(scan(b"a", b"z")))
-    assert refused is not None and "shard 3 has those from b'c' to b'm', exclusive" in refused.message
+    assert (
+        refused is not None and "shard 3 holds only those from b'c' up to, but not including, b'm'" in refused.message
+    )
     refused = domain_of(b"c", b"").refuse("range", requested(scan(b"a", b"z")))
     assert refused is not None and "from b'c' on" in refused.message

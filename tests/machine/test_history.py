@@ -164,7 +164,9 @@ def test_what_was_given_up_already_is_told_without_a_contradiction() -> None:
     (refused,) = apply(machine, entry(compact(2)))
     assert isinstance(refused, Refused)
     assert (refused.reason, refused.compact_revision) == (common_pb2.COMPACTED, 2)
-    assert refused.message == "what is before revision 2 was given up already: the oldest that can be read is 2"
+    assert (
+        refused.message == "the history before revision 2 has already been compacted: the oldest readable revision is 2"
+    )
 
 
 def test_a_revision_to_come_is_refused_as_such() -> None:

@@ -202,7 +202,7 @@ def test_what_may_take_or_answer_much_is_not_for_a_batch_and_costs_all(command: 
     machine = at_level(Level.LEASES)
     (refused,) = apply(machine, entry(batch(put(b"k"), command)))
     assert isinstance(refused, Refused) and refused.reason == common_pb2.INVALID
-    assert "send it by itself" in refused.message
+    assert "send it separately" in refused.message
     assert machine.revision == 1
 
 

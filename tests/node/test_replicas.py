@@ -86,7 +86,7 @@ def test_who_calls_meanwhile_is_told_so(tmp_path: Path) -> None:
         loading = asyncio.create_task(replicas.open())
         await turns()
         (missing,) = json.loads(readiness(gateway, tuple).body)["missing"]
-        assert "reading its stores" in missing
+        assert "loading its data" in missing
         await loading
         await replicas.close()
 

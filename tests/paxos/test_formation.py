@@ -137,7 +137,7 @@ def test_a_restarted_node_tells_what_it_had_told(stage: Stage) -> None:
 @pytest.mark.parametrize("stage", [Stage.RECORDED, Stage.STARTED])
 def test_an_emptied_directory_is_refused_by_all_and_told_what_to_do(stage: Stage) -> None:
     member = formation("a", stage)
-    with pytest.raises(Stranger, match=r"node 'b' shows a data directory that is not the recorded member's"):
+    with pytest.raises(Stranger, match=r"the data directory of node 'b' is not the one recorded for that member"):
         member.hear(emptied("b"))
     assert member.announcement == announcement("a", stage), "undisturbed"
     newcomer = Formation(emptied("b"), frozenset(NODES))
@@ -227,6 +227,6 @@ def test_replicas_that_make_no_cluster_are_refused_before_they_are_recorded(
 def test_a_node_that_has_started_is_not_stopped_by_whoever_names_other_members() -> None:
     others = (IDENTITIES["a"], emptied("b").identity, IDENTITIES["c"])
     node = formation("a", Stage.STARTED)
-    with pytest.raises(Stranger, match="names other members"):
+    with pytest.raises(Stranger, match="lists different members"):
         node.hear(announcement("c", Stage.STARTED, others))
     assert node.announcement == announcement("a", Stage.STARTED)

@@ -74,7 +74,10 @@ def expired(message: str) -> Reply:
 
 def answer_lost() -> Reply:
     """The write was sent again. It had taken effect."""
-    message = "the write took effect when it came before; the keys and values in its answer were too large to be kept"
+    message = (
+        "the write was applied by an earlier attempt, but the keys and values in its response were too large to "
+        "keep for a retry: read the keys instead of repeating the write"
+    )
     return _failure(Status.FAILED_PRECONDITION, message, ErrorDetail(reason=Reason.ANSWER_LOST))
 
 
@@ -91,7 +94,8 @@ def no_leader(shard: int) -> Reply:
     """Nobody is known to lead, and the caller's time is up or it cannot be kept waiting."""
     return _failure(
         Status.UNAVAILABLE,
-        f"shard {shard} has no leader that this node knows: a majority may be down or cut off; try again",
+        f"this node knows of no leader for shard {shard}; a majority of its replicas may be down or "
+        "unreachable: try again",
         ErrorDetail(reason=Reason.NO_LEADER, surely_not_done=True, retry_after_ms=100),
     )
 
@@ -100,7 +104,8 @@ def no_read_point() -> Reply:
     """A read that any node may answer, where this one cannot tell how recent its own state is."""
     return _failure(
         Status.UNAVAILABLE,
-        "this node does not hear from the shard's leader how recent its state is, and may be cut off: ask another node",
+        "this node cannot confirm with the shard's leader that its data is current, and may be partitioned "
+        "from it: send the request to another node",
         ErrorDetail(reason=Reason.NO_LEADER, surely_not_done=True),
     )
 
@@ -109,7 +114,8 @@ def still_claimed() -> Reply:
     """A read that any node may answer, where this one has waited long enough for the end of a transaction."""
     return _failure(
         Status.UNAVAILABLE,
-        "a transaction over several shards holds what it reads, and one of them may have no leader: see `ostraka txns`",
+        "an unfinished cross-shard transaction holds keys that this request reads, and one of its shards may "
+        "have no leader: try again, and check `ostraka txns`",
         ErrorDetail(reason=Reason.NO_LEADER, surely_not_done=True),
     )
 
@@ -127,7 +133,8 @@ def unread(bytes_max: int) -> Reply:
     """A client sends calls and does not read the replies. Ends its stream: what is under way there may take effect."""
     return _failure(
         Status.RESOURCE_EXHAUSTED,
-        f"replies of over unsent_bytes_per_stream_max ({bytes_max} bytes) wait to be read: read them, or ask for less",
+        f"the unread responses on this stream exceed unsent_bytes_per_stream_max ({bytes_max} bytes): read "
+        "responses sooner, or request less data at a time",
         ErrorDetail(reason=Reason.OVERLOADED, retry_after_ms=RETRY_AFTER_OVERLOAD_MS),
     )
 
@@ -136,7 +143,8 @@ def outlived(grace_ms: int) -> Reply:
     """A client goes on with a stream that it was asked to leave. Ends the stream, as `unread` does."""
     return _failure(
         Status.DEADLINE_EXCEEDED,
-        f"the stream went on for connection_age_grace_ms ({grace_ms} ms) after it was asked to retire: make a new one",
+        f"the stream was still open connection_age_grace_ms ({grace_ms} ms) after the node asked the client to "
+        "retire it: open a new stream",
         ErrorDetail(reason=Reason.DEADLINE),
     )
 
@@ -145,15 +153,18 @@ def disk_low(directory: str, free_bytes: int, needed_bytes: int) -> Reply:
     """A write would use up the reserve of disk space that keeps the node going."""
     return _failure(
         Status.RESOURCE_EXHAUSTED,
-        f"the disk of {directory} has {free_bytes} bytes free and writes need {needed_bytes} (disk_reserve_bytes and a "
-        f"log segment): free space or enlarge the disk, and writes go on by themselves",
+        f"the disk of {directory} has {free_bytes} bytes free, but writes need {needed_bytes} "
+        "(disk_reserve_bytes plus one log segment): create free space or enlarge the disk, and writes resume "
+        "automatically",
         ErrorDetail(reason=Reason.OVERLOADED, surely_not_done=True, retry_after_ms=RETRY_AFTER_DISK_MS),
     )
 
 
 def deadline(*, surely_not_done: bool) -> Reply:
     """The call's own deadline passed."""
-    outcome = "it had no effect" if surely_not_done else "whether it took or will take effect is unknown"
+    outcome = (
+        "the request had no effect" if surely_not_done else "whether the request took or will take effect is unknown"
+    )
     detail = ErrorDetail(reason=Reason.DEADLINE, surely_not_done=surely_not_done)
     return _failure(Status.DEADLINE_EXCEEDED, f"the deadline passed; {outcome}", detail)
 
@@ -162,15 +173,16 @@ def no_number(shard: int) -> Reply:
     """The system group sets aside the number of the next shard, once it can."""
     return _failure(
         Status.UNAVAILABLE,
-        f"no number is set aside yet for what is split off from shard {shard}: the system group has to be led, by a "
-        "node with free disk space, and to have the newest feature level (see `ostraka upgrade`)",
+        f"shard {shard} cannot be split yet, because no number has been allocated for the new shard: check that "
+        "the system group has a leader with free disk space and is at the latest feature level (see `ostraka "
+        "upgrade`), then try again",
         ErrorDetail(reason=Reason.NO_LEADER, surely_not_done=True, retry_after_ms=100),
     )
 
 
 def withdrawn() -> Reply:
     """The caller wants no answer any more, and gets this one."""
-    why = "the caller withdrew it; whether it took or will take effect is unknown"
+    why = "the caller cancelled the request; whether it took or will take effect is unknown"
     return _failure(Status.CANCELLED, why, ErrorDetail())
 
 
@@ -178,32 +190,36 @@ def connection_lost(node: str, *, surely_not_done: bool) -> Reply:
     """The call was passed on to a node that did not answer."""
     outcome = "the request had no effect" if surely_not_done else "whether the write took effect is unknown"
     detail = ErrorDetail(reason=Reason.NO_LEADER, surely_not_done=surely_not_done, retry_after_ms=100)
-    return _failure(Status.UNAVAILABLE, f"the connection to the leader, node {node}, broke; {outcome}", detail)
+    return _failure(Status.UNAVAILABLE, f"the connection to the leader, node {node}, was lost; {outcome}", detail)
 
 
 def outcome_unknown(shard: int) -> Reply:
     """The replica that proposed the write was rebuilt from a snapshot, which does not tell one write from another."""
     detail = ErrorDetail(reason=Reason.NO_LEADER, surely_not_done=False, retry_after_ms=100)
-    message = f"the replica of shard {shard} was rebuilt; whether the write took effect is unknown"
+    message = f"the replica of shard {shard} was rebuilt from a snapshot; whether the write took effect is unknown"
     return _failure(Status.UNAVAILABLE, message, detail)
 
 
 def shutting_down(node: str) -> Reply:
     """The node is being stopped and takes nothing new."""
     detail = ErrorDetail(reason=Reason.SHUTTING_DOWN, surely_not_done=True)
-    return _failure(Status.UNAVAILABLE, f"node {node} is shutting down: ask another node", detail)
+    return _failure(Status.UNAVAILABLE, f"node {node} is shutting down: send the request to another node", detail)
 
 
 def not_ready(missing: str) -> Reply:
     """The cluster is still being formed."""
     detail = ErrorDetail(reason=Reason.NOT_READY, surely_not_done=True, retry_after_ms=200)
-    return _failure(Status.UNAVAILABLE, f"the cluster is being formed and waits for {missing}; try again", detail)
+    return _failure(
+        Status.UNAVAILABLE,
+        f"the cluster is still forming and is waiting for {missing}: start every node, then try again",
+        detail,
+    )
 
 
 def loading() -> Reply:
     """The node has just started."""
     detail = ErrorDetail(reason=Reason.NOT_READY, surely_not_done=True, retry_after_ms=200)
-    return _failure(Status.UNAVAILABLE, "the node is still reading its stores; try again, or another node", detail)
+    return _failure(Status.UNAVAILABLE, "the node is still loading its data: try again, or use another node", detail)
 
 
 def no_such_shard(shard: int) -> Reply:
@@ -228,14 +244,18 @@ def claimed(message: str) -> Reply:
 def must_wait() -> Reply:
     """To a command that several callers share, which would keep them all waiting. Only nodes are told."""
     detail = ErrorDetail(reason=Reason.NO_LEADER, surely_not_done=True)
-    return _failure(Status.UNAVAILABLE, "it would have to wait for a leader or a claim: send each by itself", detail)
+    return _failure(
+        Status.UNAVAILABLE,
+        "the batched puts would have to wait for a leader or for a cross-shard transaction: send each put separately",
+        detail,
+    )
 
 
 def must_divide() -> Reply:
     """To a client's batch that has waited for a claim for long. SDKs then send each of its calls by itself. The pause
     tells that it is said of this try: a batch that is in doubt may come again."""
     detail = ErrorDetail(reason=Reason.INVALID, surely_not_done=True, retry_after_ms=100)
-    message = "a transaction over several shards holds some of these keys for long: ask for each by itself"
+    message = "an unfinished cross-shard transaction holds some of the keys in this batch: send each request separately"
     return _failure(Status.INVALID_ARGUMENT, message, detail)
 
 
@@ -247,14 +267,16 @@ def deposed(message: str) -> Reply:
 def several_shards(kind: str, shards: Sequence[int]) -> Reply:
     """A write can be about one shard only. Of the others between the first and the last it may name nothing."""
     return invalid(
-        f"what the {kind} names is in shards {shards[0]} and {shards[-1]}: ask for what is in each by itself"
+        f"the {kind} request spans shards {shards[0]} and {shards[-1]}: send a separate request for each shard"
     )
 
 
 def no_such_node(node: str) -> Reply:
     """The group has no replica there."""
     detail = ErrorDetail(reason=Reason.NO_SUCH_NODE, surely_not_done=True)
-    return _failure(Status.NOT_FOUND, f"no replica of the shard is on a node {node!r}", detail)
+    return _failure(
+        Status.NOT_FOUND, f"node {node!r} has no replica of the shard: see `ostraka members` for the node names", detail
+    )
 
 
 def transfer_busy(shard: int, why: str) -> Reply:
@@ -282,4 +304,8 @@ def split_interrupted(shard: int) -> Reply:
 def not_upgraded(level: int, missing: Sequence[str]) -> Reply:
     """The cluster cannot have the feature level yet."""
     detail = ErrorDetail(reason=Reason.NOT_UPGRADED, surely_not_done=True)
-    return _failure(Status.FAILED_PRECONDITION, f"feature level {level} has to wait: {'; '.join(missing)}", detail)
+    return _failure(
+        Status.FAILED_PRECONDITION,
+        f"the cluster cannot be raised to feature level {level} yet: {'; '.join(missing)}",
+        detail,
+    )

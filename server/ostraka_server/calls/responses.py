@@ -216,7 +216,9 @@ def _fill_responses(responses: Any, results: Sequence[OperationResult]) -> None:
 
 def _used_before() -> Reply:
     """A session gives what a number got first, whatever comes with it now."""
-    return refusals.invalid("the sequence was used for another request: give each write a number of its own")
+    return refusals.invalid(
+        "this sequence number was already used for a different request: use a new sequence number for each write"
+    )
 
 
 def _fill_by_request(reply: Reply, call: Call, result: NumbersResult | BatchResult) -> ResponseHeader:
@@ -254,7 +256,10 @@ def state_of(request: GetRequest | RangeRequest, machine: Machine) -> tuple[int,
     revision = machine.revision_at(request.at_unix_ms)
     rows = machine.rows_at(revision)
     if isinstance(rows, Refused) and rows.reason == Reason.COMPACTED:
-        why = f"history does not go back to that time: it begins with the shard's revision {rows.compact_revision}"
+        why = (
+            "the history at that time has been compacted; the oldest readable revision of the shard is "
+            f"{rows.compact_revision}: read at a later time"
+        )
         return revision, rows._replace(message=why)
     return revision, rows
 

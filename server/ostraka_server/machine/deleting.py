@@ -58,10 +58,11 @@ def _held_bytes(row: Row) -> int:
 
 _TOO_LONG = Refused(
     common_pb2.TOO_LARGE,
-    f"the rows to return are over {DELETE_PREV_BYTES_MAX} bytes: delete a smaller range, or without prev_kv",
+    f"the deleted keys and values to return exceed {DELETE_PREV_BYTES_MAX} bytes: delete a smaller range, or do "
+    "not set prev_kv",
 )
 _TOO_MANY = Refused(
     common_pb2.TOO_LARGE,
-    f"the rows to delete at once take over {DELETE_BYTES_MAX} bytes of memory, some 20,000 keys of 128 "
-    "bytes: read a page of keys, delete from its first key to its last, and so on until there are none",
+    f"the keys to delete in one request need more than {DELETE_BYTES_MAX} bytes of memory (about 20,000 keys of "
+    "128 bytes): read a page of keys, delete the range that it covers, and repeat until no keys are left",
 )

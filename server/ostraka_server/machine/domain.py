@@ -69,7 +69,7 @@ class Domain:
         else:
             birth = next((each for each in births if each.group == self.group), None)
             if birth is None:
-                raise MalformedRecord(f"a record of shard {self.group} is shard {record.group}'s")
+                raise MalformedRecord(f"the checkpoint of shard {self.group} has the key range of shard {record.group}")
             self.start, self.end, self.births = birth.start, birth.end, ()
             self.began, self.parent, self._changed = birth.slot, record.group, True
         self.is_whole = not (self.start or self.end)
@@ -123,10 +123,15 @@ class Domain:
         if self.start <= start and (not self.end or (end is not None and end <= self.end)):
             return None
         if (end is not None and end <= self.start) or (self.end and start >= self.end):
-            return Refused(common_pb2.WRONG_SHARD, f"what it names is not in shard {self.group}")
-        bounds = f"from {self.start!r} on" if not self.end else f"from {self.start!r} to {self.end!r}, exclusive"
+            return Refused(
+                common_pb2.WRONG_SHARD,
+                f"the requested keys or locks are not in shard {self.group}: refresh the shard layout and try again",
+            )
+        bounds = (
+            f"from {self.start!r} on" if not self.end else f"from {self.start!r} up to, but not including, {self.end!r}"
+        )
         return Refused(
             common_pb2.INVALID,
-            f"it names keys or locks of several shards, and shard {self.group} has those {bounds}: name such of one "
-            "shard only",
+            f"the request names keys or locks in several shards, but shard {self.group} holds only those "
+            f"{bounds}: send a separate request for each shard",
         )

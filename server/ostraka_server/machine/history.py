@@ -35,22 +35,22 @@ class History:
         """Why a shard at revision `current` cannot be read as of `revision`, or None."""
         if revision > current:
             return _future(revision, current)
-        return self._refused(f"revision {revision} is compacted") if revision < self.compact_revision else None
+        return self._refused(f"revision {revision} has been compacted") if revision < self.compact_revision else None
 
     def compact(self, revision: int, current: int) -> Refused | None:
         """Give up what is before `revision`; or why not (etcd's rules)."""
         if revision > current:
             return _future(revision, current)
         if revision <= self.compact_revision:
-            return self._refused(f"what is before revision {revision} was given up already")
+            return self._refused(f"the history before revision {revision} has already been compacted")
         self.compact_revision, self._changed = revision, True
         return None
 
     def _refused(self, what: str) -> Refused:
         oldest = self.compact_revision
-        return Refused(common_pb2.COMPACTED, f"{what}: the oldest that can be read is {oldest}", oldest)
+        return Refused(common_pb2.COMPACTED, f"{what}: the oldest readable revision is {oldest}", oldest)
 
 
 def _future(revision: int, current: int) -> Refused:
-    message = f"revision {revision} is not made yet: the shard is at {current}"
+    message = f"revision {revision} does not exist yet: the shard is at revision {current}"
     return Refused(common_pb2.FUTURE_REVISION, message)

@@ -94,7 +94,9 @@ class Leases:
         for key, data in named(records, KEY_PREFIX):
             leased = decoded(Leased, data)
             if leased.lease not in self._table:
-                raise MalformedRecord(f"a key of the checkpoint is attached to lease {leased.lease}, which it lacks")
+                raise MalformedRecord(
+                    f"a key in the checkpoint is attached to lease {leased.lease}, which is not in the checkpoint"
+                )
             self._attach(self._table[leased.lease], key, leased.size)
 
     def changed(self) -> dict[bytes, bytes | None]:

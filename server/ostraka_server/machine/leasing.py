@@ -115,8 +115,8 @@ class Leasing:
         for fence in request.fences:
             token = self.locks.token(fence.name)
             if token != fence.token:
-                now = f"token {token} holds it now" if token else "nobody holds it now"
-                why = f"lock {fence.name!r} is not held with token {fence.token} any more: {now}"
+                now = f"it is now held with token {token}" if token else "nobody holds it now"
+                why = f"lock {fence.name!r} is not held with token {fence.token}: {now}"
                 return Refused(common_pb2.FENCED, why, token=token)
         return None
 
@@ -158,7 +158,10 @@ class Leasing:
 
     def _refuse_lease(self, lease: int) -> Refused | None:
         if not self.leases.is_free(lease):
-            return Refused(common_pb2.INVALID, f"lease {lease} has just run out: grant one with another id")
+            return Refused(
+                common_pb2.INVALID,
+                f"lease id {lease} is in use or has just expired: choose a different lease or owner id",
+            )
         return _TOO_MANY_LEASES if len(self.leases) >= LEASES_MAX else None
 
     def _renew(self, request: RenewRequest, revision: int, digest: StateDigest) -> Answer:
@@ -213,9 +216,14 @@ class Leasing:
         owner = request.owner
         if owner not in lock.queue:
             if not self.leases.is_free(owner):
-                return Refused(common_pb2.INVALID, f"owner {owner} is the id of a lease: ask with another one")
+                return Refused(
+                    common_pb2.INVALID, f"owner {owner} is already in use as a lease id: choose a different owner"
+                )
             if len(lock.queue) >= WAITERS_MAX:
-                return Refused(common_pb2.TOO_LARGE, f"{WAITERS_MAX} wait for lock {lock.name!r} already: ask later")
+                return Refused(
+                    common_pb2.TOO_LARGE,
+                    f"lock {lock.name!r} already has the maximum of {WAITERS_MAX} waiters: try again later",
+                )
             self.locks.queue(lock, self._claim(request))
             digest.lock(lock.name, b"waits", owner, 0)
         return NumbersResult(revision, (0, 0, place_of(lock, owner), owner))
@@ -298,15 +306,21 @@ def place_of(lock: Lock, owner: int) -> int:
 
 def no_such_lease(lease: int) -> Refused:
     """It was never granted, or has ended."""
-    return Refused(common_pb2.NO_SUCH_LEASE, f"there is no lease {lease}: it was never granted, or has ended")
+    return Refused(
+        common_pb2.NO_SUCH_LEASE, f"lease {lease} does not exist: it was never granted, has expired or was revoked"
+    )
 
 
 _TOO_MANY_KEYS = Refused(
     common_pb2.TOO_LARGE,
-    f"the keys of a lease, which are deleted at once, would take over {DELETE_BYTES_MAX} bytes of memory, some 20,000 "
-    "keys of 128 bytes: take another lease for more",
+    f"the keys attached to this lease would need more than {DELETE_BYTES_MAX} bytes of memory to delete when it "
+    "ends (about 20,000 keys of 128 bytes): attach further keys to another lease",
 )
-_TOO_MANY_LEASES = Refused(common_pb2.TOO_LARGE, f"the shard has {LEASES_MAX} leases: let one serve many keys")
+_TOO_MANY_LEASES = Refused(
+    common_pb2.TOO_LARGE,
+    f"the shard already has the maximum of {LEASES_MAX} leases: revoke unused leases, or attach several keys to one "
+    "lease",
+)
 
 KINDS: Final[Mapping[str, Callable[[Leasing, Any, int, StateDigest], Answer]]] = {
     "grant": Leasing._grant,

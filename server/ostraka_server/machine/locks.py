@@ -119,7 +119,9 @@ class Locks:
             lock.queue = {each.owner: _claim(each) for each in record.queue}
             lock.past = list(map(_claim, record.past))
             if lock.holder is not None and self._leases.is_free(lock.holder.owner):
-                raise MalformedRecord(f"a lock of the checkpoint is held by lease {lock.holder.owner}, which it lacks")
+                raise MalformedRecord(
+                    f"a lock in the checkpoint is held by lease {lock.holder.owner}, which is not in the checkpoint"
+                )
             self._table[name] = lock
             self.held += lock.holder is not None
             self.waiting += len(lock.queue)

@@ -146,7 +146,7 @@ class Machine:
         try:
             command = Command.FromString(data)
         except DecodeError:
-            result = Refused(common_pb2.INVALID, "the command is not a protobuf message")
+            result = Refused(common_pb2.INVALID, "the command is not a valid protobuf message")
         else:
             client = command.client
             result = self._once(client, command, digest) if client else self._perform(command, digest)
@@ -387,4 +387,4 @@ class Machine:
 
 _UNKNOWN = Refused(common_pb2.INVALID, "the command carries no write that is known here")
 _MAY_BE_SPREAD = frozenset(("txn", "delete", "fenced", "stage", "commit", "resolve"))
-_SPREAD = Refused(common_pb2.WRONG_SHARD, "not all that it names is in this shard")
+_SPREAD = Refused(common_pb2.WRONG_SHARD, "some of the requested keys or locks are not in this shard: try again")

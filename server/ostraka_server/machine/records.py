@@ -55,4 +55,4 @@ def decoded(message: type[M], data: bytes) -> M:
     try:
         return message.FromString(data)
     except DecodeError as error:
-        raise MalformedRecord(f"a record of the checkpoint is no {message.DESCRIPTOR.name}") from error
+        raise MalformedRecord(f"a record in the checkpoint is not a valid {message.DESCRIPTOR.name} message") from error

@@ -38,7 +38,7 @@ class RevisionTimes:
             self._times += stored.unix_ms
             self._revisions += stored.revision
         if len(self._times) != len(self._revisions) or not (_ascends(self._times) and _ascends(self._revisions)):
-            raise MalformedRecord("the revision times of the checkpoint do not ascend")
+            raise MalformedRecord("the revision times in the checkpoint are not in ascending order")
 
     def changed(self) -> Mapping[bytes, bytes | None]:
         changed = {_PREFIX + number.to_bytes(8, "big"): self._record(number) for number in sorted(self._dirty)}

@@ -46,10 +46,19 @@ ANSWER_BYTES = 250
 PREFIX = b"session/"
 """Of the names of the records."""
 
-_UNKNOWN = Refused(common_pb2.EXPIRED, "the client is not registered here, or was evicted to make room for others")
-_PASSED = Refused(common_pb2.EXPIRED, "the client has said that it wants no more answers to writes up to this one")
+_UNKNOWN = Refused(
+    common_pb2.EXPIRED,
+    "the client is not registered with this shard, or its session was evicted: register a new client id",
+)
+_PASSED = Refused(
+    common_pb2.EXPIRED,
+    "the sequence is below an answered_below that this client has sent, so its response is no longer kept: use a "
+    "higher sequence for a new write",
+)
 _TOO_FAR = Refused(
-    common_pb2.INVALID, f"the sequence is {SESSION_WINDOW} or more above answered_below: wait for answers first"
+    common_pb2.INVALID,
+    f"the sequence is {SESSION_WINDOW} or more above answered_below: wait for earlier responses and raise "
+    "answered_below",
 )
 
 
@@ -102,9 +111,7 @@ class Sessions:
     def register(self, client: int, digest: StateDigest) -> Refused | None:
         """Make a client known. `client` is not 0."""
         if client in self._table:
-            return Refused(
-                common_pb2.INVALID, "the client is registered already: if that is not your doing, draw again"
-            )
+            return Refused(common_pb2.INVALID, "this client id is already registered: register a new random id")
         self._uses += 1
         self._table[client] = Session(self._uses)
         digest.registered(client)

@@ -138,9 +138,12 @@ class Transacting:
         return Done(revision), revision
 
 
-CLAIMED = Refused(common_pb2.CLAIMED, "a transaction over several shards has claimed what it names")
+CLAIMED = Refused(
+    common_pb2.CLAIMED,
+    "an unfinished cross-shard transaction holds keys, locks or leases that the request needs: try again",
+)
 _DEPOSED = Refused(
-    common_pb2.NOT_LEADER, "its coordinator does not lead any more: the transaction has to be tried again"
+    common_pb2.NOT_LEADER, "the coordinator of the transaction is no longer the leader: retry the transaction"
 )
 
 TRANSACTING: Final[Mapping[str, Callable[[Transacting, Any, int, StateDigest], Answer]]] = {

@@ -234,13 +234,13 @@ _ANY_SIZE = 1 << 62
 
 _TOO_MUCH = Refused(
     common_pb2.TOO_LARGE,
-    f"its ranges and compares would look at over TXN_ROWS_MAX rows, {TXN_ROWS_MAX}, in one go: look at smaller ranges, "
-    "without_count where the count is not needed, or read outside a transaction",
+    f"the ranges and compares of the transaction would scan more than TXN_ROWS_MAX ({TXN_ROWS_MAX}) rows: use "
+    "smaller ranges, set without_count if you do not need the count, or read outside the transaction",
 )
 
 
 def _too_large() -> _Refusal:
-    message = f"its answer is over {TXN_RESPONSE_BYTES_MAX} bytes: read less in one transaction"
+    message = f"the transaction's response would exceed {TXN_RESPONSE_BYTES_MAX} bytes: read less in one transaction"
     return _Refusal(Refused(common_pb2.TOO_LARGE, message))
 
 

@@ -85,7 +85,7 @@ def operations(request: TxnRequest) -> int:
 def problem_of(request: TxnRequest) -> str | None:
     """What is wrong with how it is put together, if anything is; its pieces are looked at elsewhere."""
     if _depth(request) > TXN_DEPTH_MAX:
-        return f"transactions are nested deeper than TXN_DEPTH_MAX, {TXN_DEPTH_MAX}"
+        return f"transactions are nested deeper than TXN_DEPTH_MAX ({TXN_DEPTH_MAX}): use fewer levels"
     return _incomplete(request) or written_twice(request)
 
 
@@ -113,9 +113,9 @@ def _incomplete(request: TxnRequest) -> str | None:
         if compare.operator not in OPERATORS:
             return "a compare has an invalid operator"
         if compare.HasField("unchanged_since") and compare.operator != Compare.EQUAL:
-            return "unchanged_since is compared by EQUAL only"
+            return "an unchanged_since compare must use the operator EQUAL"
         if compare.range_end and compare.HasField("held"):
-            return "a compare of a lock's token names one lock, and has no range_end"
+            return "a held compare applies to a single lock: leave range_end empty"
     for operation in _operations(request):
         kind = operation.WhichOneof("request")
         if kind is None:
@@ -123,9 +123,9 @@ def _incomplete(request: TxnRequest) -> str | None:
         problem = _incomplete(operation.txn) if kind == "txn" else None
         if kind in ("get", "range"):
             asked = [name for name in _OF_THEIR_OWN if getattr(getattr(operation, kind), name)]
-            problem = f"a read in a transaction has no {asked[0]}: the whole is one request" if asked else None
+            problem = f"a read cannot set {asked[0]}: leave it unset" if asked else None
         if kind == "leased_put" and (operation.leased_put.ttl_ms or not operation.leased_put.lease):
-            return "a put in a transaction names a lease that was granted before, and no ttl_ms"
+            return "a put cannot set ttl_ms, and its lease must not be 0: grant a lease first and pass its id"
         if problem:
             return problem
     return None
@@ -145,7 +145,7 @@ def written_twice(request: TxnRequest) -> str | None:
     try:
         _writes_of_either(request)
     except _WrittenTwice as key:
-        return f"{key} is put twice, or put and deleted, by one list of operations"
+        return f"key {key} is put twice, or both put and deleted, in one branch: write each key only once"
     return None
 
 

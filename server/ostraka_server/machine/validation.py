@@ -104,7 +104,7 @@ def validate(request: Request | None, limits: Limits) -> Refused | None:
         name = cast(OfLeases, request).key if kind in _OF_LEASES else cast(OfLocks, request).name
         return _SHAPES[kind](request) or _refuse_bytes(len(name), 0, limits)
     if kind in _BETWEEN_NODES:
-        return _invalid("it is for nodes to ask of one another")
+        return _invalid("this request is internal to the cluster: use a txn request instead")
     if kind in _OF_KEYS:
         of_keys = cast(OfKeys, request)
         return refuse_shape(of_keys) or _refuse_size(of_keys, limits)
@@ -115,7 +115,7 @@ def validate(request: Request | None, limits: Limits) -> Refused | None:
         refused = _refuse_transaction_size(request, limits) or refuse_transaction_shape(request)
         return refused or _refuse_positions(request)
     if type(request) is CompactRequest:
-        return None if request.revision else _invalid("revision is 0: name the oldest one to keep; they count from 1")
+        return None if request.revision else _invalid("revision must be at least 1: pass the oldest revision to keep")
     if kind in _OF_CLIENTS:
         return refuse_client(cast(OfClients, request))
     if type(request) is LeasedPutRequest:
@@ -139,32 +139,34 @@ def refuse_many(request: Many) -> Refused | None:
     """The same for many puts or gets: one that is refused costs all."""
     keys = request.keys
     if not 0 < len(keys) <= KEYS_TOGETHER_MAX:
-        return _invalid(f"{len(keys)} keys: there must be 1 to {KEYS_TOGETHER_MAX}")
+        return _invalid(f"the request must have 1 to {KEYS_TOGETHER_MAX} keys; got {len(keys)}")
     if not all(keys):
         return _invalid("a key is empty")
     if type(request) is PutsRequest and len(request.values) != len(keys):
-        return _invalid(f"{len(keys)} keys and {len(request.values)} values: there must be as many")
+        return _invalid(
+            f"the request must have one value for each key; got {len(keys)} keys and {len(request.values)} values"
+        )
     return None
 
 
 def refuse_client(request: OfClients) -> Refused | None:
     """The same for requests about a client."""
-    return None if request.client else _invalid("client is 0, which stands for none")
+    return None if request.client else _invalid("client must not be 0: choose a random 64-bit id")
 
 
 def refuse_leased_put(request: LeasedPutRequest) -> Refused | None:
     """The same for a put with a lease."""
     if not request.lease:
-        return _invalid("lease is 0, which stands for none: put without one")
+        return _invalid("lease must not be 0: pass the id of a lease, or use a plain put")
     return refuse_shape(request.put) or (_refuse_ttl(request.ttl_ms) if request.ttl_ms else None)
 
 
 def refuse_fenced(request: FencedRequest) -> Refused | None:
     """The same for a write that needs locks; for a transaction that is looked at when it is carried out."""
     if not 0 < len(request.fences) <= FENCES_MAX:
-        return _invalid(f"{len(request.fences)} fences: there must be 1 to {FENCES_MAX}")
+        return _invalid(f"a fenced write must have 1 to {FENCES_MAX} fences; got {len(request.fences)}")
     if not all(fence.name and fence.token for fence in request.fences):
-        return _invalid("a fence names a lock and the token with which it was acquired")
+        return _invalid("each fence must have a lock name and the non-zero token with which the lock was acquired")
     return None if request.WhichOneof("request") else _invalid("the fenced request contains no write: set one")
 
 
@@ -188,11 +190,11 @@ def refuse_batch(request: BatchRequest) -> Refused | None:
     """The same for what a batch is made of; each command is looked at when it is carried out."""
     commands = request.commands
     if not 0 < len(commands) <= KEYS_TOGETHER_MAX:
-        return _invalid(f"{len(commands)} commands: there must be 1 to {KEYS_TOGETHER_MAX}")
+        return _invalid(f"a batch must have 1 to {KEYS_TOGETHER_MAX} commands; got {len(commands)}")
     for each in commands:
         kind = each.WhichOneof("request")
         if kind not in _SMALL and not _is_small(each, kind):
-            return _invalid(f"a batch takes no {kind or 'empty command'} like this one: send it by itself")
+            return _invalid(f"a batch cannot contain this {kind or 'empty'} command: send it separately")
     return None
 
 
@@ -218,40 +220,44 @@ def _refuse_grant(request: GrantRequest) -> Refused | None:
 
 def _refuse_renew(request: RenewRequest) -> Refused | None:
     if not 0 < len(request.leases) <= KEYS_TOGETHER_MAX:
-        return _invalid(f"{len(request.leases)} leases: there must be 1 to {KEYS_TOGETHER_MAX}")
+        return _invalid(f"a renewal must have 1 to {KEYS_TOGETHER_MAX} leases; got {len(request.leases)}")
     if len(request.shards) > KEYS_TOGETHER_MAX:
-        return _invalid(f"{len(request.shards)} shards: there may be {KEYS_TOGETHER_MAX}")
+        return _invalid(f"a renewal can list at most {KEYS_TOGETHER_MAX} shards; got {len(request.shards)}")
     return _refuse_ttl(request.ttl_ms) if request.ttl_ms and not request.add else None
 
 
 def _refuse_acquire(request: AcquireRequest) -> Refused | None:
     if not request.owner:
-        return _invalid("owner is 0, which stands for none: draw a number")
+        return _invalid("owner must not be 0: choose a random 64-bit id")
     if request.by.ByteSize() > LOCK_VALUE_BYTES_MAX:
-        return _too_large(f"host and label together are over {LOCK_VALUE_BYTES_MAX} bytes")
+        return _too_large(f"host and label together exceed {LOCK_VALUE_BYTES_MAX} bytes: shorten them")
     return _refuse_shown(request) or _refuse_ttl(request.ttl_ms)
 
 
 def _refuse_shown(request: AcquireRequest | ProclaimRequest) -> Refused | None:
     if (size := len(request.value)) > LOCK_VALUE_BYTES_MAX:
-        return _too_large(f"a lock's value of {size} bytes is over {LOCK_VALUE_BYTES_MAX}: keep it in a key")
+        return _too_large(
+            f"a lock's value can have at most {LOCK_VALUE_BYTES_MAX} bytes; got {size}: store larger data in a key"
+        )
     return _refuse_nameless(request)
 
 
 def _refuse_release(request: ReleaseRequest) -> Refused | None:
     if bool(request.owner) == request.force:
-        return _invalid("name the owner that is to let go of the lock, or ask for force, which takes it from anybody")
+        return _invalid(
+            "set exactly one of owner (to release that owner's lock) and force (to release it from any holder)"
+        )
     return _refuse_nameless(request)
 
 
 def _refuse_nameless(request: AcquireRequest | ReleaseRequest | ProclaimRequest | WaitRequest) -> Refused | None:
-    return None if request.name else _invalid("the name of the lock is empty")
+    return None if request.name else _invalid("the lock name is empty")
 
 
 def _refuse_ttl(ttl_ms: int) -> Refused | None:
     if TTL_MS_MIN <= ttl_ms <= TTL_MS_MAX:
         return None
-    return _invalid(f"ttl_ms is {ttl_ms}; it must be {TTL_MS_MIN} (0.1 s) to {TTL_MS_MAX} (366 days)")
+    return _invalid(f"ttl_ms must be between {TTL_MS_MIN} (0.1 seconds) and {TTL_MS_MAX} (366 days); got {ttl_ms}")
 
 
 def _refuse_fenced_size(request: FencedRequest, limits: Limits) -> Refused | None:
@@ -272,13 +278,13 @@ def refuse_shape(request: OfKeys) -> Refused | None:
         return _invalid("key is empty")
     kind = type(request)
     if kind in _RANGED and _ends_before_its_start(cast(Ranged, request)):
-        return _invalid("range_end lies before key")
+        return _invalid("range_end must not sort before key")
     return _refuse_reading(cast(Reading, request)) if kind in _READS else None
 
 
 def _refuse_reading(request: Reading) -> Refused | None:
     if request.revision and request.at_unix_ms:
-        return _invalid("revision and at_unix_ms are both given: ask for the one or the other")
+        return _invalid("revision and at_unix_ms are both set: set only one of them")
     if request.strength not in _STRENGTHS:
         return _invalid(f"strength {request.strength} is not a valid value")
     if type(request) is RangeRequest:
@@ -292,7 +298,8 @@ def _refuse_reading(request: Reading) -> Refused | None:
 def _refuse_transaction_size(request: TxnRequest, limits: Limits) -> Refused | None:
     if (count := operations(request)) > limits.txn_operations_max:
         return _too_large(
-            f"{count} compares or operations in one list are over txn_operations_max, {limits.txn_operations_max}"
+            f"{count} compares or operations in one list exceed txn_operations_max "
+            f"({limits.txn_operations_max}): use a smaller transaction"
         )
     refused = next(filter(None, (_refuse_size(piece, limits) for piece in pieces(request))), None)
     return None if refused is None else _in_transaction(refused)
@@ -301,7 +308,10 @@ def _refuse_transaction_size(request: TxnRequest, limits: Limits) -> Refused | N
 def _refuse_positions(request: TxnRequest) -> Refused | None:
     """No rule of shape: applying passes over a position, and logs may hold such entries."""
     if any(type(piece) is RangeRequest and piece.HasField("position") for piece in pieces(request)):
-        return _invalid("a range in a transaction has no position: name its shard's revision, or read it outside")
+        return _invalid(
+            "a range in a transaction cannot set position: set its shard's revision instead, or read outside the "
+            "transaction"
+        )
     return None
 
 
@@ -320,9 +330,9 @@ def _refuse_sizes(request: Many, limits: Limits) -> Refused | None:
 def _refuse_bytes(key: int, value: int, limits: Limits, more: int = 0) -> Refused | None:
     """Of the longest key, which may have so many `more` than the limit, and the longest value."""
     if key > limits.key_bytes_max + more:
-        return _too_large(f"a key of {key} bytes is over key_bytes_max, {limits.key_bytes_max}")
+        return _too_large(f"a key of {key} bytes exceeds key_bytes_max ({limits.key_bytes_max})")
     if value > limits.value_bytes_max:
-        return _too_large(f"a value of {value} bytes is over value_bytes_max, {limits.value_bytes_max}")
+        return _too_large(f"a value of {value} bytes exceeds value_bytes_max ({limits.value_bytes_max})")
     return None
 
 
@@ -343,7 +353,7 @@ def _too_large(message: str) -> Refused:
     return Refused(common_pb2.TOO_LARGE, message)
 
 
-_NO_LEASE = _invalid("lease is 0, which stands for none")
+_NO_LEASE = _invalid("lease must not be 0: pass a non-zero lease id")
 
 _SHAPES: Mapping[type, Callable[[Any], Refused | None]] = {
     GrantRequest: _refuse_grant,

@@ -39,12 +39,13 @@ class PaxosConfig:
         if not 0 < 2 * self.heartbeat_s < self.election_timeout_s:
             raise ValueError(
                 f"election_timeout_s ({self.election_timeout_s}) must be more than twice heartbeat_s "
-                f"({self.heartbeat_s}): else one lost heartbeat deposes a leader"
+                f"({self.heartbeat_s}), so that one lost heartbeat does not cause an election"
             )
         if self.window_entries > AHEAD_ENTRIES_MAX // 2 or self.window_bytes > AHEAD_BYTES_MAX // 2:
             raise ValueError(
                 f"window_entries ({self.window_entries}) and window_bytes ({self.window_bytes}) must be at most "
-                f"{AHEAD_ENTRIES_MAX // 2} and {AHEAD_BYTES_MAX // 2}: replicas accept no more than twice that ahead"
+                f"{AHEAD_ENTRIES_MAX // 2} and {AHEAD_BYTES_MAX // 2}, which is half of what a replica accepts "
+                "beyond its last decided entry"
             )
         if min(self.window_entries, self.window_bytes, self.resend_bytes, self.election_lag_entries) < 1:
-            raise ValueError("windows and bounds must be at least 1")
+            raise ValueError("window_entries, window_bytes, resend_bytes and election_lag_entries must be at least 1")

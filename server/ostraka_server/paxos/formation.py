@@ -97,10 +97,10 @@ class Formation:
         if theirs.members and self._own.identity not in theirs.members:
             name = self._own.identity.node
             raise FormationError(
-                f"the data directory of node {name!r} is new, but node {theirs.identity.node!r} has recorded another "
-                f"directory for {name!r}. A member's directory cannot be replaced by an empty one: it held votes. Put "
-                f"the old directory back; or, if it is lost, run `ostraka dump` against the remaining majority and "
-                f"`ostraka load` into a new cluster"
+                f"the data directory of node {name!r} is new, but node {theirs.identity.node!r} has recorded "
+                f"another directory for {name!r}. A member's directory cannot be replaced by an empty one, "
+                "because it held the member's votes. Restore the old directory. If it is lost, run `ostraka "
+                "dump` against the remaining majority and `ostraka load` into a new cluster"
             )
         self._check_replicas(theirs.identity)
 
@@ -108,24 +108,27 @@ class Formation:
         """A replica of its own in every group, or the members that will be recorded for good make no cluster."""
         groups = [group for group, _ in self._own.identity.replicas]
         if [group for group, _ in theirs.replicas] != groups:
-            raise Stranger(f"node {theirs.node!r} does not show one replica in each of the groups {groups}")
+            raise Stranger(f"node {theirs.node!r} does not have exactly one replica in each of the groups {groups}")
         others = [each.identity for node, each in self._heard.items() if node != theirs.node]
         taken = {replica for each in (self._own.identity, *others) for replica in each.replicas}
         if any(replica in taken or replica[1] == 0 for replica in theirs.replicas):
-            raise Stranger(f"node {theirs.node!r} shows a replica id that is another node's, or none")
+            raise Stranger(f"node {theirs.node!r} announced a replica id that is 0 or belongs to another node")
 
     def _check_members(self, theirs: Announcement) -> None:
         if theirs.identity not in self._own.members:
             raise Stranger(
-                f"node {theirs.identity.node!r} shows a data directory that is not the recorded member's: it was "
-                f"replaced, or belongs to another cluster"
+                f"the data directory of node {theirs.identity.node!r} is not the one recorded for that member: "
+                "it was replaced, or belongs to another cluster"
             )
         if theirs.members and theirs.members != self._own.members:
             if self.started:
-                raise Stranger(f"node {theirs.identity.node!r} names other members than all had recorded at the start")
+                raise Stranger(
+                    f"node {theirs.identity.node!r} lists different members than the cluster was formed with"
+                )
             raise FormationError(
-                f"node {theirs.identity.node!r} has recorded other members than this node: a directory was emptied "
-                f"while the cluster was being formed. Nothing is stored yet: empty all data directories and start again"
+                f"node {theirs.identity.node!r} has recorded different members than this node, because a data "
+                "directory was emptied while the cluster was forming. No data is stored yet: empty all data "
+                "directories and start again"
             )
 
     def _advance(self) -> bool:

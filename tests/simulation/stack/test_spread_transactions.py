@@ -121,7 +121,7 @@ def test_what_cannot_be_done_is_refused_by_name_and_claims_nothing() -> None:
             (TooLarge, "value_bytes_max", client.txn(then=[Put("a", bytes(2 << 20)), Put("z", "")])),
             (Fenced, "no lock", client.txn(then=both, fence=("no lock", 7))),
             (Compacted, "compacted", client.txn(then=[Put("a", ""), Get("z", revision=old)])),
-            (NoSuchLease, "no lease 7", client.txn(then=[Put("a", ""), Put("z", "", lease=7)])),
+            (NoSuchLease, "lease 7 does not exist", client.txn(then=[Put("a", ""), Put("z", "", lease=7)])),
             (InvalidRequest, "put twice", client.txn(then=[*both, Put("z", "")])),
             (InvalidRequest, "whose revisions", client.txn([mod_revision("a", "zz") > 5], then=both)),
         ]
@@ -210,7 +210,7 @@ def test_a_position_that_a_transaction_would_pass_over_is_refused() -> None:
                 super().put_into(operation)
                 operation.range.position.CopyFrom(position.wire)
 
-        with pytest.raises(InvalidRequest, match="no position"):
+        with pytest.raises(InvalidRequest, match="cannot set position"):
             await client.txn(then=[Put("a", "1"), Txn([], then=[AsOthersSendIt()])])
         assert await client.get("a") is None
 
@@ -226,7 +226,7 @@ def test_refusals_of_reads_over_shards_say_what_to_do_instead() -> None:
         await client.compact(position)
         long_ago = datetime(2001, 1, 1, tzinfo=UTC)
         for read in (client.position(at=long_ago), client.get("a", at=long_ago), client.count("a", "b", at=long_ago)):
-            with pytest.raises(Compacted, match="history does not go back to that time") as refused:
+            with pytest.raises(Compacted, match="the history at that time has been compacted") as refused:
                 await read
             assert refused.value.compact_revision == written.revision
         with pytest.raises(InvalidRequest, match=r"min_revision is one shard's.*linearizably"):
