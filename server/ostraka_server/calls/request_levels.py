@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from functools import cache
-from typing import Any, Final, NamedTuple, cast
+from typing import Final, NamedTuple
 
-from google.protobuf.descriptor import Descriptor, FieldDescriptor
+from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from ostraka_server.calls.call import Call
@@ -111,7 +111,7 @@ def _leads_above(field: FieldDescriptor, level: int) -> bool:
         if any(_is_above(name, level) for name in (each.full_name, *_enum_names(each).values())):
             return True
         if each.message_type is not None:
-            inner = set(cast(Any, cast(Descriptor, each.message_type).fields)) - seen
+            inner = set(each.message_type.fields) - seen
             seen |= inner
             unvisited += inner
     return False
