@@ -1,4 +1,4 @@
-"""A call: one request on its way to a group and its reply on its way back."""
+"""A request on its way to a group, together with the callback that receives its reply."""
 
 from __future__ import annotations
 
@@ -15,39 +15,40 @@ from ostraka_server.machine.txn_validation import first_key, is_read_only, needs
 READS = frozenset(("get", "range"))
 
 LEASING_READS = frozenset(("leases", "locks", "wait"))
-"""Of leases and locks."""
+"""The kinds of request that read leases or locks."""
 
 MANY = {"puts": "put", "gets": "get"}
-"""Requests that stand for many of another kind."""
+"""Maps each batched kind of request to the kind that it batches."""
 
 OF_LOCKS = frozenset(("acquire", "release", "proclaim", "locks", "wait"))
 OF_LEASES = OF_LOCKS | {"grant", "renew", "revoke", "leases", "leased_put", "fenced", "batch"}
-"""Requests from feature level LEASES on."""
+"""The kinds of request that need feature level LEASES."""
 
 MAY_BE_SPREAD = frozenset(("txn", "delete", "fenced"))
-"""Requests that may be about several shards, from feature level TRANSACTIONS on."""
+"""The kinds of request that may span shards, from feature level TRANSACTIONS on."""
 
 BETWEEN_NODES = frozenset(("stage", "commit", "resolve", "outcome", "forget"))
-"""What such are made of."""
+"""The internal requests of the two-phase commit protocol."""
 
 TO_A_SHARD = frozenset(("compact", "register", "close"))
-"""Requests that name a shard instead of keys, 0 for the only one there is."""
+"""The kinds of request that name a shard instead of keys. Shard 0 means the only shard."""
 
 Part = tuple[str | None, Any]
 """A request with its kind."""
 
 
 class Call:
-    """Answered exactly once, whoever gets there first: the group, a deadline, a withdrawal.
+    """One request inside a node. It gets exactly one reply: the result, a timeout or a cancellation.
 
-    `command` is the client's own bytes, `parsed` the same decoded, `request` what is in that envelope; `taken_at` and
-    `deadline` are on the node's clock, in seconds. From `waits_until` on the caller had better ask another node than
-    wait for the leader here: that is the deadline unless it is set to less. `forwarded` is set where another node's
-    gateway passed the call on: it is then never passed on again. `ended` is told of the answer just before the caller
-    gets it.
+    `command` holds the client's original bytes, `parsed` the decoded command, and `request` the request inside it.
+    `taken_at` and `deadline` are in seconds on the node's clock. After `waits_until`, which defaults to the deadline,
+    the caller should try another node instead of waiting for the leader here. `forwarded` is set if another node's
+    gateway forwarded the call, which is then never forwarded again. `ended` is called with the reply just before the
+    caller receives it.
     """
 
-    # What is asked for again and again is an attribute, not a property: a node has tens of thousands of calls a second.
+    # Frequently read values are attributes instead of properties, because a node handles tens of thousands of calls per
+    # second.
     __slots__ = (
         "_answer",
         "_ended",
@@ -85,64 +86,69 @@ class Call:
         self.kind = kind = parsed.WhichOneof("request")
         self.request = request = cast(Any, getattr(parsed, kind) if kind else None)
         self.parts: Sequence[Part] = ((kind, request),) if kind != "batch" else list(map(_part, request.commands))
-        """What is asked for: of a batch each of its commands."""
+        """The request with its kind, or each command of a batch."""
         self.is_read = (
             kind in READS or kind == "gets" or (kind == "txn" and is_read_only(parsed.txn)) or kind in LEASING_READS
         )
-        """Whether it can be repeated without harm."""
+        """Whether the request changes nothing, and is therefore safe to repeat."""
         self.is_any_replicas = kind in READS or kind == "gets"
-        """Whether any replica may answer it, from its own state once that has come to a read point."""
+        """Whether any replica may serve the request from its own state after applying up to a read index."""
         self.is_local_read = kind in READS and request.strength != LINEARIZABLE
-        """Whether a replica may answer it without one, where its state is recent enough."""
+        """Whether a replica may serve the request without a read index, if its state is recent enough."""
         self.waits = kind == "wait" or (kind == "locks" and bool(request.after_revision))
-        """Whether it may be answered much later, when something has happened: it costs nothing until then."""
+        """Whether the request is a long poll, which waits for an event and uses no CPU until then."""
         self.taken_at = taken_at
         self.deadline = self.waits_until = deadline
         self.forwarded = forwarded
         self.is_shared = forwarded and kind == "puts" and not parsed.client
-        """Whether it stands for several callers, who can each ask again: it is refused rather than kept waiting."""
+        """Whether the call batches the puts of several callers.
+
+        Each of them can retry separately, so the call is rejected instead of being kept waiting.
+        """
         self.is_spread = False
-        """Whether what it names is in several shards, as far as is known here."""
+        """Whether the request spans shards, according to this node's layout."""
         self.is_answered = False
-        """Whether the caller has its answer, or does not want one any more."""
+        """Whether the caller has received its reply or has cancelled the call."""
         self._answer = answer
         self._ended = ended
 
     @property
     def is_lazy(self) -> bool:
-        """Whether it is a write for which nobody waits: the end of a transaction that was answered already."""
+        """Whether no client waits for this write, because it resolves a transaction that already has its response."""
         return self.kind == "resolve" and bool(self.request.staged)
 
     @property
     def needs_scan(self) -> bool:
-        """Whether it is a read that may have to see much more than it answers."""
+        """Whether this is a read that may have to scan many more rows than it returns."""
         return self.kind == "range" and needs_scan(self.request)
 
     @property
     def needs_leases(self) -> bool:
-        """Whether it, or something in it, came with leases and locks."""
+        """Whether the request, or an operation inside it, uses leases or locks."""
         return self.kind in OF_LEASES or (self.kind == "txn" and needs_leases(self.request))
 
     @property
     def deletes_ranges(self) -> bool:
-        """Whether it may delete any number of keys."""
+        """Whether the request may delete an unbounded number of keys."""
         return _deletes_ranges(*_unwrapped(self.kind, self.request))
 
     @property
     def written_keys(self) -> Sequence[bytes]:
-        """The keys that it puts or deletes by name."""
+        """The individual keys that the request puts or deletes, not counting ranges."""
         if self.kind == "puts":
             return cast(Sequence[bytes], self.request.keys)
         return [key for part in self.parts for key in _written_keys(*_unwrapped(*part))]
 
     @property
     def key(self) -> bytes:
-        """The key, a range's first one, or the first of a transaction: what routes the call, unless it is one of those
-        `TO_A_SHARD`."""
+        """The key by which the call is routed: its only key, or the first key of a range or transaction.
+
+        Requests in `TO_A_SHARD` have no such key.
+        """
         if self.kind in MANY:
             return cast(bytes, self.request.keys[0])
         if self.kind in BETWEEN_NODES:
-            return b""  # which is asked where there is but one shard
+            return b""  # These are routed by key only if there is a single shard.
         kind, request = self.parts[0]
         if kind in OF_LOCKS:
             return cast(bytes, request.name)
@@ -152,18 +158,18 @@ class Call:
 
     @property
     def size(self) -> int:
-        """For how many requests it stands."""
+        """The number of individual requests that this call contains."""
         return len(self.request.keys) if self.kind in MANY else len(self.parts)
 
     def expire(self, now: float) -> None:
-        """Of a call that waits for the leader and has had no effect: answer it where it has waited long enough."""
+        """Fail the call if it has waited too long for the leader. The call must not have had any effect yet."""
         if self.deadline <= now:
             self.answer(refusals.deadline(surely_not_done=True))
         elif self.waits_until <= now:
             self.answer(refusals.no_read_point())
 
     def answer(self, reply: Reply) -> None:
-        """Give the caller its answer; later ones are dropped."""
+        """Deliver the reply to the caller. Any later reply is ignored."""
         if self.is_answered:
             return
         self.is_answered = True
@@ -173,12 +179,12 @@ class Call:
 
 
 def divides(reply: Reply) -> bool:
-    """Whether the callers of a shared command try again after this reply, each by itself."""
+    """Return whether the callers of a shared command should retry separately after this reply."""
     return reply.error.detail.surely_not_done and reply.error.code != Status.RESOURCE_EXHAUSTED
 
 
 def deletes_ranges(command: Command) -> bool:
-    """Whether it may delete any number of keys."""
+    """Return whether the command may delete an unbounded number of keys."""
     return _deletes_ranges(*_unwrapped(*_part(command)))
 
 
@@ -194,14 +200,14 @@ def _part(command: Command) -> Part:
 
 
 def _ends_ranges(kind: str | None, request: Any) -> bool:
-    """Whether such a request may delete any number of keys."""
+    """Return whether a two-phase commit request may delete an unbounded number of keys."""
     if kind == "resolve":
         return any(each.many for each in request.staged)
     return kind in ("stage", "commit") and any(each.delete.range_end for each in request.part.operations)
 
 
 def _unwrapped(kind: str | None, request: Any) -> Part:
-    """A request out of what may be around it."""
+    """Return the write inside a fenced request or a leased put, or else the request itself."""
     if kind == "fenced":
         kind, request = _part(request)
     return ("put", request.put) if kind == "leased_put" else (kind, request)

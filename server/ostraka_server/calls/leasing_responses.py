@@ -1,4 +1,4 @@
-"""Leases and locks, as the API tells of them."""
+"""Builds the API responses for leases and locks."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from ostraka_server.machine.leases import Lease
 PAGE_MAX = 1000
 KEYS_MAX = 1000
 WAITERS_MAX = 100
-"""Most that an answer lists: leases or locks, keys of a lease, waiters of a lock."""
+"""The maximum numbers of leases or locks in a page, of keys listed per lease, and of waiters listed per lock."""
 
 
 _NUMBERS = {
@@ -26,8 +26,10 @@ _NUMBERS = {
 
 
 def fill_numbers(reply: Reply, kind: str, request: Any, numbers: Sequence[int]) -> ResponseHeader:
-    """What a command answers, by its kind. Gives the header, which is yet to be filled in. Raises KeyError for
-    a kind that answers no numbers."""
+    """Fill in the response to a lease or lock command, and return its header for the caller to complete.
+
+    Raises KeyError if the response to `kind` does not consist of numbers.
+    """
     if kind == "renew":
         reply.renew.remaining_ms.extend(numbers[: len(request.leases)])
         reply.renew.shards.extend(numbers[len(request.leases) :])
@@ -42,7 +44,7 @@ def fill_numbers(reply: Reply, kind: str, request: Any, numbers: Sequence[int]) 
 
 
 def fill_leasing(reply: Reply, kind: str, request: Any, leasing: Leasing, time_ms: int) -> ResponseHeader:
-    """The answer to a read, by the group's time at this moment. Gives the header."""
+    """Fill in the response to a read of leases or locks at group time `time_ms`, and return its header."""
     if kind == "leases":
         found: Iterable[Lease] = leasing.leases.after(request.after)
         if request.lease:
@@ -65,7 +67,7 @@ def fill_leasing(reply: Reply, kind: str, request: Any, leasing: Leasing, time_m
 
 
 def tell_leases(kvs: Iterable[KeyValue], leasing: Leasing) -> None:
-    """Of present rows, which lease each is attached to."""
+    """Set the `lease` field of each key that is attached to a lease. The keys must be from the current state."""
     attached = leasing.leases.attached
     for kv in kvs:
         if lease := attached.get(kv.key):

@@ -1,6 +1,7 @@
-"""Every refusal that a node gives, in one place: gRPC code, reason, and whether the request surely had no effect.
+"""Builds the errors that a node returns to callers.
 
-A message names the thing, the reason and the remedy.
+Each error has a gRPC status code, a reason, and a flag that says whether the request was definitely not applied. Its
+message names the problem and the remedy.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ def _failure(code: int, message: str, detail: ErrorDetail) -> Reply:
 
 
 def invalid(message: str) -> Reply:
-    """The request can never succeed."""
+    """The request is malformed and can never succeed."""
     return _failure(Status.INVALID_ARGUMENT, message, ErrorDetail(reason=Reason.INVALID, surely_not_done=True))
 
 
@@ -30,13 +31,13 @@ def too_large(message: str) -> Reply:
 
 
 def compacted(message: str, compact_revision: int) -> Reply:
-    """The revision is older than the history that is kept, from `compact_revision` on."""
+    """The revision is older than `compact_revision`, the oldest one that is kept."""
     detail = ErrorDetail(reason=Reason.COMPACTED, surely_not_done=True, compact_revision=compact_revision)
     return _failure(Status.OUT_OF_RANGE, message, detail)
 
 
 def future_revision(message: str) -> Reply:
-    """The shard has not come to the revision yet, at least not here."""
+    """This replica has not reached the revision yet."""
     return _failure(Status.OUT_OF_RANGE, message, ErrorDetail(reason=Reason.FUTURE_REVISION, surely_not_done=True))
 
 
@@ -46,7 +47,7 @@ def no_such_lease(message: str) -> Reply:
 
 
 def fenced(message: str, token: int) -> Reply:
-    """A write needs a lock that is not held as it says; `token` holds it, or nobody for 0."""
+    """A fenced write's lock is not held with its token. `token` is the current one, or 0 if the lock is free."""
     detail = ErrorDetail(reason=Reason.FENCED, surely_not_done=True, token=token)
     return _failure(Status.FAILED_PRECONDITION, message, detail)
 
@@ -67,13 +68,15 @@ def _not_upgraded(message: str) -> Reply:
 
 
 def expired(message: str) -> Reply:
-    """The write's session is not known, or its number was answered for good. Said of this try: of an earlier one of the
-    same write it tells nothing."""
+    """The write's session is unknown, or its sequence is below `answered_below`.
+
+    Only this attempt is known to have had no effect. An earlier attempt may have been applied.
+    """
     return _failure(Status.FAILED_PRECONDITION, message, ErrorDetail(reason=Reason.EXPIRED, surely_not_done=True))
 
 
 def answer_lost() -> Reply:
-    """The write was sent again. It had taken effect."""
+    """An earlier attempt of this write was applied, but its response was too large to keep."""
     message = (
         "the write was applied by an earlier attempt, but the keys and values in its response were too large to "
         "keep for a retry: read the keys instead of repeating the write"
@@ -82,7 +85,7 @@ def answer_lost() -> Reply:
 
 
 def not_leader(shard: int, leader: str, address: str) -> Reply:
-    """Another node leads. Only for calls that a gateway has already forwarded once."""
+    """Another node is the leader. This is returned only for calls that a gateway has already forwarded."""
     return _failure(
         Status.UNAVAILABLE,
         f"shard {shard} is led by {leader} at {address}: send the request there",
@@ -91,7 +94,7 @@ def not_leader(shard: int, leader: str, address: str) -> Reply:
 
 
 def no_leader(shard: int) -> Reply:
-    """Nobody is known to lead, and the caller's time is up or it cannot be kept waiting."""
+    """No leader is known, and the call has timed out or cannot wait."""
     return _failure(
         Status.UNAVAILABLE,
         f"this node knows of no leader for shard {shard}; a majority of its replicas may be down or "
@@ -101,7 +104,7 @@ def no_leader(shard: int) -> Reply:
 
 
 def no_read_point() -> Reply:
-    """A read that any node may answer, where this one cannot tell how recent its own state is."""
+    """This node cannot get a read index, so the caller should send the read to another node."""
     return _failure(
         Status.UNAVAILABLE,
         "this node cannot confirm with the shard's leader that its data is current, and may be partitioned "
@@ -111,7 +114,7 @@ def no_read_point() -> Reply:
 
 
 def still_claimed() -> Reply:
-    """A read that any node may answer, where this one has waited long enough for the end of a transaction."""
+    """A read has waited too long for a cross-shard transaction to finish."""
     return _failure(
         Status.UNAVAILABLE,
         "an unfinished cross-shard transaction holds keys that this request reads, and one of its shards may "
@@ -130,7 +133,7 @@ def overloaded(what: str) -> Reply:
 
 
 def unread(bytes_max: int) -> Reply:
-    """A client sends calls and does not read the replies. Ends its stream: what is under way there may take effect."""
+    """The client does not read its replies. This ends the stream, and calls in flight may still take effect."""
     return _failure(
         Status.RESOURCE_EXHAUSTED,
         f"the unread responses on this stream exceed unsent_bytes_per_stream_max ({bytes_max} bytes): read "
@@ -140,7 +143,7 @@ def unread(bytes_max: int) -> Reply:
 
 
 def outlived(grace_ms: int) -> Reply:
-    """A client goes on with a stream that it was asked to leave. Ends the stream, as `unread` does."""
+    """The client keeps using a stream that it was asked to retire. This ends the stream, like `unread`."""
     return _failure(
         Status.DEADLINE_EXCEEDED,
         f"the stream was still open connection_age_grace_ms ({grace_ms} ms) after the node asked the client to "
@@ -150,7 +153,7 @@ def outlived(grace_ms: int) -> Reply:
 
 
 def disk_low(directory: str, free_bytes: int, needed_bytes: int) -> Reply:
-    """A write would use up the reserve of disk space that keeps the node going."""
+    """A write would use the reserved disk space that the node needs to keep running."""
     return _failure(
         Status.RESOURCE_EXHAUSTED,
         f"the disk of {directory} has {free_bytes} bytes free, but writes need {needed_bytes} "
@@ -170,7 +173,7 @@ def deadline(*, surely_not_done: bool) -> Reply:
 
 
 def no_number(shard: int) -> Reply:
-    """The system group sets aside the number of the next shard, once it can."""
+    """A split has to wait until the system group has allocated a number for the child shard."""
     return _failure(
         Status.UNAVAILABLE,
         f"shard {shard} cannot be split yet, because no number has been allocated for the new shard: check that "
@@ -181,27 +184,27 @@ def no_number(shard: int) -> Reply:
 
 
 def withdrawn() -> Reply:
-    """The caller wants no answer any more, and gets this one."""
+    """The caller cancelled the call."""
     why = "the caller cancelled the request; whether it took or will take effect is unknown"
     return _failure(Status.CANCELLED, why, ErrorDetail())
 
 
 def connection_lost(node: str, *, surely_not_done: bool) -> Reply:
-    """The call was passed on to a node that did not answer."""
+    """The connection to the node to which the call was forwarded was lost."""
     outcome = "the request had no effect" if surely_not_done else "whether the write took effect is unknown"
     detail = ErrorDetail(reason=Reason.NO_LEADER, surely_not_done=surely_not_done, retry_after_ms=100)
     return _failure(Status.UNAVAILABLE, f"the connection to the leader, node {node}, was lost; {outcome}", detail)
 
 
 def outcome_unknown(shard: int) -> Reply:
-    """The replica that proposed the write was rebuilt from a snapshot, which does not tell one write from another."""
+    """The replica that proposed the write was rebuilt from a snapshot, which does not identify individual writes."""
     detail = ErrorDetail(reason=Reason.NO_LEADER, surely_not_done=False, retry_after_ms=100)
     message = f"the replica of shard {shard} was rebuilt from a snapshot; whether the write took effect is unknown"
     return _failure(Status.UNAVAILABLE, message, detail)
 
 
 def shutting_down(node: str) -> Reply:
-    """The node is being stopped and takes nothing new."""
+    """The node is stopping and accepts no new requests."""
     detail = ErrorDetail(reason=Reason.SHUTTING_DOWN, surely_not_done=True)
     return _failure(Status.UNAVAILABLE, f"node {node} is shutting down: send the request to another node", detail)
 
@@ -217,7 +220,7 @@ def not_ready(missing: str) -> Reply:
 
 
 def loading() -> Reply:
-    """The node has just started."""
+    """The node has just started and is still opening its stores."""
     detail = ErrorDetail(reason=Reason.NOT_READY, surely_not_done=True, retry_after_ms=200)
     return _failure(Status.UNAVAILABLE, "the node is still loading its data: try again, or use another node", detail)
 
@@ -229,20 +232,22 @@ def no_such_shard(shard: int) -> Reply:
 
 
 def wrong_shard(message: str) -> Reply:
-    """The key is another shard's. Gateways know whose, and ask there: this is for calls that they pass on no
-    further."""
+    """The key belongs to another shard. Gateways reroute calls, so callers see this only if they cannot."""
     detail = ErrorDetail(reason=Reason.WRONG_SHARD, surely_not_done=True)
     return _failure(Status.UNAVAILABLE, message, detail)
 
 
 def claimed(message: str) -> Reply:
-    """A transaction over several shards stands in the way. Callers wait for its end; only others like it are told."""
+    """The request conflicts with the claims of a cross-shard transaction.
+
+    Ordinary calls wait for the claims to be released. Only other cross-shard transactions receive this error.
+    """
     detail = ErrorDetail(reason=Reason.CLAIMED, surely_not_done=True)
     return _failure(Status.ABORTED, message, detail)
 
 
 def must_wait() -> Reply:
-    """To a command that several callers share, which would keep them all waiting. Only nodes are told."""
+    """A shared command would keep all of its callers waiting. Only other nodes receive this error."""
     detail = ErrorDetail(reason=Reason.NO_LEADER, surely_not_done=True)
     return _failure(
         Status.UNAVAILABLE,
@@ -252,27 +257,33 @@ def must_wait() -> Reply:
 
 
 def must_divide() -> Reply:
-    """To a client's batch that has waited for a claim for long. SDKs then send each of its calls by itself. The pause
-    tells that it is said of this try: a batch that is in doubt may come again."""
+    """A client's batch has waited too long for a claim.
+
+    The SDK then sends each call separately. `retry_after_ms` signals that the error applies to this attempt only, so a
+    batch with an unknown outcome may be sent again.
+    """
     detail = ErrorDetail(reason=Reason.INVALID, surely_not_done=True, retry_after_ms=100)
     message = "an unfinished cross-shard transaction holds some of the keys in this batch: send each request separately"
     return _failure(Status.INVALID_ARGUMENT, message, detail)
 
 
 def deposed(message: str) -> Reply:
-    """Whoever coordinates a transaction over several shards has to try again."""
+    """The coordinator of a cross-shard transaction has lost its leadership, so the transaction must be retried."""
     return _failure(Status.ABORTED, message, ErrorDetail(reason=Reason.NOT_LEADER, surely_not_done=True))
 
 
 def several_shards(kind: str, shards: Sequence[int]) -> Reply:
-    """A write can be about one shard only. Of the others between the first and the last it may name nothing."""
+    """A request that is limited to one shard spans several.
+
+    The message names only the first and the last shard, because the request may have no keys in those between.
+    """
     return invalid(
         f"the {kind} request spans shards {shards[0]} and {shards[-1]}: send a separate request for each shard"
     )
 
 
 def no_such_node(node: str) -> Reply:
-    """The group has no replica there."""
+    """The group has no replica on that node."""
     detail = ErrorDetail(reason=Reason.NO_SUCH_NODE, surely_not_done=True)
     return _failure(
         Status.NOT_FOUND, f"node {node!r} has no replica of the shard: see `ostraka members` for the node names", detail
@@ -302,7 +313,7 @@ def split_interrupted(shard: int) -> Reply:
 
 
 def not_upgraded(level: int, missing: Sequence[str]) -> Reply:
-    """The cluster cannot have the feature level yet."""
+    """The cluster cannot be raised to the feature level yet."""
     detail = ErrorDetail(reason=Reason.NOT_UPGRADED, surely_not_done=True)
     return _failure(
         Status.FAILED_PRECONDITION,

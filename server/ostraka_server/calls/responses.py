@@ -1,6 +1,7 @@
-"""What the machine says, as the API says it.
+"""Converts the state machine's results to API replies.
 
-Replies are filled in place: to put a finished message into another copies it, at several times the cost of the rest.
+Replies are filled in place. Assigning a finished message to a field copies it, which costs several times as much as
+building it.
 """
 
 from __future__ import annotations
@@ -53,15 +54,18 @@ from ostraka_server.values import Row
 
 
 def needs_other_shards(call: Call, result: Result) -> bool:
-    """Whether a write was proposed before its leader had applied a split, and has to be routed anew. So it is also
-    where an earlier try of it was committed over several shards: only a coordinator makes the answer of that."""
+    """Return whether an applied write must be routed again.
+
+    This is the case if it was proposed before its leader had applied a split. It is also the case if an earlier attempt
+    was committed as a cross-shard transaction, because only a coordinator can build that response.
+    """
     if type(result) is Refused:
         return result.reason == WRONG_SHARD
     return type(result) is CommitResult and call.kind in MAY_BE_SPREAD
 
 
 class Answers:
-    """Replies of one shard's replica on one node."""
+    """Builds the replies of one replica of one shard."""
 
     def __init__(self, *, cluster: int, shard: int, node: str, range_bytes_max: int) -> None:
         self.cluster = cluster
@@ -70,10 +74,10 @@ class Answers:
         self._range_bytes_max = range_bytes_max
 
     def to_write(self, call: Call, result: Result, machine: Machine, ballot_round: int) -> Reply:
-        """The reply to an applied write."""
+        """Build the reply to an applied write."""
         reply = Reply()
         if isinstance(result, PutResult) and result.prev is None:
-            header = reply.put.header  # nearly always
+            header = reply.put.header  # This is the common case.
         elif isinstance(result, PutResult | DeleteResult | TxnResult):
             header = fill_response(reply, result)
         elif isinstance(result, CompactResult):
@@ -109,7 +113,7 @@ class Answers:
         return reply
 
     def to_leasing(self, call: Call, machine: Machine, ballot_round: int, time_ms: int, now: float) -> Reply:
-        """The reply to a read about leases or locks. `time_ms`: the group's time at this moment, if it is known."""
+        """Build the reply to a read of leases or locks. `time_ms` is the current group time, if it is known."""
         reply = Reply()
         time_ms = max(time_ms, machine.leasing.leases.time_ms)
         header = fill_leasing(reply, call.kind or "", call.request, machine.leasing, time_ms)
@@ -119,7 +123,7 @@ class Answers:
         return reply
 
     def to_read(self, call: Call, machine: Machine, ballot_round: int) -> Reply:
-        """The reply to a read of the machine's present state, made at once."""
+        """Execute a read on the machine in a single step, and build its reply."""
         reply = Reply()
         response: GetResponse | RangeResponse | TxnResponse
         if call.kind == "get":
@@ -140,11 +144,11 @@ class Answers:
         return reply
 
     def walk(self, request: RangeRequest) -> RangeScan:
-        """A read of a range, to be carried out a step at a time."""
+        """Return a scan that executes a range read incrementally."""
         return RangeScan(request, self._range_bytes_max)
 
     def to_range(self, found: RangeResult, *, read_revision: int, revision: int, ballot_round: int) -> Reply:
-        """The reply to a range that was read when the shard was at `revision`."""
+        """Build the reply to a range read that was executed while the shard was at `revision`."""
         reply = Reply()
         reply.range.read_revision = read_revision
         fill_range(reply.range, found)
@@ -162,7 +166,7 @@ class Answers:
         return None
 
     def _gets(self, request: GetsRequest, response: RangeResponse, machine: Machine) -> None:
-        """Rows until the answer is full: `count` says of how many keys."""
+        """Add rows until the response reaches its size limit. `count` is set to the number of keys that were read."""
         response.read_revision, keys = machine.revision, request.keys
         size, rows = 0, list[Row]()
         response.count = len(keys)
@@ -182,7 +186,7 @@ class Answers:
             tell_leases(response.kvs, machine.leasing)
 
     def _head(self, header: ResponseHeader, ballot_round: int, revision: int) -> None:
-        """Who answers, when in the shard's history, and under which ballot."""
+        """Fill in a response header."""
         header.cluster = self.cluster
         header.shard = self._shard
         header.node = self._node
@@ -215,14 +219,17 @@ def _fill_responses(responses: Any, results: Sequence[OperationResult]) -> None:
 
 
 def _used_before() -> Reply:
-    """A session gives what a number got first, whatever comes with it now."""
+    """Build the error for a reused sequence number, whose saved result belongs to a different request."""
     return refusals.invalid(
         "this sequence number was already used for a different request: use a new sequence number for each write"
     )
 
 
 def _fill_by_request(reply: Reply, call: Call, result: NumbersResult | BatchResult) -> ResponseHeader:
-    """Results that have a meaning only with their request. Raises KeyError or ValueError where they are another's."""
+    """Fill in a result that can be interpreted only with its request.
+
+    Raises KeyError or ValueError if the result belongs to a different request.
+    """
     if isinstance(result, NumbersResult):
         return fill_numbers(reply, call.kind or "", call.request, result.numbers)
     _fill_batch(reply.batch, call, result)
@@ -249,7 +256,7 @@ def _transaction(request: TxnRequest, reply: Reply, machine: Machine) -> Refused
 
 
 def state_of(request: GetRequest | RangeRequest, machine: Machine) -> tuple[int, Rows | Refused]:
-    """Which revision is to be read, and its rows."""
+    """Return the revision that the request reads, and the rows at that revision or an error."""
     if not request.at_unix_ms:
         revision = request.revision or machine.revision
         return revision, machine.rows_at(revision)
@@ -277,7 +284,7 @@ _REFUSALS: Mapping[Reason.ValueType, Callable[[str], Reply]] = {
 
 
 def refused(refusal: Refused) -> Reply:
-    """A request that the machine refuses, whether asked before the log or at apply."""
+    """Convert a `Refused`, from validation or from applying a command, to an error reply."""
     if refusal.reason == Reason.FENCED:
         return refusals.fenced(refusal.message, refusal.token)
     if refusal.reason == Reason.COMPACTED:
