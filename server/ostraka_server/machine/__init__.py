@@ -1,4 +1,4 @@
-"""The state of one shard: pure and deterministic. Start at `Machine`; DESIGN.md says why it is as it is."""
+"""The pure, deterministic state machine of one shard. Start with `Machine`; DESIGN.md explains the design."""
 
 from ostraka_server.machine.cache import Cache, Caches
 from ostraka_server.machine.deleting import DELETE_BYTES_MAX, DELETE_PREV_BYTES_MAX

@@ -1,4 +1,4 @@
-"""Rows of the checkpoint, kept in memory."""
+"""An in-memory cache of the checkpoint's rows."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from ostraka_server.values import Row
 
 
 class Cache:
-    """Rows that the checkpoint holds too, kept to spare reading them again. Bounded in bytes.
+    """A cache of checkpoint rows that is bounded in bytes.
 
-    Two generations: what is asked for moves to the young one, and a full young one replaces the old.
-
-    None stands for a key known to be absent. Bytes are counted high (a key put twice counts twice), never low.
+    It has two generations. A lookup moves a row to the young generation, which replaces the old one when it is full.
+    None marks a key that is known to be absent. The size may be overestimated, because a key that is put twice counts
+    twice, but it is never underestimated.
     """
 
     def __init__(self, bytes_max: int = 16 << 20, grown: Callable[[int], object] = lambda size: None) -> None:
-        """`grown` is told by how many bytes, and may have it `age`."""
+        """`grown` is called with the number of bytes added, and may call `age`."""
         self._half = bytes_max // 2
         self._grown = grown
         self._young: dict[bytes, Row | None] = {}
@@ -27,11 +27,11 @@ class Cache:
 
     @property
     def size_bytes(self) -> int:
-        """What it takes of memory."""
+        """The estimated memory use."""
         return self._young_bytes + self._old_bytes
 
     def get(self, key: bytes) -> Row | Unknown | None:
-        """The cached row, None if the key is known to be absent, UNKNOWN if nothing is known of it."""
+        """Return the cached row, None if the key is known to be absent, or UNKNOWN if the key is not cached."""
         row = self._young.get(key, UNKNOWN)
         if row is UNKNOWN:
             row = self._old.get(key, UNKNOWN)
@@ -46,8 +46,10 @@ class Cache:
             self._young[key] = row
 
     def absorb(self, rows: Mapping[bytes, Row | None], size: int) -> None:
-        """Take over a flushed layer of `size` bytes. Whatever was known of its keys is out of date, so if it does not
-        fit everything else goes too."""
+        """Add the rows of a flushed overlay of `size` bytes.
+
+        Cached rows for the same keys are now stale, so the whole cache is cleared if the overlay does not fit.
+        """
         if self._make_room(size):
             self._young.update(rows)
         else:
@@ -55,7 +57,7 @@ class Cache:
             self.age()
 
     def age(self) -> None:
-        """Drop what was not asked for since the last time."""
+        """Evict the rows that were not used since the previous call."""
         self._old, self._old_bytes = self._young, self._young_bytes
         self._young, self._young_bytes = {}, 0
 
@@ -70,16 +72,16 @@ class Cache:
 
 
 class Caches:
-    """Those of all shards of a node, which share its memory: where it is full, the largest one ages."""
+    """The caches of all shards on a node. They share one memory limit, and the largest ages when it is exceeded."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self._spare_bytes = bytes_max
-        """At least as much there is."""
+        """A lower bound on the unused memory."""
         self._of: dict[int, Cache] = {}
 
     def begin(self, group: int) -> Cache:
-        """A new one for a group, whose last one is used no more."""
+        """Create a cache for a group, replacing its previous one."""
         cache = self._of[group] = Cache(self._bytes_max, self._take)
         return cache
 

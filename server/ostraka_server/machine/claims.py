@@ -1,8 +1,9 @@
-"""What transactions over several shards hold between their stage and their end.
+"""Claims (intents), which a cross-shard transaction holds from staging a part until resolving it.
 
-Rule 1. What a part writes nobody else writes, nor reads as it is now. What it only reads nobody else writes.
-Rule 2. Claims cover ranges as well as keys: so no key can appear in a range that was read.
-Rule 3. Locks and leases are claimed like keys, each in a space of their own.
+Rule 1. No other request may write, or read the current state of, anything that a part writes. No other request may
+write anything that a part reads.
+Rule 2. Claims cover ranges as well as keys, so no key can appear in a range that was read.
+Rule 3. Locks and leases are claimed like keys, each in a separate namespace.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ _KEY, _LEASE, _LOCK = b"k", b"e", b"n"
 
 
 class Span(NamedTuple):
-    """Things of [start, end) in their order: keys, leases, locks."""
+    """The range [start, end) of keys, leases or locks. The first byte of each bound selects the namespace."""
 
     start: bytes
     end: bytes
@@ -31,11 +32,14 @@ class Span(NamedTuple):
 
     @property
     def is_one(self) -> bool:
-        """Whether there is but one thing in it."""
+        """Whether the span contains exactly one key, lease or lock."""
         return len(self.end) == len(self.start) + 1 and self.end[:-1] == self.start and not self.end[-1]
 
     def within(self, start: bytes, end: bytes) -> Span | None:
-        """What of it is a shard's with the keys of [start, end); an `end` of b"" means no end. Leases are in all."""
+        """Return the part of the span that belongs to the shard with the keys [start, end), if any.
+
+        An `end` of b"" means unbounded. Leases belong to every shard.
+        """
         space = self.start[:1]
         if space == _LEASE:
             return self
@@ -44,7 +48,7 @@ class Span(NamedTuple):
         return self._replace(start=first, end=last) if first < last else None
 
     def meets(self, other: Span) -> bool:
-        """Whether one of them has to wait for the other."""
+        """Return whether the spans conflict, that is, whether they overlap and at least one of them writes."""
         return (self.writes or other.writes) and self.start < other.end and other.start < self.end
 
 
@@ -53,17 +57,17 @@ def _one(space: bytes, name: bytes, *, writes: bool) -> Span:
 
 
 def of_key(key: bytes, *, writes: bool) -> Span:
-    """One key."""
+    """Return the span of one key."""
     return _one(_KEY, key, writes=writes)
 
 
 def of_lock(name: bytes, *, writes: bool) -> Span:
-    """Who holds a lock."""
+    """Return the span that protects the holder of a lock."""
     return _one(_LOCK, name, writes=writes)
 
 
 def of_lease(lease: int, *, writes: bool) -> Span:
-    """Whether a lease goes on."""
+    """Return the span that protects the existence of a lease."""
     return _one(_LEASE, lease.to_bytes(8), writes=writes)
 
 
@@ -80,7 +84,7 @@ def _of_piece(piece: Any) -> Iterator[Span]:
         yield _of_range(piece.key, piece.range_end, writes=True)
     elif kind is Compare and piece.HasField("held"):
         yield of_lock(piece.key, writes=False)
-    elif kind is Compare or not (piece.revision or piece.at_unix_ms):  # the past stays as it is
+    elif kind is Compare or not (piece.revision or piece.at_unix_ms):  # Reads of history need no claim.
         yield _of_range(piece.key, getattr(piece, "range_end", b""), writes=False)
 
 
@@ -101,7 +105,7 @@ def _of_operation(operation: Operation) -> Iterator[Span]:
 
 
 def of_part(part: Part) -> Iterator[Span]:
-    """All that a part of a transaction names."""
+    """Yield the spans of everything that a part of a transaction reads or writes."""
     for check in part.checks:
         for compare in (*check.compares, *check.partial):
             yield from _of_piece(compare)
@@ -145,13 +149,16 @@ _SPANS: Final[Mapping[str, Callable[[Any], Iterator[Span]]]] = {
 
 
 def spans(kind: str | None, request: Any) -> Iterator[Span]:
-    """What a request of this kind reads, as it is now, and writes. What goes with a lease is not in it."""
+    """Yield the spans that a request writes or whose current state it reads.
+
+    The keys and the lock that end with a lease are not included.
+    """
     of = _SPANS.get(kind or "")
     return of(request) if of is not None else iter(())
 
 
 class Claims:
-    """All of a shard, by who has them."""
+    """All claims in one shard, indexed for conflict checks."""
 
     def __init__(self) -> None:
         self._ones: SortedDict[bytes, dict[bytes, Span]] = SortedDict()
@@ -161,7 +168,7 @@ class Claims:
         return bool(self._ones) or bool(self._ranges)
 
     def add(self, holder: bytes, claimed: Iterable[Span]) -> None:
-        """`holder` has these from now on, beside none."""
+        """Record the claims of `holder`, which must not have any yet."""
         ranges = []
         for each in claimed:
             if each.is_one:
@@ -173,7 +180,7 @@ class Claims:
             self._ranges[holder] = ranges
 
     def remove(self, holder: bytes, claimed: Iterable[Span]) -> None:
-        """Of all that `add` was given for it."""
+        """Remove the claims of `holder`. `claimed` must be everything that was passed to `add`."""
         self._ranges.pop(holder, None)
         for each in claimed:
             if each.is_one and each.start in self._ones:
@@ -183,7 +190,7 @@ class Claims:
                     del self._ones[each.start]
 
     def stand_against(self, wanted: Iterable[Span], *, but: bytes = b"") -> bool:
-        """Whether somebody has to be waited for; claims of holders whose names begin with `but` do not count."""
+        """Return whether `wanted` conflicts with a claim, ignoring holders whose names start with `but`."""
         return any(
             each.meets(claim) and not (but and holder.startswith(but))
             for each in wanted

@@ -1,4 +1,4 @@
-"""What of a request for a range of keys is about the keys of one shard."""
+"""Restricts a request to the key range of one shard."""
 
 from __future__ import annotations
 
@@ -11,8 +11,10 @@ M = TypeVar("M", bound=Any)
 
 
 def clipped(request: M, start: bytes, end: bytes) -> M | None:
-    """The same of those of its keys that lie in [start, end); None where there are none. An `end` of b"" means no
-    end."""
+    """Return the request restricted to [start, end), or None if it has no keys there.
+
+    An `end` of b"" means unbounded.
+    """
     asked, asked_end = span(request.key, getattr(request, "range_end", b""))
     first = max(asked, start)
     if end and first >= end:
@@ -32,7 +34,7 @@ def clipped(request: M, start: bytes, end: bytes) -> M | None:
 
 
 def clipped_operation(operation: Operation, start: bytes, end: bytes) -> Operation | None:
-    """As `clipped`, of one that is no transaction."""
+    """Apply `clipped` to an operation, which must not be a nested transaction."""
     kind = operation.WhichOneof("request") or ""
     request = getattr(operation, kind)
     if kind == "leased_put":

@@ -1,6 +1,6 @@
-"""Which rows a DeleteRequest removes, from whatever state, and how much of that is too much.
+"""Finds the rows that a DeleteRequest removes, and enforces the size limits of a delete.
 
-The bounds are part of the entry format, not configuration: all replicas must refuse the same deletes.
+The limits are part of the entry format and not configurable, because all replicas must reject the same deletes.
 """
 
 from __future__ import annotations
@@ -17,23 +17,25 @@ from ostraka_server.machine.rows import Rows, span
 from ostraka_server.values import Row
 
 DELETE_BYTES_MAX = 16 << 20
-"""Most memory that the rows of one delete, or of all deletes of a transaction, may take, by estimate: 20,000 keys of
-128 bytes, 24,000 at most. They are read and deleted in one turn of the event loop, which takes 0.1 to 0.15 s, a small
-part of the time after which followers elect another leader."""
+"""The maximum estimated memory of the rows removed by one delete, or by all deletes of a transaction.
+
+This is about 20,000 keys of 128 bytes, and at most 24,000 keys. They are read and deleted in one iteration of the event
+loop, which takes 0.1 to 0.15 s and so stays well below the election timeout.
+"""
 
 DELETE_PREV_BYTES_MAX = 3 << 20
-"""Most that the rows of a delete with prev_kv may take: beyond it the answer would not fit a message."""
+"""The maximum size of the rows returned by a delete with prev_kv. A larger response would not fit in a message."""
 
 
 class ToDelete(NamedTuple):
-    """Rows that are to be removed, values included, and what memory they take."""
+    """The rows to delete, including their values, and their estimated memory."""
 
     rows: Sequence[Row]
     size: int
 
 
 def rows_to_delete(rows: Rows, request: DeleteRequest, bytes_max: int = DELETE_BYTES_MAX) -> ToDelete | Refused:
-    """Which of `rows` are to be removed; refused where they take more than `bytes_max`."""
+    """Return the rows that the request deletes, or an error if they need more than `bytes_max` bytes."""
     if not request.range_end:
         row = rows.get(request.key)
         if row is None:

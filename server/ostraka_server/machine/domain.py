@@ -1,12 +1,12 @@
-"""The keys that a shard has, and the shards that were split off from it.
+"""The key range of a shard, and the child shards that were split from it.
 
-Rule 1. Whoever applies or answers decides whose a key is, by the state that it has then. What was known when a call
-came in does not count.
-Rule 2. A split is one entry. The shard keeps the keys below its key, and the state after the entry is also that after
-which the new shard begins: with the same history, sessions, leases and locks.
-Rule 3. Both let go of what is the other's with the entry that follows (`Leasing.divide`). Rows are no longer seen, and
-removed from the store when there is time.
-Rule 4. The number of a shard is used once. The system group allots it (`gateway/layout.py`).
+Rule 1. The replica that applies a write or serves a read checks key ownership against its state at that time. The
+layout that was known when the call arrived does not count.
+Rule 2. A split is one entry. The parent keeps the keys below the split key. The child starts from the parent's state
+after that entry, with the same history, sessions, leases and locks.
+Rule 3. With the next entry, each shard drops the other's leases and locks (`Leasing.divide`). The other's rows become
+invisible, and are removed from the store in the background.
+Rule 4. A shard number is never reused. The system group allocates it (`gateway/layout.py`).
 """
 
 from __future__ import annotations
@@ -24,21 +24,20 @@ _NAME = b"domain"
 
 
 class Birth(NamedTuple):
-    """A shard that was split off by the entry at `slot`, with the keys of [start, end); an `end` of b"" means no
-    end."""
+    """A child shard with the keys [start, end), created by the entry at `slot`. An `end` of b"" means unbounded."""
 
     slot: int
     group: int
     start: bytes
     end: bytes
     revision: int
-    """Of both shards then. What was before is the past of both."""
+    """The revision of both shards at the split. They share all history up to it."""
 
 
 def births_in(records: Mapping[bytes, bytes], group: int) -> tuple[Birth, ...]:
-    """The shards that were split off from `group`, whose records these are. Raises MalformedRecord."""
+    """Return the child shards of `group` from its records. Raises MalformedRecord."""
     record = decoded(Record, records.get(_NAME, b""))
-    return _births(record) if record.group in (0, group) else ()  # else they are as its parent had them
+    return _births(record) if record.group in (0, group) else ()  # Otherwise the records are its parent's.
 
 
 def _births(record: Any) -> tuple[Birth, ...]:
@@ -46,18 +45,18 @@ def _births(record: Any) -> tuple[Birth, ...]:
 
 
 class Domain:
-    """A part of the machine's records."""
+    """The shard's key range and its splits. Implements `records.Part`."""
 
     def __init__(self, group: int) -> None:
-        """`group`: whose machine it is."""
+        """`group` is the group that the machine belongs to."""
         self.group = group
         self.start = self.end = b""
-        """An `end` of b"" means no end."""
+        """The key range. An `end` of b"" means unbounded."""
         self.is_whole = True
-        """Whether all keys are the shard's: what is asked first, since then there is no more to ask."""
+        """Whether the shard holds all keys. Callers test this first, because it makes range checks unnecessary."""
         self.births: tuple[Birth, ...] = ()
         self.began = self.parent = 0
-        """The slot of the parent's log after which the shard began, and the parent's number; both 0 for the first."""
+        """The parent's slot after which this shard started, and the parent's number. Both are 0 for the first shard."""
         self._changed = False
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
@@ -85,29 +84,29 @@ class Domain:
 
     @property
     def range(self) -> tuple[bytes, bytes]:
-        """Start and end."""
+        """The start and the end of the key range."""
         return self.start, self.end
 
     def has_divided(self, slot: int) -> bool:
-        """Whether the entry of this slot, the last one applied, has split off a shard."""
+        """Return whether the entry at `slot`, which must be the last one applied, split the shard."""
         return bool(self.births) and self.births[-1].slot == slot
 
     @property
     def divided_at(self) -> int:
-        """The slot of the last split that it came out of; 0 where there was none."""
+        """The slot of the latest split that involved this shard, or 0 if there was none."""
         return self.births[-1].slot if self.births else self.began
 
     @property
     def other(self) -> int:
-        """The shard that came out of that split beside it."""
+        """The other shard that resulted from that split."""
         return self.births[-1].group if self.births else self.parent
 
     def has(self, key: bytes) -> bool:
-        """Whether a key is the shard's."""
+        """Return whether the key belongs to this shard."""
         return self.start <= key and (not self.end or key < self.end)
 
     def split(self, slot: int, group: int, at: bytes, revision: int) -> bool:
-        """Give the keys from `at` on to a new shard; False where that cannot be."""
+        """Move the keys from `at` on to a new shard. Return False if the split is invalid."""
         taken = {self.group, self.parent, *(birth.group for birth in self.births)}
         if group in taken or at <= self.start or not self.has(at):
             return False
@@ -116,7 +115,7 @@ class Domain:
         return True
 
     def refuse(self, kind: str, request: Any) -> Refused | None:
-        """Why a request is not for this shard."""
+        """Return an error if the request is not entirely within this shard, or else None."""
         if self.is_whole or (about := reach(kind, request)) is None:
             return None
         start, end = about

@@ -1,4 +1,4 @@
-"""A decided payload to what is in it."""
+"""Decodes the payload of a decided log entry."""
 
 from __future__ import annotations
 
@@ -12,15 +12,18 @@ from ostraka_server.wire.entry_pb2 import Entry, Split
 
 
 class UnknownEntry(UnknownLevel):
-    """A decided payload that this release cannot execute. Nothing was changed; the replica must not go on."""
+    """This release cannot execute a decided entry. Nothing was changed, and the replica must stop."""
 
     def __init__(self, slot: int, what: str) -> None:
         super().__init__(f"slot {slot} of the log holds {what}")
 
 
 class Opened(NamedTuple):
-    """What an entry says: its feature level, when its leader proposed it, by its clock and by the group's time, the
-    serialised commands, in order, how the shard is to be split, and the ballot under which it was proposed."""
+    """A decoded entry.
+
+    It has the feature level, the proposal time by the leader's wall clock and in group time, the serialized commands in
+    order, an optional split, and the ballot under which it was proposed.
+    """
 
     level: int
     wall_ms: int
@@ -34,7 +37,7 @@ _NO_OP = Opened(Level.FIRST, 0, 0, ())
 
 
 def opened(slot: int, payload: bytes) -> Opened:
-    """What the entry decided for `slot` says; nothing for a no-op. Raises UnknownEntry."""
+    """Decode the entry decided for `slot`. A no-op has no commands. Raises UnknownEntry."""
     if not payload:
         return _NO_OP
     try:

@@ -1,4 +1,4 @@
-"""How far back the shard's past can be read, and what is refused for it."""
+"""Tracks the shard's compaction revision, and rejects reads outside the retained history."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ _NAME = b"compacted"
 
 
 class History:
-    """A part of the machine's records."""
+    """The compaction revision. Implements `records.Part`."""
 
     def __init__(self) -> None:
         self.compact_revision = 0
-        """The oldest revision that can be read; 0 where none was given up yet."""
+        """The oldest readable revision, or 0 if the shard was never compacted."""
         self._changed = False
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
@@ -32,13 +32,13 @@ class History:
         return {_NAME: Compacted(revision=self.compact_revision).SerializeToString()}
 
     def refuse_read(self, revision: int, current: int) -> Refused | None:
-        """Why a shard at revision `current` cannot be read as of `revision`, or None."""
+        """Return an error if a shard at revision `current` cannot be read at `revision`, or else None."""
         if revision > current:
             return _future(revision, current)
         return self._refused(f"revision {revision} has been compacted") if revision < self.compact_revision else None
 
     def compact(self, revision: int, current: int) -> Refused | None:
-        """Give up what is before `revision`; or why not (etcd's rules)."""
+        """Discard the history before `revision`, or return an error. The rules are those of etcd."""
         if revision > current:
             return _future(revision, current)
         if revision <= self.compact_revision:

@@ -1,4 +1,4 @@
-"""The rows, present and past: overlays in memory over a cache over the checkpoint."""
+"""The current and historical rows, as in-memory overlays on top of a cache and the checkpoint."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ostraka_server.values import Row
 
 
 class Layers:
-    """Reads answer from the topmost layer that knows the key. Writes go to the active overlay."""
+    """The rows of a shard. A read uses the topmost layer that knows the key. Writes go to the active overlay."""
 
     def __init__(self, base: Base, cache: Cache) -> None:
         self._base = base
@@ -24,12 +24,12 @@ class Layers:
         self._flushing_slot = 0
 
     def rebase(self, base: Base) -> None:
-        """Read from another checkpoint that holds the same."""
+        """Switch to another checkpoint with the same contents."""
         self._base = base
 
     @property
     def size_bytes(self) -> int:
-        """Estimated memory of what the checkpoint does not hold yet."""
+        """The estimated memory of the changes that are not in the checkpoint yet."""
         return self._active.size_bytes + (self._flushing.size_bytes if self._flushing else 0)
 
     def get(self, key: bytes) -> Row | None:
@@ -57,15 +57,15 @@ class Layers:
         return self._base.get_at(key, revision)
 
     def put(self, row: Row, prev: Row | None) -> None:
-        """`prev`: the key's row before, if it existed."""
+        """Store a row. `prev` is the key's previous row, if it existed."""
         self._active.set(row.key, row, prev, row.mod_revision)
 
     def put_many(self, keys: Sequence[bytes], values: Sequence[bytes], revision: int) -> list[Row]:
-        """Put them one after the other, the first at the revision after `revision`; their rows."""
+        """Put the keys in order, starting at `revision + 1`, and return their rows."""
         return self._active.put_many(keys, values, revision, self._below)
 
     def delete(self, row: Row, revision: int) -> None:
-        """Of a key that exists, with this row, value included."""
+        """Delete an existing key. `row` must be its current row, including the value."""
         self._active.set(row.key, None, row, revision)
 
     @contextmanager
@@ -78,10 +78,10 @@ class Layers:
         descending: bool = False,
         revision: int | None = None,
     ) -> Iterator[Iterator[Row]]:
-        """Rows of `[start, end)` in ascending order, or in `descending`, read as they are iterated; values are empty
-        unless `values`. As of `revision`, where one is given, else the present ones.
+        """Provide a lazy iterator over the rows of `[start, end)` at `revision`, or over the current rows.
 
-        Nothing may be written until it is left."""
+        Values are empty unless `values` is set. Nothing may be written until the context exits.
+        """
         if revision is None:
             stored = self._base.scan(start, end, values=values, descending=descending)
         else:
@@ -96,7 +96,7 @@ class Layers:
             yield chain.from_iterable(batches)
 
     def count(self, start: bytes, end: bytes | None, revision: int | None = None) -> int:
-        """How many keys exist; as of `revision`, where one is given."""
+        """Count the keys in `[start, end)` at `revision`, or in the current state."""
         base = self._base
         count, slot = base.count(start, end) if revision is None else base.count_at(start, end, revision)
         # The other thread may have committed the flushing layer, which this thread has not dropped yet.
@@ -105,28 +105,28 @@ class Layers:
         return count + self._active.added(start, end, revision)
 
     def milestone(self, start: bytes, end: bytes | None, keys: int) -> bytes | None:
-        """As `Rows.milestone`, of present and past alike: most keys of one are those of the other."""
+        """See `Rows.milestone`. It serves historical states too, because they share most keys with the current one."""
         return self._base.milestone(start, end, keys)
 
     def begin_flush(self, slot: int) -> Overlay:
-        """Freeze the active overlay, which holds the changes through `slot`, and begin an empty one."""
+        """Freeze the active overlay, which holds the changes through `slot`, and start an empty one."""
         assert self._flushing is None, "a flush is under way"
         self._flushing, self._flushing_slot, self._active = self._active, slot, Overlay()
         return self._flushing
 
     def end_flush(self) -> None:
-        """The base holds the frozen overlay: drop it."""
+        """Drop the frozen overlay, now that the checkpoint contains it."""
         assert self._flushing is not None, "no flush is under way"
         self._cache.absorb(self._flushing.rows, self._flushing.rows_bytes)
         self._flushing = None
 
     def _overlays(self) -> Sequence[Overlay]:
-        """Those that hold something, the upper one first."""
+        """Return the non-empty overlays, topmost first."""
         return [each for each in (self._active, self._flushing) if each is not None and each.rows]
 
 
 class RowsAt:
-    """The rows as of `revision`, which is not above the present one, nor below what is compacted."""
+    """A view of the rows at `revision`, which must be neither compacted nor in the future."""
 
     def __init__(self, layers: Layers, revision: int) -> None:
         self._layers = layers

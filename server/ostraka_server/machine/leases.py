@@ -1,14 +1,14 @@
-"""Leases, the keys that are attached to them, and the time by which they end.
+"""Leases, their attached keys, and the group time that determines when they expire.
 
-Rule 1. Time is the group's: milliseconds that a leader stamps its entries with. It never goes back, and stands still
-while nobody leads. So leases end late, never early.
-Rule 2. A lease has ended once time has come to its deadline, for every command, whether or not `due` was asked yet.
-Rule 3. Leases that have run out are ended in the order of their deadlines, then ids.
-Rule 4. A key is attached to the lease of the put that made its present row, or to none.
-Rule 5. A renewal never leaves less time than there was, unless it names a new time to live.
-Rule 6. A lease that came with a key (`of_key`) ends once it has none, unless a transaction is about to give it one.
+Rule 1. Group time is the millisecond count with which a leader stamps its entries. It never decreases, and it stops
+while there is no leader. A lease may therefore expire late, but never early.
+Rule 2. Every command treats a lease as expired once its deadline is reached, even if `due` has not returned it yet.
+Rule 3. Expired leases are ended in order of deadline, then of id.
+Rule 4. A key is attached to the lease of the put that wrote its current row, or to no lease.
+Rule 5. A renewal never shortens the remaining time unless it sets a new TTL.
+Rule 6. A lease created by a put (`of_key`) ends when it has no keys, unless a transaction is about to attach one.
 
-All bounds here are part of the entry format, as in `sessions.py`.
+All limits here are part of the entry format, as in `sessions.py`.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ TTL_MS_MIN = 100
 TTL_MS_MAX = 366 * 24 * 3600 * 1000
 
 LEASES_MAX = 1_000_000
-"""Of a shard. Each takes some 400 bytes of memory, and as much for each key."""
+"""The maximum number of leases in a shard. Each lease, and each attached key, takes about 400 bytes of memory."""
 
 STALE_MAX = 1000
 
 PREFIX, KEY_PREFIX, TIME = b"lease/", b"leased/", b"group time"
-"""Of the names of the records."""
+"""The name prefixes of the lease and attachment records, and the name of the group time record."""
 
 
 class Lease:
@@ -43,47 +43,49 @@ class Lease:
         self.ttl_ms = ttl_ms
         self.deadline_ms = deadline_ms
         self.lock = lock
-        """The name of the lock that is held by it; empty for none."""
+        """The name of the lock that is held with this lease, or empty if there is none."""
         self.of_key = of_key
         self.also: tuple[int, ...] = ()
-        """Shards that have some of its keys, or its lock, since a split: whoever holds it has to renew it there,
-        too."""
+        """Other shards that have some of its keys, or its lock, after a split. The client must renew it there too."""
         self.keys: dict[bytes, int] = {}
-        """Attached ones, with the memory that the delete of each takes, by estimate."""
+        """Maps each attached key to the estimated memory needed to delete it."""
         self.size = 0
-        """Of all of them."""
+        """The sum of the sizes in `keys`."""
         self.due_ms = deadline_ms
-        """Where it stands in the order of deadlines, of `Leases`: too early, after a renewal."""
+        """The deadline under which the lease is filed in the heap of `Leases`. A renewal can leave it too early."""
 
 
 def held_bytes(key: bytes, value: bytes) -> int:
-    """Memory that a key's delete takes, by estimate: as `deleting.py` counts."""
+    """Estimate the memory needed to delete a key, in the same way as `deleting.py`."""
     return ROW_OVERHEAD_BYTES + PAST_OVERHEAD_BYTES + len(key) + len(value)
 
 
 class Leases:
-    """A part of the machine's records."""
+    """The leases of one shard. Implements `records.Part`."""
 
     def __init__(self, is_claimed: Callable[[int], bool]) -> None:
-        """`is_claimed`: whether a put is staged with a lease."""
+        """`is_claimed` returns whether a staged put uses the given lease."""
         self._is_claimed = is_claimed
         self.time_ms = 0
-        """The group's, as of the last entry that told it."""
+        """The group time of the last entry that carried one."""
         self.generation = 0
-        """Of tokens: see `locks.py`."""
+        """The generation of fencing tokens. See `locks.py`."""
         self.attached: dict[bytes, int] = {}
         """The lease of each key that has one."""
         self._table: dict[int, Lease] = {}
         self._order: list[tuple[int, int]] = []
-        """A heap of deadlines and ids. The first is that of a lease; others may be of what has ended or was shortened,
-        up to as many as there are leases, and `STALE_MAX`."""
+        """A heap of (deadline, id).
+
+        The first item always belongs to an existing lease. Others may be stale because the lease ended or was
+        shortened, up to the number of leases plus `STALE_MAX`.
+        """
         self._touched: dict[int, None] = {}
         self._touched_keys: dict[bytes, None] = {}
         self._ticked = False
-        """Leases, keys and the time: whose records have changed."""
+        """`_touched`, `_touched_keys` and `_ticked` track the lease, key and time records that have changed."""
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
-        """As `Part.load`."""
+        """See `Part.load`."""
         time = decoded(GroupTime, records.get(TIME, b""))
         self.time_ms, self.generation = time.time_ms, time.generation
         for name, data in named(records, PREFIX):
@@ -100,11 +102,12 @@ class Leases:
             self._attach(self._table[leased.lease], key, leased.size)
 
     def changed(self) -> dict[bytes, bytes | None]:
-        """As `Part.changed`."""
+        """See `Part.changed`."""
         changed: dict[bytes, bytes | None] = {KEY_PREFIX + key: self._attachment(key) for key in self._touched_keys}
         if self._ticked:
             changed[TIME] = GroupTime(time_ms=self.time_ms, generation=self.generation).SerializeToString()
-        record, get = Record(), self._table.get  # one for all: there may be tens of thousands, renewed in a second
+        # One message is reused, because tens of thousands of leases may be renewed per second.
+        record, get = Record(), self._table.get
         for each in self._touched:
             lease, data = get(each), None
             if lease is not None:
@@ -119,27 +122,27 @@ class Leases:
         return changed
 
     def __len__(self) -> int:
-        """How many there are, with those that have run out and are not ended yet."""
+        """Return the number of leases, including those that have expired but have not been ended yet."""
         return len(self._table)
 
     def begin(self, generation: int) -> None:
-        """The shard has come to the level that knows leases."""
+        """Initialize the token generation when the shard reaches the feature level that supports leases."""
         self.generation = generation
         self._ticked = True
 
     def advance(self, time_ms: int) -> None:
-        """An entry was proposed at this time."""
+        """Advance the group time to that of the entry being applied."""
         if time_ms > self.time_ms:
             self.time_ms = time_ms
             self._ticked = True
 
     @property
     def next_deadline_ms(self) -> int | None:
-        """At which time, or a little later, a lease has run out; None where there is none."""
+        """A lower bound on the group time at which the next lease expires, or None if there are no leases."""
         return self._order[0][0] if self._order else None
 
     def due(self) -> Lease | None:
-        """The next lease that has run out."""
+        """Return the next expired lease, or None."""
         order, get, time_ms = self._order, self._table.get, self.time_ms
         while order and order[0][0] <= time_ms:
             due_ms, name = order[0]
@@ -155,33 +158,32 @@ class Leases:
         return None
 
     def get(self, lease: int) -> Lease | None:
-        """The lease of this id, unless it has run out."""
+        """Return the lease with this id, or None if it does not exist or has expired."""
         found = self._table.get(lease)
         return found if found is not None and found.deadline_ms > self.time_ms else None
 
     def is_free(self, lease: int) -> bool:
-        """Whether a lease may be granted under this id."""
+        """Return whether a new lease may use this id."""
         return lease not in self._table
 
     def after(self, lease: int) -> Iterable[Lease]:
-        """All above this id, in order."""
+        """Iterate over the leases with a higher id, in order."""
         return (self._table[each] for each in sorted(self._table) if each > lease)
 
     def grant(self, lease: int, ttl_ms: int, lock: bytes = b"", *, of_key: bool = False) -> Lease:
-        """A new one. Its id is free. One `of_key` is to be given its key at once."""
+        """Create a lease with an unused id. If `of_key` is set, the caller must attach the key immediately."""
         self._touched[lease] = None
         return self._add(Lease(lease, ttl_ms, self.time_ms + ttl_ms, lock, of_key=of_key))
 
     def renew(self, lease: Lease, ttl_ms: int = 0, *, add: bool = False) -> int:
-        """Give it its whole time to live again, or a new one, or add to what is left (rule 5). What is left then, in
-        ms."""
+        """Reset the lease to its TTL, set a new TTL, or add time (rule 5). Return the remaining milliseconds."""
         if add:
             lease.deadline_ms = min(lease.deadline_ms + ttl_ms, self.time_ms + TTL_MS_MAX)
         elif ttl_ms:
             lease.ttl_ms, lease.deadline_ms = ttl_ms, self.time_ms + ttl_ms
         else:
             lease.deadline_ms = max(lease.deadline_ms, self.time_ms + lease.ttl_ms)
-        if lease.deadline_ms < lease.due_ms:  # it may stand too early in the order, never too late
+        if lease.deadline_ms < lease.due_ms:  # Its place in the heap may be too early, but never too late.
             lease.due_ms = lease.deadline_ms
             heappush(self._order, (lease.due_ms, lease.id))
             self._drop_stale()
@@ -189,7 +191,7 @@ class Leases:
         return lease.deadline_ms - self.time_ms
 
     def end(self, lease: Lease) -> Iterable[bytes]:
-        """Forget a lease. Gives the keys that were attached to it, in order."""
+        """Remove a lease, and return its attached keys in sorted order."""
         del self._table[lease.id]
         self._drop_stale()
         self._touched[lease.id] = None
@@ -199,7 +201,7 @@ class Leases:
         return sorted(lease.keys)
 
     def attach(self, key: bytes, lease: Lease, size: int, spared: Container[int] = ()) -> None:
-        """A put of this key named a lease. `spared`: leases that are about to get a key."""
+        """Attach a key to a lease. `spared` lists leases that must not end, because they are about to get a key."""
         if self.attached.get(key) == lease.id:
             lease.size -= lease.keys.pop(key)
         else:
@@ -208,8 +210,8 @@ class Leases:
         self._touched_keys[key] = None
 
     def detach(self, keys: Iterable[bytes], spared: Container[int] = ()) -> None:
-        """They were put without a lease, or deleted (rule 6)."""
-        if not self.attached:  # nearly always
+        """Detach keys that were deleted or put without a lease (rule 6)."""
+        if not self.attached:  # This is the common case.
             return
         for key in keys:
             lease = self.attached.pop(key, 0)
@@ -221,9 +223,9 @@ class Leases:
                     self.end(holder)
 
     def part(self, lease: int, other: int, *, had_lock: bool) -> None:
-        """Keys of it, or the lock that it `had`, are another shard's from now on, where it goes on, too."""
+        """Record that a split has moved some keys of the lease, or its lock, to shard `other`, where it also lives."""
         parted = self._table.get(lease)
-        if parted is None:  # it had come with a key, and went with it
+        if parted is None:  # A put created the lease, and it ended with its last key.
             return
         self.name_others(parted, (other,))
         if had_lock:
@@ -232,7 +234,7 @@ class Leases:
                 self.end(parted)
 
     def name_others(self, lease: Lease, shards: Iterable[int]) -> None:
-        """These have something of it, too."""
+        """Record that these shards also have keys or the lock of the lease."""
         lease.also = tuple(dict.fromkeys((*lease.also, *shards)))
         self._touched[lease.id] = None
 
@@ -242,7 +244,7 @@ class Leases:
         return lease
 
     def _drop_stale(self) -> None:
-        """Have the order begin with a lease, and not be much longer than there are leases."""
+        """Remove stale items from the top of the heap, and rebuild the heap if it has too many of them."""
         order, table = self._order, self._table
         if len(order) > 2 * len(table) + STALE_MAX:
             order[:] = [(lease.due_ms, lease.id) for lease in table.values()]

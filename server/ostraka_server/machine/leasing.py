@@ -1,7 +1,7 @@
-"""Commands about leases and locks, and what time brings about. `leases.py` and `locks.py` have the rules.
+"""Executes lease and lock commands, and expires leases. The rules are in `leases.py` and `locks.py`.
 
-What changes rows here raises the shard's revision, which the machine hands in and gets back: all that ends with a
-lease, its keys and its hold on a lock, ends under one.
+The machine passes in the shard's revision and gets the new one back. When a lease ends, its keys are deleted and its
+lock is released under a single revision.
 """
 
 from __future__ import annotations
@@ -26,38 +26,40 @@ from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.values import Row
 
 ENDED_MAX = 1000
-"""Leases that have run out are ended with an entry as it is applied: so many at most, and keys of DELETE_BYTES_MAX."""
+"""The maximum number of leases that one entry expires. Their keys are also limited to DELETE_BYTES_MAX in total."""
 
 POSTPONED_MS = 100
-"""A lease that has run out while a transaction over several shards counts on it goes on for so long, again and
-again."""
+"""An expired lease is extended by this much, repeatedly, while a cross-shard transaction depends on it."""
 
 Answer = tuple[NumbersResult | Refused, int]
-"""With the shard's revision afterwards."""
+"""A result, and the shard's revision after the command."""
 
 
 class Leasing:
     """The leases and locks of one shard."""
 
     def __init__(self, layers: Layers, domain: Domain, claims: Claims, level: Callable[[], int]) -> None:
-        """What `claims` are about goes on until they are given up. `level`: the shard's feature level."""
+        """A lease does not end while `claims` depend on it. `level` returns the shard's feature level."""
         self.leases = Leases(self._is_claimed)
         self.overdue = Overdue(self.leases, _goes_with)
         self.locks = Locks(self.leases)
         self.expired = 0
-        """Leases that ran out, since this machine was made."""
+        """The number of leases that have expired since this machine was created."""
         self._layers = layers
         self._domain = domain
         self._claims = claims
         self._level = level
 
     def begin(self, wall_ms: int) -> None:
-        """The shard has come to the level that knows them."""
+        """Initialize leases and locks when the shard reaches the feature level that supports them."""
         self.leases.begin(generation_at(wall_ms))
 
     def divide(self) -> None:
-        """The shard was split, or began as a part of another: what is not its own any more is the other's. A lease
-        that was granted by itself stays with both, and each names the other: keys may yet be put with it in either."""
+        """Drop the attachments and locks that belong to the other shard after a split.
+
+        An explicitly granted lease stays in both shards, and each records the other, because keys may still be attached
+        to it in either.
+        """
         leases, locks, domain = self.leases, self.locks, self._domain
         keys = [key for key in leases.attached if not domain.has(key)]
         parted = dict.fromkeys(leases.attached[key] for key in keys)
@@ -72,12 +74,12 @@ class Leasing:
             leases.part(owner, domain.other, had_lock=True)
 
     def pass_time(self, time_ms: int, revision: int, digest: StateDigest) -> int:
-        """An entry was proposed at this time, by which leases may have run out. The revision afterwards."""
+        """Advance the group time and end the leases that have expired. Return the new revision."""
         leases = self.leases
         leases.advance(time_ms)
         ended = size = 0
         while (lease := leases.due()) is not None and ended < ENDED_MAX:
-            # Puts that were staged side by side may have filled one beyond the limit.
+            # Puts that were staged concurrently may have filled a lease beyond the limit.
             if size + lease.size > DELETE_BYTES_MAX and (ended or self._level() < Level.CLAIMED_LEASES):
                 break
             ended, size = ended + 1, size + lease.size
@@ -96,14 +98,14 @@ class Leasing:
             return False
         return self._claims.stand_against((of_lease(lease, writes=True),))
 
-    # -- what puts, deletes and transactions ask
+    # Support for puts, deletes and transactions
 
     def lease_of(self, row: Row) -> int:
-        """That a key is attached to; 0 for none."""
+        """Return the id of the lease that the row's key is attached to, or 0."""
         return self.leases.attached.get(row.key, 0)
 
     def lease_for(self, request: LeasedPutRequest, more: int = 0) -> Lease | Refused:
-        """The lease that a put names, if it can take the key; `more`: bytes that it will have to take beside it."""
+        """Return the put's lease if it has capacity for the key plus `more` bytes, or else an error."""
         lease = self.leases.get(request.lease)
         if lease is None:
             return no_such_lease(request.lease)
@@ -111,7 +113,7 @@ class Leasing:
         return _TOO_MANY_KEYS if lease.size + more + size > DELETE_BYTES_MAX else lease
 
     def refuse_fences(self, request: FencedRequest) -> Refused | None:
-        """Why a write may not take effect now: the first lock that is not held as it says."""
+        """Return an error for the first fence whose lock is not held with its token, or else None."""
         for fence in request.fences:
             token = self.locks.token(fence.name)
             if token != fence.token:
@@ -121,12 +123,12 @@ class Leasing:
         return None
 
     def ended_bytes(self, kind: str | None, request: Any) -> int:
-        """Of the keys that go with a command of one of these `KINDS`, about."""
+        """Estimate the memory of the keys that a command in `KINDS` deletes by ending a lease."""
         lease = self._ended(kind, request)
         return 0 if lease is None else lease.size
 
     def goes_with(self, kind: str | None, request: Any) -> Iterable[Span]:
-        """What such a command ends beside what it names."""
+        """Return the spans of the lease, keys and lock that such a command ends."""
         lease = self._ended(kind, request)
         return () if lease is None else _goes_with(lease)
 
@@ -137,11 +139,11 @@ class Leasing:
         return self.leases.get(request.lease) if kind == "revoke" else None
 
     def attach(self, put: PutRequest, lease: Lease, digest: StateDigest, spared: Container[int] = ()) -> None:
-        """A key that was just put goes with a lease. `spared`: see `Leases.attach`."""
+        """Attach a key that was just put to a lease. See `Leases.attach` for `spared`."""
         self.leases.attach(put.key, lease, held_bytes(put.key, put.value), spared)
         digest.lease(lease.id, lease.deadline_ms)
 
-    # -- commands
+    # Commands
 
     def _grant(self, request: GrantRequest, revision: int, digest: StateDigest) -> Answer:
         lease = self.leases.get(request.lease)
@@ -152,7 +154,7 @@ class Leasing:
             lease = self.leases.grant(request.lease, request.ttl_ms)
         else:
             self.leases.renew(lease, request.ttl_ms)
-            lease.of_key = False  # it has been asked for by itself
+            lease.of_key = False  # It has now been granted explicitly.
         digest.lease(lease.id, lease.deadline_ms)
         return NumbersResult(revision, (lease.deadline_ms - self.leases.time_ms, lease.id)), revision
 
@@ -176,7 +178,7 @@ class Leasing:
         return NumbersResult(revision, (*left, *self._elsewhere(request.leases))), revision
 
     def _elsewhere(self, leases: Iterable[int]) -> Sequence[int]:
-        """The shards that have something of them, too."""
+        """Return the other shards that have keys or locks of these leases."""
         found = (self.leases.get(each) for each in leases)
         return sorted({shard for lease in found if lease is not None for shard in lease.also})
 
@@ -189,7 +191,7 @@ class Leasing:
         return NumbersResult(revision, (1, keys, *elsewhere)), revision
 
     def _acquire(self, request: AcquireRequest, revision: int, digest: StateDigest) -> Answer:
-        """Answers with token, what is left of the lease, place in the queue, owner."""
+        """Acquire a lock or join its queue. The result is (token, remaining ms, queue position, owner)."""
         name, owner, locks = request.name, request.owner, self.locks
         lock = locks.get(name)
         if lock is not None and lock.holder is not None:
@@ -233,7 +235,7 @@ class Leasing:
         return Claim(request.owner, request.ttl_ms, by, request.value, self.leases.time_ms)
 
     def _release(self, request: ReleaseRequest, revision: int, digest: StateDigest) -> Answer:
-        """Answers whether the owner held it."""
+        """Release a lock or leave its queue. The result says whether the lock was released."""
         lock, owner = self.locks.get(request.name), request.owner
         if lock is not None and owner in lock.queue:
             self.locks.leave(lock, owner)
@@ -256,7 +258,7 @@ class Leasing:
         return NumbersResult(revision, ()), revision
 
     def _end(self, lease: Lease, revision: int, digest: StateDigest, *, lost: bool) -> int:
-        """A lease ends: its keys go, and its lock passes on. The revision afterwards."""
+        """End a lease, delete its keys and pass its lock to the next waiter. Return the new revision."""
         rows = [row for row in map(self._layers.get, self.leases.end(lease)) if row is not None]
         revision += bool(rows or lease.lock)
         digest.lease(lease.id, 0)
@@ -271,7 +273,7 @@ class Leasing:
 
 
 def _goes_with(lease: Lease) -> Iterable[Span]:
-    """All that ends with a lease."""
+    """Yield the spans of a lease, its lock and its keys."""
     yield of_lease(lease.id, writes=True)
     if lease.lock:
         yield of_lock(lease.lock, writes=True)
@@ -280,17 +282,17 @@ def _goes_with(lease: Lease) -> Iterable[Span]:
 
 
 class Standing(NamedTuple):
-    """Of one owner with a lock."""
+    """The status of one owner with respect to a lock."""
 
     token: int
-    """0 where it does not hold it."""
+    """The fencing token, or 0 if the owner does not hold the lock."""
     remaining_ms: int
     position: int
-    """In the queue, from 1; 0 where it does not wait."""
+    """The position in the queue, starting at 1, or 0 if the owner is not waiting."""
 
 
 def standing(leasing: Leasing, name: bytes, owner: int) -> Standing:
-    """How an owner stands with a lock at present."""
+    """Return the current status of an owner with respect to a lock."""
     lock, lease = leasing.locks.get(name), leasing.leases.get(owner)
     if lock is None:
         return Standing(0, 0, 0)
@@ -300,12 +302,12 @@ def standing(leasing: Leasing, name: bytes, owner: int) -> Standing:
 
 
 def place_of(lock: Lock, owner: int) -> int:
-    """A waiter's, from 1."""
+    """Return a waiter's position in the queue, starting at 1."""
     return next(place for place, each in enumerate(lock.queue, 1) if each == owner)
 
 
 def no_such_lease(lease: int) -> Refused:
-    """It was never granted, or has ended."""
+    """Build the error for a lease that was never granted or has ended."""
     return Refused(
         common_pb2.NO_SUCH_LEASE, f"lease {lease} does not exist: it was never granted, has expired or was revoked"
     )

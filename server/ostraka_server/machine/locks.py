@@ -1,15 +1,15 @@
-"""Locks: who holds each, and who waits for it.
+"""The holders and waiters of locks.
 
-Rule 1. A lock has one holder at most, who holds it by a lease of the owner's id. Both begin with the grant, and end
-together.
-Rule 2. Waiters are served in the order in which their requests were applied. They have no lease yet: nothing of theirs
-can have run out when their turn comes.
-Rule 3. Every change of a holder raises the shard's revision, and a grant's token is made of that revision: tokens rise,
-whatever became of the lock meanwhile. The generation above it lets them rise also into a cluster that is filled from
-another one's backup: it counts the hours until the shard had its first lock, or might have had.
-Rule 4. A free lock is remembered for its last holders, until `FREE_MAX` others were freed after it.
+Rule 1. A lock has at most one holder, which holds it through a lease whose id is the owner id. The hold and the lease
+start with the grant and end together.
+Rule 2. Waiters get the lock in the order in which their requests were applied. A waiter has no lease yet, so nothing
+can expire while it waits.
+Rule 3. Every change of holder increments the shard's revision, and the fencing token contains that revision, so tokens
+always increase. The token's high bits are the generation: the hour in which the shard reached the feature level of
+locks. This keeps tokens increasing in a cluster that is restored from another cluster's backup.
+Rule 4. A free lock and its previous holders are remembered until `FREE_MAX` other locks have been freed.
 
-All bounds here are part of the entry format.
+All limits here are part of the entry format.
 """
 
 from __future__ import annotations
@@ -26,25 +26,25 @@ from ostraka_server.wire.record_pb2 import Lock as Record
 from ostraka_server.wire.record_pb2 import LockClaim
 
 WAITERS_MAX = 10_000
-"""For one lock."""
+"""The maximum number of waiters for one lock."""
 
 FREE_MAX = 1000
 PAST_MAX = 5
-"""Holders that a lock remembers."""
+"""The number of previous holders that a lock remembers."""
 
 REVISION_BITS = 44
-"""Of a token. At 50,000 writes a second they last for 11 years; the hours above them until 2085."""
+"""The token bits that hold the revision. They last 11 years at 50,000 writes/s; the generation lasts until 2085."""
 
 HOUR_MS = 3_600_000
 FIRST_HOUR = 490_896
-"""Since 1970, of 2026."""
+"""The start of 2026, in hours since the Unix epoch."""
 
 PREFIX = b"lock/"
-"""Of the names of the records."""
+"""The name prefix of lock records."""
 
 
 class Claim:
-    """Somebody's on a lock: waiting, holding, or over. Times are the group's, in ms."""
+    """A request for a lock, whose owner is waiting, holding or finished. Times are group time in ms."""
 
     __slots__ = ("by", "ended_ms", "held_ms", "lost", "owner", "since_ms", "token", "ttl_ms", "value")
 
@@ -52,7 +52,7 @@ class Claim:
         self.owner = owner
         self.ttl_ms = ttl_ms
         self.by = by
-        """A serialised `ostraka.v1.LockClient`."""
+        """A serialized `ostraka.v1.LockClient`."""
         self.value = value
         self.since_ms = since_ms
         self.held_ms = 0
@@ -62,23 +62,23 @@ class Claim:
 
 
 class Lock:
-    """A lock that is held, or was lately."""
+    """A lock that is held, or was held recently."""
 
     __slots__ = ("holder", "name", "past", "queue", "revision")
 
     def __init__(self, name: bytes) -> None:
         self.name = name
         self.revision = 0
-        """Of the last change of its holder, or of what that proclaims."""
+        """The revision at which the holder or the holder's value last changed."""
         self.holder: Claim | None = None
         self.queue: dict[int, Claim] = {}
         """Waiters by owner, in order."""
         self.past: list[Claim] = []
-        """Its last holders, the latest first."""
+        """The previous holders, most recent first."""
 
 
 class Change(Enum):
-    """What became of a claim."""
+    """The kinds of event that can happen to a `Claim`."""
 
     WAITS = "waits"
     LEFT = "left"
@@ -86,11 +86,11 @@ class Change(Enum):
     RELEASED = "released"
     LOST = "lost"
     PROCLAIMED = "proclaimed"
-    TOLD = "told"  # the holder asked again, and knows it now
+    TOLD = "told"  # The holder repeated its request and has learned that it holds the lock.
 
 
 class LockChange(NamedTuple):
-    """For those who wait, and for metrics."""
+    """An event on a lock. It is used to wake waiting calls and to update metrics."""
 
     name: bytes
     change: Change
@@ -98,11 +98,11 @@ class LockChange(NamedTuple):
 
 
 class Locks:
-    """A part of the machine's records."""
+    """The locks of one shard. Implements `records.Part`."""
 
     def __init__(self, leases: Leases) -> None:
         self.changes: list[LockChange] = []
-        """Since somebody has cleared it, in order."""
+        """The events since the list was last cleared, in order."""
         self.held = 0
         self.waiting = 0
         self._leases = leases
@@ -111,7 +111,7 @@ class Locks:
         self._touched: dict[bytes, None] = {}
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
-        """As `Part.load`. Those of leases were loaded before."""
+        """See `Part.load`. The leases must be loaded first."""
         for name, data in named(records, PREFIX):
             record, lock = decoded(Record, data), Lock(name)
             lock.revision = record.revision
@@ -129,7 +129,7 @@ class Locks:
         self._free.update((lock.name, None) for lock in sorted(free, key=lambda lock: lock.revision))
 
     def changed(self) -> dict[bytes, bytes | None]:
-        """As `Part.changed`."""
+        """See `Part.changed`."""
         changed = {PREFIX + name: _encoded(self._table.get(name)) for name in self._touched}
         self._touched.clear()
         return changed
@@ -139,54 +139,54 @@ class Locks:
         return self._table.get(name)
 
     def all(self, prefix: bytes, after: bytes) -> Iterator[Lock]:
-        """Those with a prefix, above a name, in order."""
+        """Iterate in order over the locks whose names start with `prefix` and sort after `after`."""
         names = sorted(name for name in self._table if name > after and name.startswith(prefix))
         return (self._table[name] for name in names)
 
     def most_wanted(self, count: int) -> Sequence[Lock]:
-        """So many of those that are held: the ones with the longest queues first, then those that are held longest."""
+        """Return up to `count` held locks, ordered by longest queue and then by longest hold."""
         held = [(len(lock.queue), -lock.holder.held_ms, name) for name, lock in self._table.items() if lock.holder]
         return [self._table[name] for *_, name in nlargest(count, held)]
 
     def queues(self) -> Iterable[tuple[bytes, int]]:
-        """Every waiter: lock and owner."""
+        """Return the lock name and owner of every waiter."""
         return [(lock.name, owner) for lock in self._table.values() for owner in lock.queue]
 
     def token(self, name: bytes) -> int:
-        """With which a lock is held; 0 where nobody holds it, or the holder's lease has run out."""
+        """Return the holder's fencing token, or 0 if the lock is free or the holder's lease has expired."""
         lock = self._table.get(name)
         if lock is None or lock.holder is None or self._leases.get(lock.holder.owner) is None:
             return 0
         return lock.holder.token
 
     def grant(self, name: bytes, claim: Claim, revision: int) -> None:
-        """Of a lock that is free, and for which nobody waits. The claim's owner has no lease."""
+        """Grant a lock that is free and has no waiters. The owner id must not be in use as a lease id."""
         lock = self._table.setdefault(name, Lock(name))
         self._free.pop(name, None)
         self._hold(lock, claim, revision)
 
     def queue(self, lock: Lock, claim: Claim) -> None:
-        """Have somebody wait."""
+        """Append a waiter to the lock's queue."""
         lock.queue[claim.owner] = claim
         self.waiting += 1
         self._note(lock, Change.WAITS, claim)
 
     def leave(self, lock: Lock, owner: int) -> None:
-        """Somebody waits no longer."""
+        """Remove a waiter from the lock's queue."""
         self.waiting -= 1
         self._note(lock, Change.LEFT, lock.queue.pop(owner))
 
     def tell(self, lock: Lock, holder: Claim) -> None:
-        """The holder asks again whether it is its turn."""
+        """Record that the holder has repeated its request, and so knows that it holds the lock."""
         self.changes.append(LockChange(lock.name, Change.TOLD, holder))
 
     def proclaim(self, lock: Lock, holder: Claim, value: bytes, revision: int) -> None:
-        """The holder shows another value."""
+        """Set the holder's value."""
         holder.value, lock.revision = value, revision
         self._note(lock, Change.PROCLAIMED, holder)
 
     def pass_on(self, name: bytes, revision: int, *, lost: bool) -> None:
-        """The holder's lease has ended: the next one has the lock, if somebody waits."""
+        """Release a lock whose holder's lease has ended, and grant it to the next waiter, if there is one."""
         lock = self._table[name]
         holder = lock.holder
         assert holder is not None, "it had a lease"
@@ -200,7 +200,7 @@ class Locks:
             if self._leases.is_free(owner):
                 self.waiting -= 1
                 self._hold(lock, lock.queue.pop(owner), revision)
-            else:  # somebody has taken its id for another lease
+            else:  # The waiter's id has been used for another lease in the meantime.
                 self.leave(lock, owner)
         if lock.holder is None:
             self._free[name] = None
@@ -210,7 +210,7 @@ class Locks:
                 self._touched[forgotten] = None
 
     def let_go(self, names: Iterable[bytes]) -> Sequence[int]:
-        """Forget locks that are another shard's now. Gives the owners that held them, whose leases are still here."""
+        """Remove locks that a split has moved to another shard. Return their holders, whose leases are still here."""
         gone = [self._table.pop(name) for name in names]
         for lock in gone:
             self._free.pop(lock.name, None)
@@ -222,7 +222,7 @@ class Locks:
 
     @property
     def names(self) -> Iterable[bytes]:
-        """Of those that are held or remembered."""
+        """The names of the locks that are held or remembered."""
         return self._table.keys()
 
     def _hold(self, lock: Lock, claim: Claim, revision: int) -> None:
@@ -239,7 +239,7 @@ class Locks:
 
 
 def generation_at(wall_ms: int) -> int:
-    """That of a shard that comes to know locks at this time, by its leader's clock."""
+    """Return the token generation of a shard that reaches the feature level of locks at this wall-clock time."""
     return max(0, wall_ms // HOUR_MS - FIRST_HOUR)
 
 

@@ -1,7 +1,6 @@
 """The deterministic state machine of one shard. Nothing here awaits, reads a clock or draws a random number.
 
-Everything that a replica ever answers follows from the payloads of slots 1, 2, 3, ... in this order. DESIGN.md
-numbers the invariants.
+Every result follows from the payloads of slots 1, 2, 3, ... in that order. DESIGN.md lists the invariants.
 """
 
 from __future__ import annotations
@@ -59,18 +58,18 @@ from ostraka_server.wire.entry_pb2 import Split
 
 
 class Machine:
-    """One shard's current rows and revision, on top of the checkpoint `base` whose state is `state`."""
+    """Applies the decided entries of one shard, starting from the checkpoint `base` with the state `state`."""
 
     def __init__(self, base: Base, state: MachineState, *, group: int = 1, cache: Cache | None = None) -> None:
-        """`base` is the group's own checkpoint, or that of the shard that it was just split off from."""
+        """`base` is the group's own checkpoint or, directly after a split, the checkpoint of its parent."""
         self._layers = Layers(base, cache or Cache())
         self.domain = Domain(group)
-        """Which keys the shard has. To be read only."""
+        """The shard's key range. Callers must not modify it."""
         self._history, self._times, self._sessions = History(), RevisionTimes(), Sessions()
         self.staging = Staging(self.domain)
-        """Parts of transactions over several shards. To be read only."""
+        """The staged parts of cross-shard transactions. Callers must not modify them."""
         self.leasing = Leasing(self._layers, self.domain, self.staging.claims, lambda: self._level)
-        """Leases and locks. To be read only."""
+        """The leases and locks. Callers must not modify them."""
         self._transacting = Transacting(group, self._layers, self.leasing, self.staging, self.rows_at)
         leases, locks = self.leasing.leases, self.leasing.locks
         self._records = Records(
@@ -98,18 +97,19 @@ class Machine:
 
     @property
     def level(self) -> int:
-        """The shard's feature level: what it can execute, and what its leader may propose (`levels.py`)."""
+        """The shard's feature level, which limits what it executes and what its leader proposes (`levels.py`)."""
         return self._level
 
     def rebase(self, base: Base) -> None:
-        """Go on over another checkpoint that holds the same."""
+        """Switch to another checkpoint with the same contents."""
         self._layers.rebase(base)
 
     def apply(self, slot: int, payload: bytes) -> list[Result]:
-        """Execute a decided entry; one result per command, in order. Deterministic, and no command can make it raise.
+        """Execute a decided entry and return one result per command, in order.
 
-        Raises UnknownEntry, with nothing changed, for a payload that this version cannot execute. Any other exception
-        comes from the base and leaves the machine unusable.
+        This is deterministic, and no command can make it raise. It raises UnknownEntry, without changing anything, if
+        this release cannot execute the payload. Any other exception comes from the checkpoint and leaves the machine
+        unusable.
         """
         assert slot == self._applied_slot + 1, f"slot {slot} after slot {self._applied_slot}"
         level, wall_ms, group_ms, commands, split, ballot = opened(slot, payload)
@@ -155,7 +155,7 @@ class Machine:
         return result
 
     def _once(self, client: int, command: Command, digest: StateDigest) -> Result:
-        """A write that its client may send again."""
+        """Execute a write at most once, even if its client retries it."""
         sequence = command.sequence
         found = self._sessions.enter(client, sequence, command.answered_below, digest)
         if not isinstance(found, Session):
@@ -172,7 +172,7 @@ class Machine:
             if refused is not None:
                 return _SPREAD if self._level >= Level.TRANSACTIONS and kind in _MAY_BE_SPREAD else refused
         if kind == "txn" and self._level < Level.LEASES and needs_leases(command.txn):
-            return _UNKNOWN  # as an older release, which does not see that part of it
+            return _UNKNOWN  # Reject it like an older release, which does not know these fields.
         if self.staging.claims and kind is not None and self._is_claimed(kind, getattr(command, kind)):
             return CLAIMED
         if kind == "puts":
@@ -199,12 +199,11 @@ class Machine:
         return result
 
     def _is_claimed(self, kind: str, request: Any) -> bool:
-        """Whether it has to wait; what is in `TRANSACTING` sees to that itself."""
+        """Return whether the request conflicts with a claim. The kinds in `TRANSACTING` do their own check."""
         return kind not in TRANSACTING and self.staging.claims.stand_against(self.wanted(kind, request))
 
     def wanted(self, kind: str | None, request: Any) -> Sequence[Span]:
-        """What a request reads as it is now, and what it changes: it waits for transactions that have claimed some of
-        it."""
+        """Return the spans that a request reads or changes. It must wait for conflicting claims on them."""
         return [*spans(kind, request), *self.leasing.goes_with(kind, request)]
 
     def _perform_leasing(self, kind: str | None, command: Command, digest: StateDigest) -> Result:
@@ -223,10 +222,10 @@ class Machine:
         return _UNKNOWN
 
     def _perform_fenced(self, request: FencedRequest, digest: StateDigest) -> Result:
-        """The write, if its locks are held."""
+        """Execute the write if all of its fences hold."""
         if (refused := self.leasing.refuse_fences(request)) is not None:
             return refused
-        return self._perform(cast(Command, request), digest)  # it names its write as a command does
+        return self._perform(cast(Command, request), digest)  # It has the same field names as a Command.
 
     def _perform_batch(self, request: BatchRequest, digest: StateDigest) -> BatchResult:
         results = [self._perform(each, digest) for each in request.commands]
@@ -287,7 +286,7 @@ class Machine:
         return DeleteResult(self._revision, len(rows), rows if request.prev_kv else ())
 
     def read_transaction(self, request: TxnRequest) -> TxnResult | Refused:
-        """What a transaction answers that writes nothing, in the present state."""
+        """Execute a read-only transaction on the current state."""
         return self._transacting.read(request, self._revision)
 
     def _compact(self, request: CompactRequest, digest: StateDigest) -> CompactResult | Refused:
@@ -305,69 +304,74 @@ class Machine:
 
     @property
     def rows(self) -> Rows:
-        """The present state."""
+        """The current rows."""
         return self._layers
 
     def rows_at(self, revision: int) -> Rows | Refused:
-        """The state as of `revision`; 0 means the present. Refused where it is compacted, or not made yet."""
+        """Return the rows at `revision` (0 for the current rows), or an error if it is compacted or in the future."""
         if revision in (0, self._revision):
             return self._layers
         return self._history.refuse_read(revision, self._revision) or RowsAt(self._layers, revision)
 
     def revision_at(self, unix_ms: int) -> int:
-        """The last revision made by then, by the leaders' clocks; the present one for the future. May be compacted."""
+        """Return the last revision created by this time, according to the leaders' clocks.
+
+        A future time yields the current revision. The result may already be compacted.
+        """
         return self._times.revision_at(unix_ms)
 
     @property
     def compact_revision(self) -> int:
-        """The oldest revision that can be read; 0 where none was given up yet."""
+        """The oldest readable revision, or 0 if the shard was never compacted."""
         return self._history.compact_revision
 
     @property
     def reclaimable_revision(self) -> int:
-        """`compact_revision` as the base has it: rows that ended by then are garbage there for good. What is compacted
-        since may be read again if the node starts anew from there, until the log is applied once more."""
+        """The `compact_revision` stored in the checkpoint. The store may delete rows that ended by this revision.
+
+        It must keep rows that were compacted later. After a restart they are readable until the log has been replayed.
+        """
         return self._flushed_compact_revision
 
     @property
     def flushed_range(self) -> tuple[bytes, bytes]:
-        """The range of the shard as the base has it: rows outside are another one's."""
+        """The shard's key range as stored in the checkpoint. Rows outside it belong to other shards."""
         return self._flushed_range
 
     def has_answered(self, client: int, sequence: int) -> bool:
-        """Whether a numbered write came before, and was carried out or refused for good."""
+        """Return whether the session has a saved result, successful or not, for this sequence number."""
         return self._sessions.has_answered(client, sequence)
 
     @property
     def sessions(self) -> int:
-        """Clients that are registered."""
+        """The number of registered clients."""
         return len(self._sessions)
 
     @property
     def evictions(self) -> int:
-        """Clients evicted to make room for others, since this machine was made."""
+        """The number of sessions evicted since this machine was created."""
         return self._sessions.evicted
 
     @property
     def repeats(self) -> int:
-        """Writes that were answered again and not executed, since this machine was made."""
+        """The number of retried writes that got their saved result, since this machine was created."""
         return self._sessions.repeats
 
     @property
     def unflushed_entries(self) -> int:
-        """Applied slots that no ended flush covers."""
+        """The number of applied entries that no completed flush covers."""
         return self._applied_slot - self._flushed_slot
 
     @property
     def unflushed_bytes(self) -> int:
-        """Estimated memory of the changes that no ended flush covers."""
+        """The estimated memory of the changes that no completed flush covers."""
         return self._layers.size_bytes
 
     def begin_flush(self) -> Delta | None:
-        """All that was applied since the last flush began, to be written as one transaction; None if nothing was.
+        """Return the changes since the previous flush, to be written in one transaction, or None if there are none.
 
-        The machine goes on meanwhile; nothing changes the delta any more, so another thread may write it. If writing
-        fails the same delta may be written again. Only one flush at a time: `end_flush` comes first.
+        The delta is immutable, so another thread may write it while the machine continues. A failed write may be
+        retried with the same delta. Call `end_flush` before starting another flush.
         """
         if self._flushing_slot == self._applied_slot:
             return None
@@ -379,7 +383,7 @@ class Machine:
         return Delta(frozen.rows, past, self._records.changed(), state)
 
     def end_flush(self) -> None:
-        """The base now holds the delta of `begin_flush`."""
+        """Record that the checkpoint now contains the delta from `begin_flush`."""
         self._layers.end_flush()
         self._flushed_slot = self._flushing_slot
         self._flushed_compact_revision, self._flushed_range = self._flushing_compact_revision, self._flushing_range

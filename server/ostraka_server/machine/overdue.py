@@ -1,7 +1,7 @@
-"""Leases that have run out, and last only since transactions count on them.
+"""Tracks expired leases that are kept alive only because transactions depend on them.
 
-No answer of the machine depends on this, and a restart forgets it. The leader keeps new claims off what would end with
-them: or claims that overlap would keep a lease for ever.
+No result of the machine depends on this, and it does not survive a restart. The leader uses it to hold back new claims
+on the keys and locks of these leases. Otherwise overlapping claims could keep a lease alive forever.
 """
 
 from __future__ import annotations
@@ -13,28 +13,28 @@ from ostraka_server.machine.leases import Lease, Leases
 
 
 class Overdue:
-    """One shard's."""
+    """The overdue leases of one shard."""
 
     def __init__(self, leases: Leases, goes_with: Callable[[Lease], Iterable[Span]]) -> None:
-        """`goes_with`: all that ends with a lease."""
+        """`goes_with` returns the spans of a lease, its lock and its keys."""
         self._leases = leases
         self._goes_with = goes_with
         self._until: dict[int, int] = {}
-        """By lease, the deadline that it was given."""
+        """Maps each lease to its postponed deadline."""
         self._claims = Claims()
         self._claimed: dict[int, Sequence[Span]] = {}
         self._sizes: dict[int, int] = {}
-        """These are made when asked for, and again when a lease's size has changed: it may have 20,000 keys."""
+        """The spans are computed on demand, and again when a lease's size changes, because it may have 20,000 keys."""
 
     def __bool__(self) -> bool:
         return bool(self._until)
 
     def add(self, lease: Lease) -> None:
-        """Its end was just postponed."""
+        """Record a lease whose expiry was just postponed."""
         self._until[lease.id] = lease.deadline_ms
 
     def prune(self) -> list[Lease]:
-        """Forget those that have ended, or were renewed; the others."""
+        """Forget the leases that have ended or were renewed, and return the remaining ones."""
         left = []
         for each, deadline_ms in list(self._until.items()):
             lease = self._leases.get(each)
@@ -46,7 +46,7 @@ class Overdue:
         return left
 
     def stand_against(self, wanted: Iterable[Span]) -> bool:
-        """Whether claims of these would postpone one of them again."""
+        """Return whether claiming these spans would postpone an overdue lease again."""
         for lease in self.prune():
             if self._sizes.get(lease.id) != lease.size:
                 self._unclaim(lease.id)

@@ -1,4 +1,4 @@
-"""Changed keys that no checkpoint holds yet, in memory, with the rows that ended by their changes."""
+"""An in-memory layer of changes that are not in the checkpoint yet, including the rows that they replaced."""
 
 from __future__ import annotations
 
@@ -13,41 +13,41 @@ from ostraka_server.machine.rows import UNKNOWN, Unknown
 from ostraka_server.values import PastFields, Row, row_of
 
 ROW_OVERHEAD_BYTES = 400
-"""What a changed key costs beside key and value: row, integers, object headers, dictionary and list entries."""
+"""The memory of a changed key apart from its key and value: the row, integers, object headers and container entries."""
 
 PAST_OVERHEAD_BYTES = 300
-"""What a row that ended costs beside its value; its key is shared."""
+"""The memory of a replaced row apart from its value. Its key is shared with the current row."""
 
 _MOD: Final = 3
 _END: Final = 5
-"""Of the fields of a row that ended: since when, and until when, it was the key's."""
+"""The indexes, in a replaced row, of the revisions at which it was written and at which it ended."""
 
 
 class Overlay:
-    """Rows by key; None marks a deleted key. Grows until it is frozen by being flushed.
+    """Changed rows by key, with None marking a deleted key. It grows until a flush freezes it.
 
-    Whoever only writes pays for no order and no index: the reads that need them do.
+    The sort order and the history index are built lazily by the reads that need them, so writes do not pay for them.
     """
 
     def __init__(self) -> None:
         self.rows: dict[bytes, Row | None] = {}
         self.rows_bytes = 0
         """Estimated memory of `rows`."""
-        self._past: list[PastFields] = []  # by ascending end
+        self._past: list[PastFields] = []  # Ordered by the revision at which they ended.
         self._past_bytes = 0
-        self._new: set[bytes] = set()  # keys that the layers below do not have
+        self._new: set[bytes] = set()  # The keys that do not exist in the layers below.
         self._sorted: SortedList = SortedList()
         self._unsorted: list[bytes] = []
         self._past_of: defaultdict[bytes, list[PastFields]] = defaultdict(list)
-        self._indexed = 0  # so many of `_past` are in it
+        self._indexed = 0  # The number of items of `_past` that are in `_past_of`.
 
     @property
     def size_bytes(self) -> int:
-        """Estimated memory of all of it."""
+        """The estimated memory of the current and the replaced rows."""
         return self.rows_bytes + self._past_bytes
 
     def set(self, key: bytes, row: Row | None, prev: Row | None, revision: int) -> None:
-        """`prev`: the key's row before, in this layer or below, which ends at `revision`."""
+        """Store a row or a tombstone. `prev` is the key's previous row in any layer, which ends at `revision`."""
         size = 0 if row is None else len(row[1])
         if key not in self.rows:
             self._unsorted.append(key)
@@ -65,9 +65,11 @@ class Overlay:
     def put_many(
         self, keys: Sequence[bytes], values: Sequence[bytes], revision: int, below: Callable[[bytes], Row | None]
     ) -> list[Row]:
-        """`row_put` and `set` for each, each at the revision after that of the one before; the rows. `below` gives the
-        row of a key that this layer does not know. Nearly all writes come this way, so no line of it is a call that can
-        be done without."""
+        """Put the keys at consecutive revisions after `revision`, and return their rows.
+
+        `below` looks up a key that this layer does not know. Nearly all writes take this path, so `row_put` and `set`
+        are inlined.
+        """
         known, put = self.rows, []
         rows_bytes = past_bytes = 0
         for key, value in zip(keys, values, strict=True):
@@ -95,12 +97,12 @@ class Overlay:
         return put
 
     def past(self, compact_revision: int) -> Sequence[PastFields]:
-        """The rows that ended here after `compact_revision`, by ascending end: the others nobody can read any more."""
+        """Return the rows that ended after `compact_revision`, oldest first. The others can no longer be read."""
         first = bisect_right(self._past, compact_revision, key=lambda past: past[_END])
         return self._past[first:] if first else self._past
 
     def at(self, key: bytes, revision: int) -> Row | Unknown | None:
-        """The row of `key` as of `revision`, if it existed then. UNKNOWN before the first one that this layer knows."""
+        """Return the key's row at `revision`, None if it did not exist, or UNKNOWN if only lower layers know."""
         row = self.rows.get(key, UNKNOWN)
         if row is UNKNOWN or (row is not None and row.mod_revision <= revision):
             return row
@@ -114,8 +116,7 @@ class Overlay:
     def scan(
         self, start: bytes, end: bytes | None, revision: int | None = None, *, descending: bool = False
     ) -> Iterator[tuple[bytes, Row | None]]:
-        """What this layer knows of the keys of `[start, end)`, ascending or `descending`; as of `revision`, where one
-        is given."""
+        """Iterate over the changes in `[start, end)` that this layer knows at `revision`, or in the current state."""
         rows = self.rows
         if revision is None:
             return ((key, rows[key]) for key in self._keys(start, end, descending))
@@ -123,8 +124,8 @@ class Overlay:
         return ((key, row) for key, row in known if row is not UNKNOWN)
 
     def added(self, start: bytes, end: bytes | None, revision: int | None = None) -> int:
-        """How many keys of `[start, end)` exist because of this layer, less those that it deletes."""
-        # Where it knows a key as of a revision, the layers below have it then if they have it at all.
+        """Return the number of keys in `[start, end)` that this layer creates, minus the number that it deletes."""
+        # If this layer knows a key at a revision, the lower layers have it at that revision if they have it at all.
         new = self._new
         return sum((row is not None) - (key not in new) for key, row in self.scan(start, end, revision))
 
@@ -136,7 +137,7 @@ class Overlay:
         return keys
 
     def _ended(self, key: bytes) -> Sequence[PastFields]:
-        """The rows of `key` that ended here, one after the other."""
+        """Return the rows of `key` that ended in this layer, oldest first."""
         for past in self._past[self._indexed :]:
             self._past_of[past[0]].append(past)
         self._indexed = len(self._past)

@@ -1,4 +1,4 @@
-"""One answer to a range, made of what several shards have answered to their parts of it."""
+"""Merges the responses of several shards to a range read into one response."""
 
 from __future__ import annotations
 
@@ -15,13 +15,16 @@ _FILTERS: Final = ("min_mod_revision", "max_mod_revision", "min_create_revision"
 
 
 def compares_revisions(request: RangeRequest) -> bool:
-    """Whether it filters or sorts by them, which for several shards can be done in their common past only."""
+    """Return whether the request filters or sorts by revision.
+
+    Across shards, that is meaningful only in the history that they share from before a split.
+    """
     filters = any(getattr(request, name) for name in _FILTERS)
     return filters or (request.sort_target in (BY_CREATE_REVISION, BY_MOD_REVISION) and not request.count_only)
 
 
 def keep_values(part: RangeRequest) -> None:
-    """Have a part ask for values where the answers are merged by them."""
+    """Make a shard's request return values if the merge sorts by value."""
     if part.sort_target == BY_VALUE:
         part.keys_only = False
 
@@ -29,7 +32,7 @@ def keep_values(part: RangeRequest) -> None:
 def tell_position(
     request: RangeRequest, parts: Sequence[RangeRequest], found: Sequence[RangeResponse], whole: RangeResponse
 ) -> None:
-    """At which revision each part was read, how old that may be, and how many keys they have."""
+    """Fill in the header, staleness, total count and position of the merged response."""
     whole.header.CopyFrom(found[0].header)
     whole.staleness_ms = max(each.staleness_ms for each in found)
     whole.read_revision = max(each.read_revision for each in found)
@@ -42,8 +45,10 @@ def tell_position(
 def merge_rows(
     request: RangeRequest, found: Sequence[RangeResponse], whole: RangeResponse, bytes_max: float = inf
 ) -> None:
-    """In the order that is asked for, as far as there is room. Behind the last row of a part that was cut nothing is
-    known."""
+    """Merge the rows in the requested order, up to the limits.
+
+    The merge stops at the last row of a truncated part, because the rows after it are unknown.
+    """
     if request.count_only:
         return
     cuts = {each.kvs[-1].key for each in found if each.more}

@@ -1,8 +1,8 @@
-"""Range reads: which rows of a state a RangeRequest asks for, in which order, and how many there are.
+"""Executes range reads: filtering, sorting, paging and counting.
 
-A page in the order of keys, up or down, stops where it ends, and is had at once. Every other order has to see all of
-the range; filters may let nearly nothing through; a count is of all that is there. These are a `RangeScan`: it is
-carried out in steps, each within a `ScanBudget`, so that other calls have their turn in between.
+A page in key order, ascending or descending, reads only the rows that it returns and takes a single step. Any other
+order must see the whole range, a filter may skip almost every row, and a count covers the whole range. Such reads use a
+`RangeScan`, which runs in steps limited by a `ScanBudget` so that other calls can run in between.
 """
 
 from __future__ import annotations
@@ -27,22 +27,24 @@ from ostraka_server.machine.rows import Rows, span
 from ostraka_server.values import Row
 
 MESSAGE_BYTES = 40
-"""What a row takes in a message beside key and value, at most."""
+"""An upper bound on the encoded size of a row, apart from its key and value."""
 
 ROW_COST = 64
-"""What a row takes of a budget, whose unit is a key that the store counts: a row comes to Python, which takes some 4 us
-against 0.1, and its bytes are checked."""
+"""The cost of reading a row, in units of one key counted by the store.
+
+Loading a row into Python and verifying it takes about 4 us, and counting a key about 0.1 us.
+"""
 
 _BYTES_COST_BITS = 6
-"""A unit for each 64 bytes of a row: 1 MiB is read and checked in about a millisecond."""
+"""A row costs one more unit per 64 bytes, because reading and verifying 1 MiB takes about 1 ms."""
 
 _UNLIMITED = 1 << 48
-"""Rows: more than there can be."""
+"""A budget of more rows than any range can have."""
 
 _NO_BOUND = (1 << 64) - 1
 
 _COUNTED_AT_ONCE = 1 << 16
-"""Keys, about: they take some 10 ms."""
+"""The approximate number of keys to count in one query, which takes about 10 ms."""
 
 Order = Callable[[Row], Any]
 
@@ -53,42 +55,41 @@ ORDERS: dict[SortTarget.ValueType, Callable[[Any], Any]] = {
     BY_MOD_REVISION: lambda row: (row.mod_revision, row.key),
     BY_VALUE: lambda row: (row.value, row.key),
 }
-"""Of rows, and of keys in answers. Those that are equal in what they are sorted by follow one another by key.
-Descending is ascending reversed."""
+"""The sort keys, for both `Row` and `KeyValue`. Ties are ordered by key, and descending is the exact reverse."""
 
 
 def answer_bytes(row: Row) -> int:
-    """What `row` takes in an answer, at most."""
+    """Return an upper bound on the size of `row` in a response."""
     return len(row[0]) + len(row[1]) + MESSAGE_BYTES
 
 
 class BudgetExceeded(Exception):
-    """What was asked for would have to look at more than the budget allows."""
+    """A read would have to scan more than its budget allows."""
 
 
 class ScanBudget:
-    """How much a read may look at before something else has its turn: so many rows of ordinary size."""
+    """Limits the work of a read before it yields, expressed as a number of rows of ordinary size."""
 
     __slots__ = ("left",)
 
     def __init__(self, rows: int) -> None:
         self.left = rows * ROW_COST
-        """Below 0 it is spent. Rows and counts add up, so that it does not matter in which pieces they came."""
+        """The budget is spent when this is negative. Costs are additive, so batch boundaries do not affect it."""
 
     @property
     def is_spent(self) -> bool:
         return self.left < 0
 
     def charge_row(self, row: Row) -> None:
-        """A row was read."""
+        """Charge for reading a row."""
         self.left -= ROW_COST + (len(row[0]) + len(row[1]) >> _BYTES_COST_BITS)
 
     def charge_count(self, keys: int) -> None:
-        """So many keys were counted."""
+        """Charge for counting this number of keys."""
         self.left -= keys
 
     def within(self, rows: Iterator[Row]) -> Iterator[Row]:
-        """The same rows, each charged. Raises BudgetExceeded once it is spent."""
+        """Yield the rows and charge for each. Raises BudgetExceeded when the budget is spent."""
         for row in rows:
             self.charge_row(row)
             if self.is_spent:
@@ -97,17 +98,18 @@ class ScanBudget:
 
 
 def needs_scan(request: RangeRequest) -> bool:
-    """Whether it may have to see more of its range than it answers: for another order, a filter, or the count."""
+    """Return whether a sort order, a filter or the count may make the request scan more rows than it returns."""
     counts = bool(request.range_end) and not request.without_count
     return counts or request.sort_target != BY_KEY or _filter(request) is not None
 
 
 def read(rows: Rows, request: RangeRequest, bytes_max: int) -> RangeResult:
-    """The rows that `request` asks for, about `bytes_max` bytes of them at most, but always one if there is one: so
-    that a caller who pages gets on. The request is well-formed (`refuse_shape`); which state is read is not looked at.
+    """Execute a range read in a single step, even if that scans the whole range.
 
-    `count` is of the whole range, whatever limit and filters; 0 where the request is `without_count`. All is done at
-    once, a scan of the whole range included."""
+    The result has at most about `bytes_max` bytes, but at least one row if any matches, so that paging makes progress.
+    `count` covers the whole range regardless of limit and filters, and is 0 with `without_count`. The request must be
+    well-formed (`refuse_shape`). Its revision is ignored, because `rows` determines the state.
+    """
     if request.count_only or needs_scan(request):
         found = RangeScan(request, bytes_max).advance(rows, ScanBudget(_UNLIMITED))
         assert found is not None, "the budget is never spent"
@@ -120,11 +122,11 @@ def read(rows: Rows, request: RangeRequest, bytes_max: int) -> RangeResult:
 
 
 def _first_page(found: Iterable[Row], limit: int, bytes_max: int) -> tuple[list[Row], bool]:
-    """The first rows as they come, and whether there are more. What `_FirstRows` does, without a call for each row."""
+    """Return the first page and whether more rows follow. This is `_FirstRows` without a call per row."""
     rows: list[Row] = []
     size = 0
     for row in found:
-        size += len(row[0]) + len(row[1]) + MESSAGE_BYTES  # `answer_bytes`, whose call would cost more than the rest
+        size += len(row[0]) + len(row[1]) + MESSAGE_BYTES  # `answer_bytes` is inlined for speed.
         if rows and (len(rows) == limit or size > bytes_max):
             return rows, True
         rows.append(row)
@@ -132,21 +134,26 @@ def _first_page(found: Iterable[Row], limit: int, bytes_max: int) -> tuple[list[
 
 
 class RangeScan:
-    """A read of one state. Holds no more rows than it answers: `limit` of them, of about `bytes_max` bytes, but always
-    one if there is one, so that a caller who pages gets on."""
+    """An incremental range read of one state.
+
+    It holds only the rows that it will return: at most `limit` rows and about `bytes_max` bytes, but at least one row
+    if any matches, so that paging makes progress.
+    """
 
     def __init__(self, request: RangeRequest, bytes_max: int) -> None:
-        """The request is well-formed (`refuse_shape`); which state is read is not looked at."""
+        """The request must be well-formed (`refuse_shape`). Its revision is ignored."""
         self._request = request
         self._rest: tuple[bytes, bytes | None] | None = span(request.key, request.range_end)
-        """What was neither looked at nor counted yet."""
+        """The part of the range that has been neither scanned nor counted."""
         self._seen = 0
         self._page = _page(request, bytes_max)
         self._is_complete = request.count_only
 
     def advance(self, rows: Rows, budget: ScanBudget) -> RangeResult | None:
-        """Look at as much as the budget allows; the result, once all was seen that has to be. `rows` are those of the
-        same state each time. The last step may exceed the budget."""
+        """Scan as much as the budget allows. Return the result if the scan is complete, or else None.
+
+        `rows` must be the same state in every call. The last step may exceed the budget.
+        """
         while not budget.is_spent:
             if not self._is_complete:
                 self._look(rows, budget)
@@ -157,7 +164,7 @@ class RangeScan:
         return None
 
     def _look(self, rows: Rows, budget: ScanBudget) -> None:
-        """Until the page is complete, or the budget is spent."""
+        """Read rows until the page is complete or the budget is spent."""
         assert self._rest is not None
         (start, end), request, page = self._rest, self._request, self._page
         wanted = _filter(request)
@@ -177,7 +184,7 @@ class RangeScan:
         self._is_complete, self._rest = True, None
 
     def _count(self, rows: Rows, budget: ScanBudget) -> None:
-        """A part of what was not looked at: about as many keys as the budget allows."""
+        """Count about as many of the remaining keys as the budget allows."""
         assert self._rest is not None
         start, end = self._rest
         milestone = rows.milestone(start, end, min(budget.left + 1, _COUNTED_AT_ONCE))
@@ -195,14 +202,14 @@ class RangeScan:
 
 
 class _Page(Protocol):
-    """The rows of an answer."""
+    """Collects the rows of a response."""
 
     @property
     def more(self) -> bool:
         """Whether rows were left out after the last one."""
 
     def add(self, row: Row) -> bool:
-        """A row in the order of the scan; whether another may still be wanted. One that gets False is not in it."""
+        """Offer a row in scan order. Return False if the page is complete, in which case the row was not added."""
 
     def __iter__(self) -> Iterator[Row]: ...
 
@@ -215,7 +222,7 @@ def _page(request: RangeRequest, bytes_max: int) -> _Page:
 
 
 class _FirstRows:
-    """The first rows as they come."""
+    """A page of the first rows in scan order."""
 
     def __init__(self, limit: int, bytes_max: int) -> None:
         self.more = False
@@ -235,7 +242,7 @@ class _FirstRows:
 
 
 class _BestRows:
-    """The first rows by an order."""
+    """A page of the first rows in an order other than the scan order."""
 
     def __init__(self, order: Order, limit: int, bytes_max: int, *, descending: bool) -> None:
         self._order, self._limit, self._bytes_max, self._descending = order, limit, bytes_max, descending
@@ -250,7 +257,7 @@ class _BestRows:
     def add(self, row: Row) -> bool:
         rank, cut, rows = self._order(row), self._cut, self._rows
         if cut is not None and (rank < cut if self._descending else rank > cut):
-            return True  # left out even if it is small enough for the bytes that are left: a page has no gaps
+            return True  # Skip the row even if it would fit, because a page must have no gaps.
         rows.add(row)
         self._size += answer_bytes(row)
         while len(rows) > 1 and (self._size > self._bytes_max or len(rows) > self._limit > 0):
@@ -264,7 +271,7 @@ class _BestRows:
 
 
 def _filter(request: RangeRequest) -> Callable[[Row], bool] | None:
-    """Which rows the request asks for, by their revisions; None where that is all."""
+    """Return a predicate for the request's revision filters, or None if it has none."""
     mod_min, mod_max = request.min_mod_revision, request.max_mod_revision or _NO_BOUND
     create_min, create_max = request.min_create_revision, request.max_create_revision or _NO_BOUND
     if not mod_min and not create_min and mod_max == create_max == _NO_BOUND:

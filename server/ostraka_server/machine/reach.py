@@ -1,6 +1,6 @@
-"""Which keys a request is about: everything that it names lies in one range, however much that holds beside.
+"""Computes the smallest key range that contains everything a request refers to.
 
-Locks and leases count by the keys that say in which shard they are.
+A lock counts by its name, and a lease by the key that selects its shard.
 """
 
 from __future__ import annotations
@@ -19,25 +19,25 @@ from ostraka_server.machine.txn_validation import pieces
 
 
 class Reach(NamedTuple):
-    """Keys of [start, end); an `end` of None means no end."""
+    """The key range [start, end). An `end` of None means unbounded."""
 
     start: bytes
     end: bytes | None
 
     def with_(self, other: Reach) -> Reach:
-        """The shortest range that has both."""
+        """Return the smallest range that contains both ranges."""
         end = None if self.end is None or other.end is None else max(self.end, other.end)
         return Reach(min(self.start, other.start), end)
 
 
 def reach(kind: str, request: Any) -> Reach | None:
-    """None where a request names no key."""
+    """Return the key range of a request, or None if it refers to no key."""
     of = _REACHES.get(kind)
     return None if of is None else of(request)
 
 
 def after_prefix(prefix: bytes) -> bytes | None:
-    """The first key after all that begin so; None where there is none."""
+    """Return the first key after all keys with this prefix, or None if there is no such key."""
     head = prefix.rstrip(b"\xff")
     return head[:-1] + bytes((head[-1] + 1,)) if head else None
 
@@ -55,7 +55,7 @@ def _of_range(request: Any) -> Reach:
 
 
 def _of_many(request: Any) -> Reach | None:
-    keys = request.keys[:]  # protobuf makes each key anew whenever it is looked at
+    keys = request.keys[:]  # Copy once, because protobuf creates a new object on every access.
     return Reach(min(keys), max(keys) + b"\0") if keys else None
 
 
@@ -74,7 +74,7 @@ def _of_txn(request: TxnRequest) -> Reach | None:
 
 
 def reach_of_part(part: Part) -> Reach | None:
-    """Of a part of a transaction."""
+    """Return the key range of a part of a cross-shard transaction."""
     named = [
         *(each for check in part.checks for each in (*check.compares, *check.partial)),
         *map(_piece, part.operations),
@@ -128,4 +128,4 @@ _REACHES: Final[Mapping[str, Callable[[Any], Reach | None]]] = {
     "outcome": lambda request: _of_anchor(request.attempt),
     "forget": lambda request: _of_anchor(request.attempts[0]) if request.attempts else None,
 }
-"""Not here are the kinds that name a shard by its number."""
+"""The range function of each kind of request, except the kinds that name a shard by number."""

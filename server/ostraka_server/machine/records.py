@@ -1,7 +1,7 @@
-"""What the machine keeps beside rows: few and small things, by name. Read as a whole when a machine is made, written as
-they change.
+"""Small named records that hold the machine's state other than rows.
 
-Each part of the machine has names of its own, by their prefix. Their bytes are messages of `wire/record.proto`.
+All records are loaded when a machine is created, and changed ones are written with each flush. Each component uses its
+own name prefix. The values are messages from `wire/record.proto`.
 """
 
 from __future__ import annotations
@@ -15,23 +15,24 @@ M = TypeVar("M", bound=Message)
 
 
 class MalformedRecord(ValueError):
-    """A record of the checkpoint holds what no machine writes: none can be made of it."""
+    """A record in the checkpoint is invalid, so no machine can be created from it."""
 
 
 class Part(Protocol):
-    """Some of the machine's state that lives in records."""
+    """A component of the machine whose state is stored in records."""
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
-        """Take over what a checkpoint holds: the records of all parts, by name. Called once, first.
+        """Load the state from all records of a checkpoint.
 
-        Raises MalformedRecord."""
+        It is called once, before anything else. Raises MalformedRecord.
+        """
 
     def changed(self) -> Mapping[bytes, bytes | None]:
-        """The records that changed since the last call, as they are now; None for one that is gone."""
+        """Return the records that changed since the previous call, with None for a deleted record."""
 
 
 class Records:
-    """All parts together."""
+    """Loads and saves the records of all components."""
 
     def __init__(self, stored: Mapping[bytes, bytes], parts: Sequence[Part]) -> None:
         self._parts = parts
@@ -39,19 +40,19 @@ class Records:
             part.load(stored)
 
     def changed(self) -> dict[bytes, bytes | None]:
-        """For a delta: every part's, each once."""
+        """Collect the changed records of all components for a delta. Each change is returned once."""
         return {name: data for part in self._parts for name, data in part.changed().items()}
 
 
 def named(records: Mapping[bytes, bytes], prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """The records whose names begin with `prefix`, by the rest of their names, in its order."""
+    """Yield the records whose names start with `prefix`, sorted by name and with the prefix removed."""
     for name in sorted(records):
         if name.startswith(prefix):
             yield name[len(prefix) :], records[name]
 
 
 def decoded(message: type[M], data: bytes) -> M:
-    """What a record says. Raises MalformedRecord."""
+    """Parse a record. Raises MalformedRecord."""
     try:
         return message.FromString(data)
     except DecodeError as error:

@@ -1,7 +1,7 @@
-"""Results as messages: the API's responses, and the answers that sessions keep in the checkpoint.
+"""Encodes results as API responses, and as the saved results that sessions keep in the checkpoint.
 
-Both say the same, in fields of their own: DESIGN.md says why there are two. Messages are filled in place: to put a
-finished one into another copies it, at several times the cost of the rest.
+DESIGN.md explains why there are two encodings. Messages are filled in place. Assigning a finished message to a field
+copies it, which costs several times as much as building it.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ class KeyValues(Protocol):
 
 
 def fill_row(kv: KeyValue, row: Row) -> None:
-    """A row."""
+    """Copy a row into a KeyValue."""
     kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version = row
 
 
 def fill_rows(kvs: KeyValues, rows: Iterable[Row]) -> None:
-    """What `fill_row` does, without a call for each of perhaps thousands."""
+    """Append rows to a repeated field. `fill_row` is inlined, because there may be thousands."""
     add = kvs.add
     for row in rows:
         kv = add()
@@ -59,14 +59,16 @@ def _rows(kvs: Iterable[KeyValue]) -> tuple[Row, ...]:
 
 
 def fill_range(response: RangeResponse, found: RangeResult) -> None:
-    """A page of rows."""
+    """Fill in a page of rows."""
     fill_rows(response.kvs, found.rows)
     response.more, response.count = found.more, found.count
 
 
 def fill_response(to: Reply | OperationResponse, result: OperationResult) -> ResponseHeader:
-    """The response to an operation, be it a request or a part of a transaction. Gives its header, of which only the
-    revision is filled in: the rest is the same for all in a transaction, and stands in the outermost one."""
+    """Fill in the response to a request or to an operation of a transaction, and return its header.
+
+    Only the header's revision is set. In a transaction, only the outermost header has the other fields.
+    """
     header: ResponseHeader
     if isinstance(result, PutResult):
         header = to.put.header
@@ -91,7 +93,7 @@ def fill_response(to: Reply | OperationResponse, result: OperationResult) -> Res
 
 
 def fill_answer(to: Answer, result: Result | OperationResult) -> None:
-    """A result as a session keeps it."""
+    """Encode a result for a session record."""
     if isinstance(result, PutResult):
         to.put.revision = result.revision
         if result.prev is not None:
@@ -141,7 +143,7 @@ def _fill_read_answer(to: Answer, result: ReadResult) -> None:
 
 
 def read_answer(answer: Answer) -> Result | OperationResult:
-    """What `fill_answer` was given."""
+    """Decode a result that `fill_answer` encoded."""
     match answer.WhichOneof("result"):
         case "put":
             return PutResult(answer.put.revision, _row(answer.put.prev) if answer.put.HasField("prev") else None)

@@ -1,4 +1,4 @@
-"""What applied commands and range reads answer."""
+"""The results of applied commands and of range reads."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from ostraka_server.values import Row
 
 
 class PutResult(NamedTuple):
-    """`prev` is the row before, where the request asked for it and there was one."""
+    """The result of a put. `prev` is the previous row, if it existed and the request asked for it."""
 
     revision: int
     prev: Row | None
 
 
 class DeleteResult(NamedTuple):
-    """`revision` is the shard's, unchanged if nothing was deleted. `prev` holds the rows, if the request asked."""
+    """The result of a delete. `revision` is unchanged if nothing was deleted. `prev` is filled only on request."""
 
     revision: int
     deleted: int
@@ -27,46 +27,51 @@ class DeleteResult(NamedTuple):
 
 
 class CompactResult(NamedTuple):
-    """`revision` is the shard's: compacting does not raise it."""
+    """The result of a compaction, which leaves the shard's `revision` unchanged."""
 
     revision: int
 
 
 class Done(NamedTuple):
-    """A client was registered, or closed. `revision` is the shard's, unchanged."""
+    """The result of a command that returns only the shard's revision, such as registering a client."""
 
     revision: int
 
 
 class NumbersResult(NamedTuple):
-    """A command about a lease or lock was carried out: the numbers of its response, in the order of its fields."""
+    """The result of a lease or lock command: the numeric fields of its response, in field order."""
 
     revision: int
     numbers: Sequence[int]
 
 
 class BatchResult(NamedTuple):
-    """What became of each command of a batch."""
+    """The result of each command in a batch."""
 
     revision: int
     results: Sequence[PutResult | DeleteResult | NumbersResult | Refused]
 
 
 class StagedResult(NamedTuple):
-    """What a part of a transaction over several shards answers. A `slot` of 0: a check turned out otherwise than
-    expected, and nothing was done or claimed."""
+    """The result of staging a part of a cross-shard transaction.
+
+    A `slot` of 0 means that a check did not have the expected outcome, so nothing was executed or claimed.
+    """
 
     revision: int
     group: int
     slot: int
     held: Sequence[bool]
-    """Of each check, whether all its compares hold."""
+    """For each check, whether all of its compares were true."""
     results: Sequence[OperationResult]
 
 
 class CommitResult(NamedTuple):
-    """A transaction over several shards was committed, by this attempt: what its anchor's part answers, and what its
-    coordinator has put down of the others."""
+    """The result of committing a cross-shard transaction.
+
+    It has the attempt that committed, the results of the anchor's part, and the coordinator's record of the other
+    parts.
+    """
 
     revision: int
     attempt: Attempt
@@ -75,31 +80,30 @@ class CommitResult(NamedTuple):
 
 
 class OutcomeResult(NamedTuple):
-    """Parts of an attempt that are to be done; none where it is not committed, and never will be."""
+    """The committed parts of an attempt. `staged` is empty if the attempt did not commit and never will."""
 
     revision: int
     staged: Sequence[Staged]
 
 
 class AnswerLost(NamedTuple):
-    """The write took effect when it came before; its answer was too large to keep."""
+    """An earlier attempt of the write was applied, but its result was too large to keep."""
 
 
 class Refused(NamedTuple):
-    """The command had no effect. The same one will have none either, unless its session was lost (EXPIRED). A read that
-    is refused may succeed later, where its reason says so."""
+    """An error result. The command had no effect, and `reason` says whether a retry can succeed."""
 
     reason: common_pb2.Reason.ValueType
     message: str
     compact_revision: int = 0
-    """COMPACTED: the oldest revision that can still be read."""
+    """For COMPACTED, the oldest readable revision."""
     token: int = 0
-    """FENCED: with which the lock is held; 0 where nobody holds it."""
+    """For FENCED, the current holder's token, or 0 if the lock is free."""
 
 
 @dataclass(frozen=True, slots=True)
 class RangeResult:
-    """`more`: rows of the range were left out after the last one. `count`: all of the range, also those left out."""
+    """A page of a range. `more` says that the page was truncated, and `count` covers the whole range."""
 
     rows: Sequence[Row]
     more: bool
@@ -107,8 +111,10 @@ class RangeResult:
 
 
 class ReadResult(NamedTuple):
-    """What a read within a transaction found, in the state of `read_revision`. `revision` is the shard's by then, with
-    the writes that the transaction had done before."""
+    """The result of a read at `read_revision` inside a transaction.
+
+    `revision` is the shard's revision at that step, including the transaction's earlier writes.
+    """
 
     revision: int
     read_revision: int
@@ -116,9 +122,10 @@ class ReadResult(NamedTuple):
 
 
 class TxnResult(NamedTuple):
-    """What was done: the one list if all compares held, else the other. `results` has one for each of its operations.
+    """The result of a transaction, with one item in `results` for each operation of the executed branch.
 
-    `revision` is the shard's afterwards; in a nested transaction, what it was by then."""
+    `revision` is the shard's revision after the transaction or, for a nested transaction, after that step.
+    """
 
     revision: int
     succeeded: bool
@@ -143,18 +150,18 @@ Result = (
 
 
 _ROW_BYTES = 200
-"""What a row takes in memory beside its key and value, about."""
+"""The approximate memory of a row, apart from its key and value."""
 
 _NESTED_BYTES = 100
-"""What a result within another takes beside its rows, about."""
+"""The approximate memory of a nested result, apart from its rows."""
 
 
 def content_bytes(result: Result | OperationResult) -> int:
-    """What the rows, and the results of a transaction or batch, in it take in memory, about."""
+    """Estimate the memory of the rows and nested results in a result."""
     if type(result) is PutResult and result.prev is None:
-        return 0  # nearly always
+        return 0  # This is the common case.
     if type(result) is BatchResult:
-        return _NESTED_BYTES * len(result.results)  # which carry no rows
+        return _NESTED_BYTES * len(result.results)  # They contain no rows.
     if isinstance(result, CommitResult):
         return result.others.ByteSize() + sum(_NESTED_BYTES + content_bytes(each) for each in result.results)
     if isinstance(result, TxnResult):

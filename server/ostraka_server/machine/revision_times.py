@@ -1,10 +1,10 @@
-"""When revisions were made, by the leaders' clocks: a sparse map, for reads as of a time and compaction by age.
+"""A sparse map from the leaders' wall-clock times to revisions, for reads at a time and compaction by age.
 
-1. Of each second in which revisions were made the last one is noted, when it was made. So what a time leads to was made
-   by then, and at most what was made in the second before it is missing.
-2. Times never go back: a stamp below the last noted counts as that one.
-3. At most `POINTS_MAX` points are kept: when one more comes, every second one of the older half goes.
-4. What compaction leaves begins with the last point at or before the compacted revision.
+1. The last revision of each second is recorded with its time. A lookup therefore returns a revision that existed at
+that time, and misses at most one second of writes.
+2. Times never decrease. A timestamp below the last recorded one is raised to it.
+3. At most `POINTS_MAX` points are kept. When the map is full, every second point of its older half is dropped.
+4. After a compaction, the map starts with the last point at or before the compaction revision.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ from ostraka_server.machine.records import MalformedRecord, decoded, named
 from ostraka_server.wire.record_pb2 import Moments as StoredMoments
 
 POINTS_MAX = 16_384
-"""Part of the entry format: all replicas must drop the same points."""
+"""The maximum number of points. It is part of the entry format, because all replicas must drop the same points."""
 
 _PREFIX = b"moments/"
 _RECORD_MS = 1 << 18
-"""A record holds the points of so long, some four minutes: a flush rewrites the last one or two."""
+"""The interval that one record covers, about four minutes. A flush rewrites the last one or two records."""
 
 
 class RevisionTimes:
-    """The map. A part of the machine's records."""
+    """The map from times to revisions. Implements `records.Part`."""
 
     def __init__(self) -> None:
         self._times: list[int] = []
         self._revisions: list[int] = []
-        self._dirty: set[int] = set()  # numbers of records
+        self._dirty: set[int] = set()  # The numbers of the changed records.
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
         for _, data in named(records, _PREFIX):
@@ -46,7 +46,7 @@ class RevisionTimes:
         return changed
 
     def note(self, unix_ms: int, revision: int) -> int:
-        """The shard came to `revision`; when, as it counts."""
+        """Record that the shard reached `revision`. Return the recorded time, which rule 2 may have raised."""
         times, revisions = self._times, self._revisions
         if times:
             last = times[-1]
@@ -63,12 +63,12 @@ class RevisionTimes:
         return unix_ms
 
     def revision_at(self, unix_ms: int) -> int:
-        """The last revision known to have been made by then; 1, that of an empty shard, where none is."""
+        """Return the last revision known to exist at this time, or 1 (the empty shard) if there is none."""
         after = bisect_right(self._times, unix_ms)
         return self._revisions[after - 1] if after else 1
 
     def prune(self, compact_revision: int) -> None:
-        """Drop what leads to revisions that cannot be read any more."""
+        """Drop the points of compacted revisions (rule 4)."""
         keep = max(0, bisect_right(self._revisions, compact_revision) - 1)
         for unix_ms in self._times[:keep]:
             self._touch(unix_ms)

@@ -1,6 +1,6 @@
-"""Rows as the machine reads them: those of one state, and those of the checkpoint under it.
+"""The interfaces through which the machine reads rows: `Rows` for one state, and `Base` for the checkpoint.
 
-Key ranges are `[start, end)`, keys compare as bytes, an `end` of None means no end.
+Key ranges are `[start, end)`, keys compare as bytes, and an `end` of None means unbounded.
 """
 
 from __future__ import annotations
@@ -13,27 +13,29 @@ from typing import Final, Protocol
 from ostraka_server.values import Row, row_of
 
 FROM_KEY_ON = b"\0"
-"""As a range end in a request: every key from the start on."""
+"""The `range_end` that selects every key from the start key on."""
 
 
 def span(key: bytes, range_end: bytes) -> tuple[bytes, bytes | None]:
-    """`[start, end)` of a request, whose range end is written as etcd does. An empty one means the one key."""
+    """Convert an etcd-style key and range end to `[start, end)`. An empty range end selects the single key."""
     if not range_end:
-        return key, key + b"\0"  # nothing lies between a key and itself with a zero byte
+        return key, key + b"\0"  # No key sorts between these two.
     return key, None if range_end == FROM_KEY_ON else range_end
 
 
 def row_put(key: bytes, value: bytes, prev: Row | None, revision: int) -> Row:
-    """What a put at `revision` makes of a key, whose row was `prev` if it existed."""
+    """Return the row that a put at `revision` creates. `prev` is the key's previous row, if it existed."""
     if prev is None:
         return row_of((key, value, revision, revision, 1))
     return row_of((key, value, prev.create_revision, revision, prev.version + 1))
 
 
 class Unknown(Enum):
-    """What a layer says of a key that only the layers below it can tell of. None is a key that does not exist.
+    """A layer's result for a key that only lower layers know.
 
-    Has one member, so that type checkers can tell it from a row by `is`."""
+    None, in contrast, means that the key is absent. It is an enum with one member so that type checkers can narrow it
+    with `is`.
+    """
 
     UNKNOWN = "unknown"
 
@@ -42,7 +44,7 @@ UNKNOWN: Final = Unknown.UNKNOWN
 
 
 class Rows(Protocol):
-    """The rows of one state: the present one, a past one, or what a transaction sees of its own writes."""
+    """The rows of one state: the current state, a historical one, or a transaction's view with its own writes."""
 
     def get(self, key: bytes) -> Row | None:
         """The row of `key`, if it exists."""
@@ -50,23 +52,26 @@ class Rows(Protocol):
     def scan(
         self, start: bytes, end: bytes | None, *, values: bool, descending: bool = False
     ) -> AbstractContextManager[Iterator[Row]]:
-        """Rows in ascending order, or in `descending`, read as they are iterated; values are empty unless `values`.
+        """Provide a lazy iterator over the rows of the range. Values are empty unless `values` is set.
 
-        Nothing may be written until it is left."""
+        Nothing may be written until the context exits.
+        """
 
     def count(self, start: bytes, end: bytes | None) -> int:
-        """How many keys exist."""
+        """Count the keys in the range."""
 
     def milestone(self, start: bytes, end: bytes | None, keys: int) -> bytes | None:
-        """A key between the two bounds where to divide a long range: about so many keys of it lie before. None where
-        it is not as long. Only a hint, which depends on what has been flushed; at the cost of a count."""
+        """Return a key that divides the range after about `keys` keys, or None if the range is shorter.
+
+        This is only a hint, because it depends on what has been flushed. It costs as much as a count.
+        """
 
 
 class Base(Protocol):
     """The rows and records of the checkpoint.
 
-    Called from the machine's own thread only. Another thread may write the next checkpoint meanwhile; each call sees
-    one checkpoint whole. An error that a call raises leaves the machine unusable: the node stops.
+    Only the machine's thread calls these methods. Another thread may write the next checkpoint concurrently, but each
+    call sees one consistent checkpoint. An exception leaves the machine unusable and stops the node.
     """
 
     def get(self, key: bytes) -> Row | None:
@@ -75,14 +80,16 @@ class Base(Protocol):
     def scan(
         self, start: bytes, end: bytes | None, *, values: bool, descending: bool = False
     ) -> AbstractContextManager[Iterator[Sequence[Row]]]:
-        """Rows in ascending order, or in `descending`, with empty values unless `values`; in batches, none of them
-        empty, that are read as they are iterated. Not many more are read than are asked for."""
+        """Provide a lazy iterator over non-empty batches of rows, with little read-ahead.
+
+        Values are empty unless `values` is set.
+        """
 
     def count(self, start: bytes, end: bytes | None) -> tuple[int, int]:
-        """How many keys, and the applied slot of the checkpoint that was counted (0: nothing written yet)."""
+        """Return the number of keys, and the applied slot of the checkpoint that was counted (0 if it is empty)."""
 
     def milestone(self, start: bytes, end: bytes | None, keys: int) -> bytes | None:
-        """The key of the range that has so many keys of it before it, at least one; None where there is none such."""
+        """Return the key that follows the first `keys` keys of the range, or None. `keys` must be at least 1."""
 
     def get_at(self, key: bytes, revision: int) -> Row | None:
         """The row of `key` as of `revision`, if it existed then."""

@@ -1,16 +1,16 @@
-"""Clients that number their writes: one that is sent again is answered again, and takes effect once.
+"""Client sessions, which make retried writes take effect at most once and return the same result.
 
-For a write under (client, sequence) of a command that also says below which sequence its client wants no more answers
-(`answered_below`, which never falls):
+A write carries a client id, a sequence number and `answered_below`. The last never decreases, and says that the client
+no longer needs the results of lower sequence numbers.
 
-Rule 1. Of a client that is not known: EXPIRED. A write never registers its client.
-Rule 2. Below `answered_below`: EXPIRED. The answer is gone, so nobody can tell whether it was executed.
-Rule 3. Executed before: the same answer, and nothing else.
-Rule 4. `SESSION_WINDOW` or more above `answered_below`: INVALID, lest a client makes this table grow without bound.
-Rule 5. Else it is executed, and its answer kept, also a refusal.
+Rule 1. A write from an unknown client fails with EXPIRED. A write never registers its client.
+Rule 2. A sequence below `answered_below` fails with EXPIRED. Its result is gone, so its outcome cannot be determined.
+Rule 3. A sequence that was already executed returns the saved result and has no other effect.
+Rule 4. A sequence `SESSION_WINDOW` or more above `answered_below` fails with INVALID, which bounds the table.
+Rule 5. Any other write is executed, and its result is saved even if it is an error (but see `is_answer`).
 
-All bounds here are part of the entry format: all replicas must evict the same clients and drop the same answers.
-DESIGN.md says why a client's number must never be registered twice.
+All limits here are part of the entry format, because all replicas must evict the same clients and drop the same
+results. DESIGN.md explains why a client id must never be registered twice.
 """
 
 from __future__ import annotations
@@ -28,23 +28,25 @@ from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.wire.record_pb2 import Session as Record
 
 SESSIONS_MAX = 10_000
-"""Beyond it the client that was silent the longest is evicted."""
+"""The maximum number of sessions. Beyond it, the least recently used session is evicted."""
 
 SESSION_WINDOW = 16_384
-"""Above the calls that an SDK has in flight."""
+"""The maximum span of open sequence numbers. It exceeds the number of calls that an SDK has in flight."""
 
 SESSION_ANSWER_BYTES_MAX = 1 << 20
-"""Memory of what the kept answers of a client carry, about: rows, and results of transactions. Of an answer that does
-not fit only is kept that there was one."""
+"""The maximum estimated memory of the rows and nested results saved for one client.
+
+A result that does not fit is saved as `AnswerLost`.
+"""
 
 SESSIONS_BYTES_MAX = 64 << 20
-"""Of all answers together: beyond it, too, silent clients are evicted."""
+"""The maximum memory of all saved results. Beyond it, the least recently used sessions are evicted."""
 
 ANSWER_BYTES = 250
-"""What a kept answer takes beside what it carries, about."""
+"""The approximate memory of a saved result, apart from its rows and nested results."""
 
 PREFIX = b"session/"
-"""Of the names of the records."""
+"""The name prefix of session records."""
 
 _UNKNOWN = Refused(
     common_pb2.EXPIRED,
@@ -69,28 +71,28 @@ class Session:
 
     def __init__(self, used: int) -> None:
         self.used = used
-        """The number of its last command among those of all sessions."""
+        """The value of the shard-wide use counter at this session's last command."""
         self.answered_below = 1
         self.answers: dict[int, Result] = {}
-        """By sequence, none below `answered_below`."""
+        """The saved results by sequence number. None of them is below `answered_below`."""
         self.content_bytes = 0
 
 
 class Sessions:
-    """All clients of a shard, those that were silent the longest first."""
+    """The sessions of one shard, least recently used first. Implements `records.Part`."""
 
     def __init__(self) -> None:
         self._table: OrderedDict[int, Session] = OrderedDict()
         self._gone: dict[bytes, None] = {}
         self._bytes = 0
         self.evicted = 0
-        """Clients evicted to make room for others, since this machine was made."""
+        """The number of sessions evicted since this machine was created."""
         self.repeats = 0
-        """Writes that were answered again, since this machine was made."""
+        """The number of retried writes that got their saved result, since this machine was created."""
         self._uses = self._recorded = 0
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
-        """As `Part.load`."""
+        """See `Part.load`."""
         stored = [(int.from_bytes(name), decode_session(data)) for name, data in named(records, PREFIX)]
         for client, record in sorted(stored, key=lambda each: each[1].used):
             session = self._table[client] = Session(record.used)
@@ -100,16 +102,16 @@ class Sessions:
             self._uses = self._recorded = record.used
 
     def __len__(self) -> int:
-        """How many clients are known."""
+        """Return the number of registered clients."""
         return len(self._table)
 
     def has_answered(self, client: int, sequence: int) -> bool:
-        """Whether a write has its answer, as things stand."""
+        """Return whether a result is currently saved for this write."""
         session = self._table.get(client)
         return session is not None and sequence in session.answers
 
     def register(self, client: int, digest: StateDigest) -> Refused | None:
-        """Make a client known. `client` is not 0."""
+        """Register a client, or return an error if the id is in use. `client` must not be 0."""
         if client in self._table:
             return Refused(common_pb2.INVALID, "this client id is already registered: register a new random id")
         self._uses += 1
@@ -126,7 +128,7 @@ class Sessions:
             digest.unregistered(client)
 
     def enter(self, client: int, sequence: int, answered_below: int, digest: StateDigest) -> Session | Result:
-        """The session in which to execute this write, to be told of the answer by `keep`; or the answer (rules 1-4)."""
+        """Apply rules 1 to 4. Return the write's result, or its session if the caller must execute it and `keep` it."""
         session = self._table.get(client)
         if session is None:
             return _UNKNOWN
@@ -144,7 +146,7 @@ class Sessions:
         return session if sequence - session.answered_below < SESSION_WINDOW else _TOO_FAR
 
     def keep(self, session: Session, sequence: int, answer: Result, digest: StateDigest) -> None:
-        """The write was executed."""
+        """Save the result of an executed write."""
         size = content_bytes(answer)
         if size and session.content_bytes + size > SESSION_ANSWER_BYTES_MAX:
             answer, size = AnswerLost(), 0
@@ -153,7 +155,7 @@ class Sessions:
             self._evict(digest)
 
     def changed(self) -> dict[bytes, bytes | None]:
-        """As `Part.changed`."""
+        """See `Part.changed`."""
         changed: dict[bytes, bytes | None] = dict(self._gone)
         for client, session in reversed(self._table.items()):
             if session.used <= self._recorded:
@@ -169,10 +171,10 @@ class Sessions:
         self._bytes += ANSWER_BYTES + size
 
     def _drop(self, session: Session, answered_below: int) -> None:
-        """Answers below are not wanted any more."""
+        """Drop the saved results below `answered_below`."""
         answers = session.answers
         gone: Iterable[int] = range(session.answered_below, answered_below)
-        if answered_below - session.answered_below > len(answers):  # a client may skip any number of sequences
+        if answered_below - session.answered_below > len(answers):  # A client may skip any number of sequences.
             gone = [sequence for sequence in answers if sequence < answered_below]
         for sequence in gone:
             answer = answers.pop(sequence, None)
@@ -195,16 +197,21 @@ class Sessions:
 
 
 def is_answer(command: Command, result: Result) -> bool:
-    """Whether a number of a session has been used up with it. Else the same write may come again: to the shard that has
-    its keys, once claims have gone, or in another attempt."""
+    """Return whether the result is final, and so uses up the write's sequence number.
+
+    If it is not, the client may send the same write again: to the shard that has its keys, after the claims have been
+    released, or in another attempt of a cross-shard transaction.
+    """
     if type(result) is Refused:
         return result.reason not in _FOR_NOW and not command.HasField("commit")
     return type(result) is not StagedResult
 
 
 def is_never_done(command: Command, refusal: Refused) -> bool:
-    """Whether no other try of the same write has had an effect, or will: its session gives each this answer. One that
-    has expired knows nothing of them."""
+    """Return whether no attempt of this write had or will have an effect, because all get this saved error.
+
+    An expired session knows nothing about other attempts.
+    """
     return bool(command.client) and refusal.reason != common_pb2.EXPIRED and is_answer(command, refusal)
 
 
@@ -212,7 +219,7 @@ _FOR_NOW = (common_pb2.WRONG_SHARD, common_pb2.CLAIMED)
 
 
 class StoredSession(NamedTuple):
-    """What `encode_session` was given."""
+    """A decoded session record."""
 
     used: int
     answered_below: int
@@ -220,7 +227,7 @@ class StoredSession(NamedTuple):
 
 
 def encode_session(used: int, answered_below: int, answers: Mapping[int, Result]) -> bytes:
-    """The record of a session."""
+    """Serialize a session record."""
     record = Record(used=used, answered_below=answered_below)
     for sequence, answer in answers.items():
         kept = record.answers.add()
@@ -230,7 +237,7 @@ def encode_session(used: int, answered_below: int, answers: Mapping[int, Result]
 
 
 def decode_session(data: bytes) -> StoredSession:
-    """A record, back. Raises MalformedRecord."""
+    """Parse a session record. Raises MalformedRecord."""
     record = decoded(Record, data)
     answers = ((kept.sequence, cast(Result, read_answer(kept.answer))) for kept in record.answers)
     return StoredSession(record.used, record.answered_below, answers)

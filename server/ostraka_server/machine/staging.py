@@ -1,7 +1,8 @@
-"""Parts of transactions over several shards, as one of the shards keeps them: staged until they are resolved, and,
-where it decided the transaction as its anchor, the commit until all others have resolved theirs.
+"""The state that a shard keeps for cross-shard transactions.
 
-`transactions/DESIGN.md` numbers the rules that this serves."""
+A participant keeps each staged part until it is resolved. The anchor keeps the commit record until all other shards
+have resolved their parts. `transactions/DESIGN.md` has the rules of the protocol.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +24,11 @@ _ATTEMPT = Struct(">IQQQ")
 _ENTRY = Struct(">IQ")
 
 Ballot = tuple[int, int]
-"""Round and replica, as entries tell them."""
+"""The round and the replica of a ballot, as recorded in an entry."""
 
 
 def name_of(attempt: Attempt) -> bytes:
-    """What tells an attempt from all others."""
+    """Return the unique id of an attempt."""
     return _ATTEMPT.pack(attempt.group, attempt.round, attempt.replica, attempt.number)
 
 
@@ -40,38 +41,38 @@ class Stage:
     slot: int
     claimed: Sequence[Span]
     writes: Sequence[Operation]
-    """Done once the transaction is known to be committed."""
+    """The writes to apply once the transaction is known to have committed."""
 
     @property
     def name(self) -> bytes:
-        """Begins with that of the attempt."""
+        """The unique id of the part, which starts with the id of its attempt."""
         return name_of(self.attempt) + _ENTRY.pack(self.group, self.slot)
 
 
 @dataclass(frozen=True, slots=True)
 class Commit:
-    """A transaction that this shard has committed, and what of it is yet to be resolved elsewhere."""
+    """A transaction that this shard committed as the anchor, with the parts that other shards must resolve."""
 
     attempt: Attempt
     staged: Sequence[Staged]
 
 
 class Staging:
-    """A part of the machine's records."""
+    """The staged parts and commit records of one shard. Implements `records.Part`."""
 
     def __init__(self, domain: Domain) -> None:
         self.claims = Claims()
-        """To be read only."""
+        """The claims of all staged parts. Callers must not modify them."""
         self.stages: dict[bytes, Stage] = {}
         self.commits: dict[bytes, Commit] = {}
-        """Both by name, the oldest first. To be read only."""
+        """`stages` and `commits` are keyed by id, oldest first. Callers must not modify them."""
         self._of: dict[bytes, list[Stage]] = {}
-        """Stages by the names of their attempts: nearly always there is one."""
+        """The staged parts by attempt id. An attempt nearly always has just one."""
         self._domain = domain
         self._ballot: Ballot = (0, 0)
         self._changed: dict[bytes, None] = {}
 
-    # As a part of the machine
+    # Records
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
         ballot = decoded(HighestBallot, records.get(BALLOT, b""))
@@ -110,26 +111,28 @@ class Staging:
             record.claims.add(**each._asdict())
         return record.SerializeToString()
 
-    # What entries bring
+    # Changes made by entries
 
     def see(self, ballot: Ballot) -> None:
-        """An entry that was proposed under this ballot is being applied."""
+        """Record the ballot of the entry that is being applied."""
         if ballot > self._ballot:
             self._ballot = ballot
             self._changed[BALLOT] = None
 
     def may_commit(self, attempt: Attempt) -> bool:
-        """Whether its coordinator still leads here, as far as entries tell: any later leader may have told somebody
-        that the attempt is dead."""
+        """Return whether the attempt's coordinator is still the leader, according to the applied entries.
+
+        A later leader may already have reported the attempt as aborted.
+        """
         return attempt.group == self._domain.group and (attempt.round, attempt.replica) == self._ballot
 
     def stage(self, stage: Stage) -> None:
-        """Its claims stand from here on."""
+        """Store a staged part and take its claims."""
         self._keep(stage)
         self._changed[STAGE + stage.name] = None
 
     def end(self, stage: Stage) -> None:
-        """It was done, or dropped."""
+        """Remove a part that was applied or discarded, and release its claims."""
         del self.stages[stage.name]
         of_attempt = self._of[name_of(stage.attempt)]
         of_attempt.remove(stage)
@@ -139,27 +142,27 @@ class Staging:
         self._changed[STAGE + stage.name] = None
 
     def of(self, attempt: Attempt) -> Sequence[Stage]:
-        """What is staged of it."""
+        """Return the staged parts of an attempt."""
         return tuple(self._of.get(name_of(attempt), ()))
 
     def commit(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
-        """It is committed; these parts are yet to be resolved."""
+        """Record that the attempt has committed and that these parts must be resolved."""
         self.commits[name_of(attempt)] = Commit(attempt, staged)
         self._changed[COMMIT + name_of(attempt)] = None
 
     def committed(self, attempt: Attempt) -> Sequence[Staged]:
-        """Its parts that may be staged yet; none where it is not committed, or resolved everywhere."""
+        """Return the committed parts of an attempt, or nothing if it did not commit or has been forgotten."""
         commit = self.commits.get(name_of(attempt))
         return () if commit is None else commit.staged
 
     def forget(self, attempts: Iterable[Attempt]) -> None:
-        """Everything of them is resolved."""
+        """Remove the commit records of attempts that have been resolved in every shard."""
         for attempt in attempts:
             if self.commits.pop(name_of(attempt), None) is not None:
                 self._changed[COMMIT + name_of(attempt)] = None
 
     def divide(self) -> None:
-        """The shard was split, or began as a part of another: each keeps what is about its own."""
+        """Drop the claims, writes and commit records that belong to the other shard after a split."""
         start, end = self._domain.range
         for stage in list(self.stages.values()):
             self.end(stage)

@@ -1,4 +1,4 @@
-"""The digest chain: what each slot did, hashed. Equal on all replicas after the same slot, or they have diverged."""
+"""A hash chain over the effects of each slot. Replicas whose digests differ at the same slot have diverged."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from ostraka_server.values import Row
 
 DIGEST_BYTES = 16
 
-# Every record begins with a tag that fixes its length or tells it, so that no two sequences of effects share bytes.
+# Every record starts with a tag that determines or encodes its length, so different sequences of effects never hash the
+# same bytes.
 _SLOT = Struct("<16sQ")
 _PUT = Struct("<cIIQQQ")
 _PUT_MANY = Struct("<cI")
@@ -32,7 +33,7 @@ _STAGE = Struct("<c8pI")
 
 
 class StateDigest:
-    """The digest after one slot: of the one before and the slot's effects, in the order in which they took effect."""
+    """Computes the digest after one slot from the previous digest and the slot's effects, in order."""
 
     def __init__(self, previous: bytes, slot: int) -> None:
         self._hash = blake2b(_SLOT.pack(previous, slot), digest_size=DIGEST_BYTES)
@@ -43,34 +44,34 @@ class StateDigest:
         self._hash.update(header + key + value)
 
     def put_many(self, rows: Sequence[Row]) -> None:
-        """The same of many at once, by columns: that is what zip and struct are quick at."""
+        """Hash a batch of puts column by column, which `zip` and `struct` do quickly."""
         keys, values, *numbers = zip(*rows, strict=True)
         columns = chain(map(len, keys), map(len, values), *numbers)
         self._hash.update(_PUT_MANY.pack(b"p", len(rows)) + pack(f"<{5 * len(rows)}Q", *columns))
         self._hash.update(b"".join((*keys, *values)))
 
     def delete(self, revision: int, rows: Sequence[Row]) -> None:
-        """`rows` as they were before; their values do not count and may be missing."""
+        """Hash a delete. `rows` are the deleted rows, whose values are not hashed and may be missing."""
         self._hash.update(_DELETE.pack(b"D", revision, len(rows)))
         for row in rows:
             self._hash.update(_DELETED_KEY.pack(len(row.key), row.mod_revision) + row.key)
 
     def transact(self, succeeded: bool, writes: int) -> None:
-        """`writes` effects follow, which are the transaction's."""
+        """Hash the start of a transaction. The next `writes` effects belong to it."""
         self._hash.update(_TRANSACTION.pack(b"T", succeeded, writes))
 
     def compact(self, revision: int) -> None:
         self._hash.update(_COMPACT.pack(b"C", revision))
 
     def made_at(self, unix_ms: int) -> None:
-        """When the slot's revisions were made, as it counts."""
+        """Hash the time that was recorded for the slot's revisions."""
         self._hash.update(_MADE_AT.pack(b"M", unix_ms))
 
     def refuse(self, reason: common_pb2.Reason.ValueType) -> None:
         self._hash.update(_REFUSED.pack(b"R", reason))
 
     def raise_level(self, level: int) -> None:
-        """The shard's feature level is `level` from here on."""
+        """Hash a change of the shard's feature level."""
         self._hash.update(_LEVEL.pack(b"L", level))
 
     def registered(self, client: int) -> None:
@@ -80,23 +81,23 @@ class StateDigest:
         self._hash.update(_CLIENT.pack(b"-", client))
 
     def numbered(self, client: int, sequence: int, answered_below: int, *, again: bool) -> None:
-        """A write of a known client: what it does follows, unless it is answered `again`."""
+        """Hash a write in a session. Its effects follow, unless it is a retry (`again`)."""
         self._hash.update(_NUMBERED.pack(b"A" if again else b"S", client, sequence, answered_below))
 
     def lease(self, lease: int, deadline_ms: int) -> None:
-        """A lease ends then unless it is renewed; at 0, it has ended."""
+        """Hash a lease's deadline. A deadline of 0 means that the lease has ended."""
         self._hash.update(_LEASE.pack(b"E", lease, deadline_ms))
 
     def lock(self, name: bytes, change: bytes, owner: int, token: int) -> None:
-        """What became of a claim on a lock."""
+        """Hash an event on a lock."""
         self._hash.update(_LOCK.pack(b"K", len(name), change, owner, token) + name)
 
     def split(self, group: int, at: bytes) -> None:
-        """The keys from `at` on are another shard's from here on."""
+        """Hash a split that moves the keys from `at` on to another shard."""
         self._hash.update(_SPLIT.pack(b"/", group, len(at)) + at)
 
     def stage(self, change: bytes, name: bytes) -> None:
-        """What became of a part of a transaction over several shards, or of the whole."""
+        """Hash an event of a cross-shard transaction or of one of its parts."""
         self._hash.update(_STAGE.pack(b"X", change, len(name)) + name)
 
     def value(self) -> bytes:

@@ -1,6 +1,6 @@
-"""Transactions, whole ones and parts of those over several shards, carried out on the state of one shard.
+"""Applies single-shard transactions, and the steps of cross-shard transactions, to the state of one shard.
 
-Each takes the shard's revision and gives it back, raised by one if it has changed a row.
+Each handler takes the shard's revision and returns the new one, which is higher if a row has changed.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ from ostraka_server.machine.validation import refuse_part
 from ostraka_server.machine.workspace import Workspace
 
 Answer = tuple[Result, int]
-"""With the shard's revision afterwards."""
+"""A result, and the shard's revision after the command."""
 
 _WRITES = frozenset(("put", "delete", "leased_put"))
 
 
 class Transacting:
-    """One shard's."""
+    """Executes the transaction commands of one shard."""
 
     def __init__(
         self, group: int, layers: Layers, leasing: Leasing, staging: Staging, rows_at: Callable[[int], Rows | Refused]
@@ -48,10 +48,10 @@ class Transacting:
         self._staging = staging
         self._rows_at = rows_at
         self.slot = 0
-        """Of the entry that is being applied."""
+        """The slot of the entry that is being applied."""
 
     def read(self, request: TxnRequest, revision: int) -> TxnResult | Refused:
-        """What a transaction answers that writes nothing."""
+        """Execute a read-only transaction."""
         return execute(request, Workspace(self._layers, revision), self._rows_at, self._leasing)
 
     def _transact(self, request: TxnRequest, revision: int, digest: StateDigest) -> Answer:
@@ -64,7 +64,7 @@ class Transacting:
         return result, self._write(workspace, digest, succeeded=result.succeeded)
 
     def _write(self, workspace: Workspace, digest: StateDigest, *, succeeded: bool = True) -> int:
-        """Do what was done in the workspace. The revision afterwards."""
+        """Apply the workspace's writes to the shard, and return the new revision."""
         digest.transact(succeeded, len(workspace.writes))
         workspace.commit(self._layers, digest)
         named = {lease.id for _, lease in workspace.leased}
@@ -87,10 +87,10 @@ class Transacting:
             return done, revision
         if done.results is None:
             return StagedResult(revision, 0, 0, done.held, ()), revision
-        revision = workspace.revision  # whoever has come to it knows of the claims, and waits
+        revision = workspace.revision  # A replica that has reached this revision knows the claims, so its reads wait.
         writes = [each for each in part.operations if each.WhichOneof("request") in _WRITES]
         stage = Stage(attempt, self._group, self.slot, wanted, writes)
-        if stage.name not in self._staging.stages:  # else its message came twice, and both are in this entry
+        if stage.name not in self._staging.stages:  # Otherwise this entry has a duplicate of the message.
             self._staging.stage(stage)
         digest.stage(b"staged", stage.name)
         return StagedResult(revision, self._group, self.slot, done.held, done.results), revision
@@ -128,7 +128,7 @@ class Transacting:
         return Done(revision), revision
 
     def _tell_outcome(self, request: OutcomeRequest, revision: int, digest: StateDigest) -> Answer:
-        """That this entry was applied is what keeps the attempt from being committed later."""
+        """Report an attempt's outcome. Applying this entry prevents the attempt from committing later."""
         return OutcomeResult(revision, self._staging.committed(request.attempt)), revision
 
     def _forget(self, request: ForgetRequest, revision: int, digest: StateDigest) -> Answer:

@@ -1,8 +1,7 @@
-"""Carrying out transactions: compares, then one list of operations or the other. All of it happens in a workspace,
-which the machine commits.
+"""Executes a transaction in a workspace, which the machine then commits.
 
-etcd's order: all compares first, those of nested transactions too, on what was there before; then the operations of the
-lists so chosen, each of which sees the writes before it.
+The order is that of etcd. First all compares, including those of nested transactions, are evaluated on the state before
+the transaction. Then the operations of the selected branches run, and each sees the writes before it.
 """
 
 from __future__ import annotations
@@ -41,15 +40,21 @@ from ostraka_server.machine.workspace import Workspace
 from ostraka_server.values import Row
 
 TXN_RESPONSE_BYTES_MAX = 3 << 20
-"""Most that the answer to a transaction may take: beyond it, it is refused and changes nothing. Part of the entry
-format, not configuration, as with DELETE_PREV_BYTES_MAX."""
+"""The maximum size of a transaction's response.
+
+A transaction that exceeds it fails and changes nothing. Like DELETE_PREV_BYTES_MAX, it is part of the entry format and
+not configurable.
+"""
 
 TXN_ROWS_MAX = 20_000
-"""Most rows that ranges and compares of a transaction may look at, in some 0.1 s: it is carried out in one turn of the
-event loop. Long values count as several, 64 keys that are only counted as one. Part of the entry format too."""
+"""The maximum number of rows that a transaction's ranges and compares may scan.
+
+A transaction runs in one iteration of the event loop, and this many rows take about 0.1 s. A long value counts as
+several rows, and 64 keys that are only counted count as one. The limit is part of the entry format.
+"""
 
 _OPERATION_BYTES = 64
-"""What an operation takes in an answer beside its rows, at most."""
+"""An upper bound on the size of an operation's response, apart from its rows."""
 
 _FIELDS: dict[str, Callable[[Row], bytes | int]] = {
     "value": lambda row: row.value,
@@ -57,15 +62,17 @@ _FIELDS: dict[str, Callable[[Row], bytes | int]] = {
     "create_revision": lambda row: row.create_revision,
     "mod_revision": lambda row: row.mod_revision,
 }
-"""What compares look at, beside a key's lease and a lock's token."""
+"""The row fields that a compare can test. Leases and lock tokens are handled separately."""
 
 _RowsAt = Callable[[int], Rows | Refused]
-"""Gives the state as of a revision."""
+"""A function that returns the rows at a revision."""
 
 
 def execute(request: TxnRequest, workspace: Workspace, rows_at: _RowsAt, leasing: Leasing) -> TxnResult | Refused:
-    """Carry out a well-formed transaction on a fresh workspace; `rows_at` gives those of an older revision. A refusal
-    leaves something half done there, which nobody must commit."""
+    """Execute a well-formed transaction in a new workspace.
+
+    `rows_at` provides historical rows. After an error the workspace may hold partial writes, and must not be committed.
+    """
     try:
         budget = ScanBudget(TXN_ROWS_MAX)
         outcomes = list(_outcomes(request, workspace, budget, leasing, rows_at))
@@ -77,15 +84,18 @@ def execute(request: TxnRequest, workspace: Workspace, rows_at: _RowsAt, leasing
 
 
 class PartDone(NamedTuple):
-    """What came of a part of a transaction over several shards: of each check whether all its compares hold; and what
-    the operations answer, unless a check turned out otherwise than expected."""
+    """The result of executing a part of a cross-shard transaction.
+
+    `held` says for each check whether all of its compares were true. `results` is None if a check did not have the
+    expected outcome.
+    """
 
     held: Sequence[bool]
     results: Sequence[OperationResult] | None
 
 
 def execute_part(part: Part, workspace: Workspace, rows_at: _RowsAt, leasing: Leasing) -> PartDone | Refused:
-    """As `execute`, with the part that a shard has in a transaction."""
+    """Execute one shard's part of a cross-shard transaction. See `execute`."""
     budget = ScanBudget(TXN_ROWS_MAX)
     try:
         held = [
@@ -106,7 +116,7 @@ def execute_part(part: Part, workspace: Workspace, rows_at: _RowsAt, leasing: Le
 
 
 def write_again(writes: Iterable[Operation], workspace: Workspace, leasing: Leasing) -> None:
-    """Do what a part was found to be able to do, when it was staged: its claims have kept that so."""
+    """Replay the writes of a staged part. They were validated at staging, and the claims have kept them valid."""
     for write in writes:
         kind = write.WhichOneof("request")
         if kind == "delete":
@@ -120,7 +130,8 @@ def write_again(writes: Iterable[Operation], workspace: Workspace, leasing: Leas
             if lease is not None:
                 workspace.leased.append((put, lease))
                 workspace.put(put.key, put.value)
-            elif (row := workspace.get(put.key)) is not None:  # below CLAIMED_LEASES: it went with its last other key
+            # Below level CLAIMED_LEASES, the lease may have ended with its last other key.
+            elif (row := workspace.get(put.key)) is not None:
                 workspace.delete((row,))
 
 
@@ -138,7 +149,7 @@ class _Execution:
         budget: ScanBudget,
         outcomes: Iterable[bool] = (),
     ) -> None:
-        """`outcomes`: of the compares, as `_outcomes` gives them."""
+        """`outcomes` are the results of the compares, in the order in which `_outcomes` yields them."""
         self._budget = budget
         self._leasing = leasing
         self._outcomes = iter(outcomes)
@@ -153,7 +164,7 @@ class _Execution:
         return TxnResult(self._workspace.revision, succeeded, results)
 
     def do_all(self, operations: Iterable[Operation]) -> Sequence[OperationResult]:
-        """One after the other."""
+        """Execute the operations in order."""
         return [self._do(operation) for operation in operations]
 
     def _do(self, operation: Operation) -> OperationResult:
@@ -247,7 +258,7 @@ def _too_large() -> _Refusal:
 def _outcomes(
     request: TxnRequest, rows: Rows, budget: ScanBudget, leasing: Leasing, rows_at: _RowsAt
 ) -> Iterator[bool]:
-    """Whether its compares hold, then those of each nested transaction that is to be done, in the order of doing."""
+    """Yield whether the compares are true, for this transaction and each selected nested one, in execution order."""
     succeeded = all(_holds(compare, rows, budget, leasing, rows_at) for compare in request.compares)
     yield succeeded
     for operation in _chosen(request, succeeded):
@@ -262,9 +273,11 @@ def _chosen(request: TxnRequest, succeeded: bool) -> Sequence[Operation]:
 def _holds(
     compare: Compare, rows: Rows, budget: ScanBudget, leasing: Leasing, rows_at: _RowsAt, *, of_nothing: bool = False
 ) -> bool:
-    """Whether a well-formed compare holds for each key of its range; an empty one counts as one key that is absent,
-    or, where the range is part of a larger one, as `of_nothing` says.
-    Raises BudgetExceeded where that would be too much to look at."""
+    """Return whether a well-formed compare is true for every key in its range.
+
+    An empty range is treated as one absent key, unless `of_nothing` is set, which makes it true. That is used if the
+    range is part of a larger one. Raises BudgetExceeded if the range has too many rows.
+    """
     target = compare.WhichOneof("target")
     assert target is not None, "refuse_shape let it pass"
     wanted, related = getattr(compare, target), OPERATORS[compare.operator]
@@ -286,8 +299,10 @@ def _holds(
 
 
 def _is_unchanged(compare: Compare, rows: Rows, budget: ScanBudget, then: Rows | Refused) -> bool:
-    """Whether there are the same rows as there were at a revision: none was put since, and none is gone. Where that
-    revision cannot be read any more nobody knows, so it does not hold."""
+    """Return whether the range has the same rows as at the compare's revision.
+
+    The result is False if that revision cannot be read, because the answer is then unknown.
+    """
     if isinstance(then, Refused):
         return False
     start, end = span(compare.key, compare.range_end)

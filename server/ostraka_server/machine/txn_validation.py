@@ -1,9 +1,9 @@
-"""What a TxnRequest is made of, and how it must be put together. Part of the entry format, like every rule of shape.
+"""Inspects a TxnRequest and validates its structure. Like all shape rules, this is part of the entry format.
 
-No key changes twice in a transaction: etcd's rule, and the reason why one revision is enough for all that it does.
-Whatever one list does, its nested transactions included, puts a key once at most, and does not delete it then. Two
-deletes may overlap: the second finds nothing. The rule looks at what is asked, not at which keys exist, so that a
-request is refused everywhere or nowhere.
+As in etcd, a transaction never changes a key twice, which is why one revision suffices for all its writes. A branch,
+including its nested transactions, may put a key at most once and must not also delete it. Two deletes may overlap, and
+the second then finds nothing. The rule depends only on the request and not on the existing keys, so every replica
+decides the same.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from ostraka.v1.kv_pb2 import Compare, DeleteRequest, GetRequest, Operation, Put
 from ostraka_server.machine.rows import span
 
 TXN_DEPTH_MAX = 8
-"""Transactions within one another, the outermost included."""
+"""The maximum nesting depth of transactions, counting the outermost one."""
 
 OPERATORS: dict[Compare.Operator.ValueType, Callable[[Any, Any], bool]] = {
     Compare.EQUAL: eq,
@@ -25,17 +25,17 @@ OPERATORS: dict[Compare.Operator.ValueType, Callable[[Any, Any], bool]] = {
     Compare.GREATER: gt,
     Compare.LESS: lt,
 }
-"""Of compares. Each takes what is there first, then the target."""
+"""The compare operators. Each takes the stored value first and the target second."""
 
 Piece = Compare | GetRequest | RangeRequest | PutRequest | DeleteRequest
-"""What a transaction names keys in."""
+"""The elements of a transaction that refer to keys."""
 
 _OF_THEIR_OWN = ("strength", "max_staleness_ms", "min_revision", "at_unix_ms")
-"""Fields of reads that say how and when a request is answered, which the transaction is as a whole."""
+"""The fields that set the consistency or time of a read. They are not allowed inside a transaction."""
 
 
 def pieces(request: TxnRequest) -> Iterator[Piece]:
-    """Every compare and operation in it, however deep, but the nested transactions themselves."""
+    """Yield every compare and operation at any depth, except the nested transactions themselves."""
     yield from request.compares
     for operation in _operations(request):
         kind = operation.WhichOneof("request")
@@ -48,42 +48,44 @@ def pieces(request: TxnRequest) -> Iterator[Piece]:
 
 
 def needs_leases(request: TxnRequest) -> bool:
-    """Whether something in it came with leases and locks."""
+    """Return whether the transaction uses a leased put or a lock compare at any depth."""
     if any(compare.HasField("held") for compare in request.compares):
         return True
     return any(each.HasField("leased_put") for each in _operations(request)) or any(map(needs_leases, _nested(request)))
 
 
 def is_read_only(request: TxnRequest) -> bool:
-    """Whether it writes nothing, whatever its compares say."""
+    """Return whether neither branch contains a write."""
     return not any(isinstance(piece, PutRequest | DeleteRequest) for piece in pieces(request))
 
 
 def deletes_ranges(request: TxnRequest) -> bool:
-    """Whether it may delete any number of keys."""
+    """Return whether the transaction may delete an unbounded number of keys."""
     return any(isinstance(piece, DeleteRequest) and piece.range_end for piece in pieces(request))
 
 
 def written_keys(request: TxnRequest) -> Iterator[bytes]:
-    """The keys that it may put or delete by name, in either list."""
+    """Yield the individual keys that either branch puts or deletes, not counting ranges."""
     for piece in pieces(request):
         if isinstance(piece, PutRequest) or (isinstance(piece, DeleteRequest) and not piece.range_end):
             yield piece.key
 
 
 def first_key(request: TxnRequest) -> bytes:
-    """The first key that it names; empty where it names none."""
+    """Return the first key in the transaction, or b"" if it has none."""
     return next((piece.key for piece in pieces(request)), b"")
 
 
 def operations(request: TxnRequest) -> int:
-    """What its longest list holds, where a nested transaction counts for as much as itself and its own longest list:
-    so many operations are done at most, and about as many compares."""
+    """Return the length of the longest list, counting a nested transaction as 1 plus its own longest list.
+
+    This bounds the number of operations executed and, approximately, the number of compares.
+    """
     return max(len(request.compares), _weight(request.then), _weight(request.otherwise))
 
 
 def problem_of(request: TxnRequest) -> str | None:
-    """What is wrong with how it is put together, if anything is; its pieces are looked at elsewhere."""
+    """Describe a structural error of the transaction, or return None. Its keys and ranges are checked elsewhere."""
     if _depth(request) > TXN_DEPTH_MAX:
         return f"transactions are nested deeper than TXN_DEPTH_MAX ({TXN_DEPTH_MAX}): use fewer levels"
     return _incomplete(request) or written_twice(request)
@@ -137,11 +139,11 @@ class _Writes(NamedTuple):
 
 
 class _WrittenTwice(Exception):
-    """Names the key."""
+    """A branch writes a key twice. The argument is the key."""
 
 
 def written_twice(request: TxnRequest) -> str | None:
-    """What is wrong where one list of operations would change a key twice."""
+    """Return an error message if one branch would change a key twice, or else None."""
     try:
         _writes_of_either(request)
     except _WrittenTwice as key:
@@ -150,7 +152,7 @@ def written_twice(request: TxnRequest) -> str | None:
 
 
 def _writes_of_either(request: TxnRequest) -> _Writes:
-    """Of both alternatives. Only one will be done, so that they may write the same keys."""
+    """Return the writes of both branches. Only one of them is executed, so they may write the same keys."""
     then, otherwise = _writes_of_list(request.then), _writes_of_list(request.otherwise)
     return _Writes(then.puts | otherwise.puts, then.deletes + otherwise.deletes)
 
@@ -165,7 +167,7 @@ def _writes_of_list(done: Sequence[Operation]) -> _Writes:
         listed.deletes.extend(writes.deletes)
     puts = sorted(listed.puts)
     for writes in each:
-        own = sorted(writes.puts)  # of a nested transaction, whose lists were looked at themselves
+        own = sorted(writes.puts)  # The branches of a nested transaction have already been checked.
         for deleted in writes.deletes:
             places = _within(puts, deleted)
             if len(places) > len(_within(own, deleted)):
@@ -185,6 +187,6 @@ def _writes_of(operation: Operation) -> _Writes:
 
 
 def _within(keys: Sequence[bytes], deleted: tuple[bytes, bytes | None]) -> range:
-    """The places of those sorted keys that are deleted."""
+    """Return the indexes of the sorted keys that lie in the deleted range."""
     start, end = deleted
     return range(bisect_left(keys, start), len(keys) if end is None else bisect_left(keys, end))

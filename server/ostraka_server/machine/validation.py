@@ -1,4 +1,4 @@
-"""Which requests are refused. Shape is part of the entry format, limits are configuration: DESIGN.md says why."""
+"""Validates requests. Shape rules are part of the entry format, and limits are configuration (see DESIGN.md)."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ from ostraka_server.machine.txn_validation import OPERATORS, operations, pieces,
 
 
 class Limits(Protocol):
-    """Sizes that a node takes from its configuration."""
+    """The size limits from a node's configuration."""
 
     @property
     def key_bytes_max(self) -> int: ...
@@ -60,13 +60,13 @@ class Limits(Protocol):
 
 
 KEYS_TOGETHER_MAX = 4096
-"""In one request of many: more would keep the node from its heartbeats."""
+"""The maximum number of items in a batched request. A larger batch would delay the node's heartbeats."""
 
 FENCES_MAX = 16
-"""Of one write."""
+"""The maximum number of fences on one write."""
 
 LOCK_VALUE_BYTES_MAX = 4096
-"""What the holder of a lock shows to others, and what it says of itself."""
+"""The maximum size of a lock's value, and of the description of its client."""
 
 Many = PutsRequest | GetsRequest
 OfKeys = GetRequest | RangeRequest | PutRequest | DeleteRequest | Compare
@@ -82,7 +82,7 @@ Request = (
 Reading = GetRequest | RangeRequest
 Ranged = RangeRequest | DeleteRequest | Compare
 
-# By type, not by isinstance: for a message that is of none of them, that costs as much as all the rest of a check.
+# Types are compared directly, because a failing `isinstance` on a message costs as much as the rest of the validation.
 _OF_KEYS = (GetRequest, PutRequest, RangeRequest, DeleteRequest)
 _BETWEEN_NODES = (StageRequest, CommitRequest, ResolveRequest, OutcomeRequest, ForgetRequest)
 _MANY = (PutsRequest, GetsRequest)
@@ -96,9 +96,10 @@ _VALUED = (PutRequest, Compare)
 
 
 def validate(request: Request | None, limits: Limits) -> Refused | None:
-    """Why a request is refused before it costs anything, or None. For reads and writes, at the gateway.
+    """Check a read or write at the gateway, before it uses any resources. Return an error or None.
 
-    `request` is None where the envelope carries none that this version knows."""
+    `request` is None if the command contains no request that this release knows.
+    """
     kind = type(request)
     if kind in _SHAPES:
         name = cast(OfLeases, request).key if kind in _OF_LEASES else cast(OfLocks, request).name
@@ -128,7 +129,7 @@ def validate(request: Request | None, limits: Limits) -> Refused | None:
 
 
 def refuse_transaction_shape(request: TxnRequest) -> Refused | None:
-    """The same as `refuse_shape`, for all that is in a transaction and for the whole."""
+    """Check the shape of a transaction and of everything in it. See `refuse_shape`."""
     refused = next(filter(None, map(refuse_shape, pieces(request))), None)
     if refused is None and (problem := problem_of(request)):
         refused = _invalid(problem)
@@ -136,7 +137,7 @@ def refuse_transaction_shape(request: TxnRequest) -> Refused | None:
 
 
 def refuse_many(request: Many) -> Refused | None:
-    """The same for many puts or gets: one that is refused costs all."""
+    """Check the shape of a batch of puts or gets. One invalid item fails the whole batch."""
     keys = request.keys
     if not 0 < len(keys) <= KEYS_TOGETHER_MAX:
         return _invalid(f"the request must have 1 to {KEYS_TOGETHER_MAX} keys; got {len(keys)}")
@@ -150,19 +151,19 @@ def refuse_many(request: Many) -> Refused | None:
 
 
 def refuse_client(request: OfClients) -> Refused | None:
-    """The same for requests about a client."""
+    """Check the shape of a request that registers or closes a session."""
     return None if request.client else _invalid("client must not be 0: choose a random 64-bit id")
 
 
 def refuse_leased_put(request: LeasedPutRequest) -> Refused | None:
-    """The same for a put with a lease."""
+    """Check the shape of a put with a lease."""
     if not request.lease:
         return _invalid("lease must not be 0: pass the id of a lease, or use a plain put")
     return refuse_shape(request.put) or (_refuse_ttl(request.ttl_ms) if request.ttl_ms else None)
 
 
 def refuse_fenced(request: FencedRequest) -> Refused | None:
-    """The same for a write that needs locks; for a transaction that is looked at when it is carried out."""
+    """Check the fences of a fenced write. The write itself is checked when it is executed."""
     if not 0 < len(request.fences) <= FENCES_MAX:
         return _invalid(f"a fenced write must have 1 to {FENCES_MAX} fences; got {len(request.fences)}")
     if not all(fence.name and fence.token for fence in request.fences):
@@ -171,7 +172,7 @@ def refuse_fenced(request: FencedRequest) -> Refused | None:
 
 
 def refuse_part(part: Part) -> Refused | None:
-    """The same for a part of a transaction over several shards."""
+    """Check the shape of a part of a cross-shard transaction."""
     for check in part.checks:
         for compare in (*check.compares, *check.partial):
             if (refused := refuse_shape(compare)) is not None:
@@ -187,7 +188,7 @@ def refuse_part(part: Part) -> Refused | None:
 
 
 def refuse_batch(request: BatchRequest) -> Refused | None:
-    """The same for what a batch is made of; each command is looked at when it is carried out."""
+    """Check the number and kinds of the commands in a batch. Each command is checked when it is executed."""
     commands = request.commands
     if not 0 < len(commands) <= KEYS_TOGETHER_MAX:
         return _invalid(f"a batch must have 1 to {KEYS_TOGETHER_MAX} commands; got {len(commands)}")
@@ -199,7 +200,7 @@ def refuse_batch(request: BatchRequest) -> Refused | None:
 
 
 def _is_small(command: Command | FencedRequest, kind: str | None) -> bool:
-    """Whether it changes little, and answers little."""
+    """Return whether the command writes a single key and returns no rows."""
     if kind == "fenced":
         fenced = cast(Command, command).fenced
         return _is_small(fenced, fenced.WhichOneof("request"))
@@ -210,7 +211,7 @@ def _is_small(command: Command | FencedRequest, kind: str | None) -> bool:
 
 
 def refuse_leasing(request: OfLeases | OfLocks) -> Refused | None:
-    """The same for what is about leases and locks."""
+    """Check the shape of a lease or lock request."""
     return _SHAPES[type(request)](request)
 
 
@@ -261,19 +262,19 @@ def _refuse_ttl(ttl_ms: int) -> Refused | None:
 
 
 def _refuse_fenced_size(request: FencedRequest, limits: Limits) -> Refused | None:
-    """The whole request, with what is in it."""
+    """Validate a fenced write, including the write inside it."""
     refused = refuse_fenced(request) or _refuse_bytes(max(len(fence.name) for fence in request.fences), 0, limits)
     return refused or validate(getattr(request, request.WhichOneof("request") or ""), limits)
 
 
 def _refuse_each(request: BatchRequest, limits: Limits) -> Refused | None:
-    """The first command that is refused costs all."""
+    """Validate each command of a batch. The first invalid one fails the whole batch."""
     requests = (getattr(each, each.WhichOneof("request") or "") for each in request.commands)
     return next(filter(None, (validate(each, limits) for each in requests)), None)
 
 
 def refuse_shape(request: OfKeys) -> Refused | None:
-    """What can never be executed, whatever the configuration: the same on every replica, hence checked at apply too."""
+    """Reject a request that is invalid under any configuration. All replicas agree, so this also runs at apply."""
     if not request.key:
         return _invalid("key is empty")
     kind = type(request)
@@ -306,7 +307,10 @@ def _refuse_transaction_size(request: TxnRequest, limits: Limits) -> Refused | N
 
 
 def _refuse_positions(request: TxnRequest) -> Refused | None:
-    """No rule of shape: applying passes over a position, and logs may hold such entries."""
+    """Reject positions in a transaction.
+
+    This is not a shape rule, because logs may hold such entries, and applying them ignores the position.
+    """
     if any(type(piece) is RangeRequest and piece.HasField("position") for piece in pieces(request)):
         return _invalid(
             "a range in a transaction cannot set position: set its shard's revision instead, or read outside the "
@@ -318,7 +322,7 @@ def _refuse_positions(request: TxnRequest) -> Refused | None:
 def _refuse_size(request: OfKeys, limits: Limits) -> Refused | None:
     key, more, kind = len(request.key), 0, type(request)
     if kind in _RANGED and (end := cast(Ranged, request).range_end):
-        key, more = max(key, len(end)), 1  # so that a page can begin right after a key of full length
+        key, more = max(key, len(end)), 1  # This lets a page start right after a key of maximum length.
     return _refuse_bytes(key, len(cast(PutRequest, request).value) if kind in _VALUED else 0, limits, more)
 
 
@@ -328,7 +332,7 @@ def _refuse_sizes(request: Many, limits: Limits) -> Refused | None:
 
 
 def _refuse_bytes(key: int, value: int, limits: Limits, more: int = 0) -> Refused | None:
-    """Of the longest key, which may have so many `more` than the limit, and the longest value."""
+    """Check the sizes of the longest key and the longest value. The key may exceed its limit by `more` bytes."""
     if key > limits.key_bytes_max + more:
         return _too_large(f"a key of {key} bytes exceeds key_bytes_max ({limits.key_bytes_max})")
     if value > limits.value_bytes_max:
@@ -366,4 +370,4 @@ _SHAPES: Mapping[type, Callable[[Any], Refused | None]] = {
     WaitRequest: _refuse_nameless,
     LocksRequest: lambda request: None,
 }
-"""Of what is about leases and locks."""
+"""The shape check of each lease and lock request."""

@@ -1,4 +1,4 @@
-"""What a transaction sees while it is carried out: its own writes over the rows below, which stay as they are."""
+"""A transaction's private view of the rows: its own writes on top of the unchanged rows of the shard."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ class Put:
 
 
 Write = Put | Sequence[Row]
-"""A put, or the rows that one delete found."""
+"""A put, or the rows that one delete removes."""
 
 
 class Workspace(Rows):
-    """`rows` as of `revision`, under the writes of one transaction. No key is written twice (`txn_validation.py`)."""
+    """Buffers one transaction's writes over `rows` at `revision`. No key is written twice (`txn_validation.py`)."""
 
     def __init__(self, rows: Rows, revision: int) -> None:
         self._below = rows
@@ -39,13 +39,13 @@ class Workspace(Rows):
         self._changes: SortedDict[bytes, Row | None] = SortedDict()
         self._new: set[bytes] = set()
         self.writes: list[Write] = []
-        """In the order in which they took effect."""
+        """The writes in execution order."""
         self.leased: list[tuple[PutRequest, Lease]] = []
-        """Those of the puts whose keys are to be attached."""
+        """The puts whose keys must be attached to a lease."""
 
     @property
     def revision(self) -> int:
-        """What the shard's will be, were the transaction to end here."""
+        """The revision that the shard would have if the transaction ended now."""
         return self._begun + bool(self.writes)
 
     @property
@@ -75,7 +75,7 @@ class Workspace(Rows):
         return self._below.milestone(start, end, keys)
 
     def put(self, key: bytes, value: bytes) -> Row | None:
-        """Gives the row before."""
+        """Put a key, and return its previous row."""
         prev = self.get(key)
         if prev is None:
             self._new.add(key)
@@ -84,12 +84,12 @@ class Workspace(Rows):
         return prev
 
     def delete(self, rows: Sequence[Row]) -> None:
-        """Rows that exist, at least one."""
+        """Delete one or more existing rows."""
         self._changes.update((row.key, None) for row in rows)
         self.writes.append(rows)
 
     def commit(self, layers: Layers, digest: StateDigest) -> None:
-        """Do the same to the rows below."""
+        """Apply the buffered writes to `layers`."""
         for write in self.writes:
             if isinstance(write, Put):
                 layers.put(write.row, write.prev)
