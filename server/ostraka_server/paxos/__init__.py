@@ -1,4 +1,4 @@
-"""Multi-Paxos without I/O. DESIGN.md has the idea and the numbered invariants."""
+"""Multi-Paxos without I/O. DESIGN.md describes the design and lists the invariants."""
 
 from ostraka_server.paxos.acceptor import Durable
 from ostraka_server.paxos.config import PaxosConfig

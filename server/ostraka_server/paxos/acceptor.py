@@ -1,12 +1,13 @@
-"""The acceptor: the promise, what was accepted above the decided prefix, and the end of that prefix.
+"""The acceptor's state: its promise, the end of the decided prefix, and the entries accepted above it.
 
-Rule 1: `promised` never falls.
-Rule 2: an entry is accepted only at a ballot at or above `promised`, and raises it. No entry is held above it, learned
-ones included: they are in the log, which takes them for accepted.
-Rule 3: decided entries leave in slot order, each once, without gaps but for what an installed snapshot covers; what is
-decided is never accepted again.
-Rule 4: an entry that the disk has lost was accepted all the same: its slot is faulty until another takes its place.
-What must become durable is appended to the `Ready` in the same call that changes the state.
+Rule 1: `promised` never decreases.
+Rule 2: An entry is accepted only at a ballot at or above `promised`, and raises `promised` to that ballot. No entry
+with a higher ballot is held. This includes learned entries, because the log treats them as accepted.
+Rule 3: Decided entries are emitted once each, in slot order, with no gaps except slots covered by an installed
+snapshot. A decided slot is never accepted again.
+Rule 4: An entry that the disk has lost still counts as accepted. Its slot is faulty until another entry replaces it.
+
+A call that changes the state also appends to the `Ready` whatever must become durable.
 """
 
 from __future__ import annotations
@@ -19,39 +20,42 @@ from ostraka_server.paxos.ready import Ready
 from ostraka_server.values import NO_BALLOT, Ballot, Entry, Faulty
 
 AHEAD_ENTRIES_MAX = 1024
-"""How far above its decided prefix a replica accepts. A constant of the protocol: it bounds every promise."""
+"""How many slots above its decided prefix a replica accepts. This protocol constant bounds the size of a promise."""
 
 AHEAD_BYTES_MAX = 16 << 20
-"""Payload bytes that it holds there. The slot right after the prefix is always accepted."""
+"""The maximum payload bytes held above the decided prefix. The slot directly after the prefix is always accepted."""
 
 PROMISE_BYTES_MAX = 32 << 20
-"""A replica with more to report gives no promise. It holds so much only where its disk has lost a slot far below the
-others, and so did the candidate's: a replica that knows those slots decided must be had, and gets it by with little."""
+"""A replica sends no promise that would be larger than this.
+
+This happens only if both its disk and the candidate's have lost a slot far below their other entries. The group then
+needs a replica that knows those slots to be decided, and that replica's promise is small.
+"""
 
 SLOT_BYTES = 64
-"""What a promise spends on a slot beside its payload, at most."""
+"""An upper bound on the size of one slot in a promise, apart from its payload."""
 
 
 @dataclass(frozen=True, slots=True)
 class Durable:
-    """What a replica's log holds when it starts."""
+    """The state that a replica recovers from its log at startup."""
 
     promised: Ballot = NO_BALLOT
     decided_through: int = 0
     """Every slot up to it is known decided, and its entry is in the log."""
     entries: tuple[Entry, ...] = ()
-    """Accepted above `decided_through`, at most one per slot."""
+    """The entries accepted above `decided_through`, at most one per slot."""
     faulty: tuple[Faulty, ...] = ()
-    """Slots above `decided_through` without an entry here, though one had been accepted: the disk has lost it."""
+    """The slots above `decided_through` whose accepted entry the disk has lost."""
 
 
 class Acceptor:
-    """Holds in memory only what is not known decided: at most a leader's window, or what catching up leaves open."""
+    """The acceptor role. It keeps only undecided entries in memory: a leader's window, or the tail during catch-up."""
 
     def __init__(self, durable: Durable) -> None:
         self.promised = durable.promised
         self.promised_durably = durable.promised
-        """The highest promise that the driver has said is durable."""
+        """The highest promise that the driver has reported as durable."""
         self.decided_through = durable.decided_through
         self.accepted = {entry.slot: entry for entry in durable.entries}
         self._accepted_bytes = sum(len(entry.payload) for entry in durable.entries)
@@ -69,10 +73,10 @@ class Acceptor:
             ready.promise = ballot
 
     def accept(self, ballot: Ballot, entries: Iterable[Entry], ready: Ready) -> list[int]:
-        """Accept entries of `ballot`; the slots that count as accepted, in the given order.
+        """Accept entries of `ballot`, and return the slots that count as accepted, in the given order.
 
-        Repeats and slots known decided change nothing. Left out is what lies too far ahead: whoever is that far behind
-        has to catch up first, and must not gather the future in memory meanwhile.
+        Duplicates and decided slots change nothing. Entries too far ahead are skipped, so that a lagging replica
+        catches up first instead of buffering them in memory.
         """
         self.promise(ballot, ready)
         accepted = []
@@ -90,13 +94,19 @@ class Acceptor:
         return accepted
 
     def accept_own(self, entry: Entry, ready: Ready) -> None:
-        """Accept what this replica itself proposes; a leader's window and what it adopted bound it."""
+        """Accept an entry that this replica proposes.
+
+        The leader's window and its adopted entries bound their number.
+        """
         assert entry.ballot == self.promised and entry.slot > self.decided_through
         self._hold(entry)
         ready.entries.append(entry)
 
     def contradicts(self, ballot: Ballot, entries: Iterable[Entry]) -> bool:
-        """Whether no honest leader of `ballot` proposes these: no slot, another's ballot, or two payloads."""
+        """Return whether no correct leader could send these entries.
+
+        That is the case for an invalid slot, a different ballot, or two payloads for one slot.
+        """
         payloads: dict[int, bytes] = {}
         for entry in entries:
             known = self.accepted.get(entry.slot)
@@ -121,7 +131,7 @@ class Acceptor:
         self.faulty.pop(entry.slot, None)
 
     def accepted_from(self, first: int) -> tuple[Entry, ...]:
-        """Everything accepted at or above `first` and above the decided prefix, in slot order."""
+        """Return the undecided accepted entries from slot `first` on, in slot order."""
         return tuple(self.accepted[slot] for slot in sorted(self.accepted) if slot >= first)
 
     def faulty_from(self, first: int) -> tuple[Faulty, ...]:
@@ -129,16 +139,16 @@ class Acceptor:
         return tuple(self.faulty[slot] for slot in sorted(self.faulty) if slot >= first)
 
     def report(self, first: int) -> Promise | None:
-        """What the promise says of slots from `first` on; None where that is more than a message holds."""
+        """Build the promise for the slots from `first` on, or return None if it would exceed PROMISE_BYTES_MAX."""
         accepted, faulty = self.accepted_from(first), self.faulty_from(first)
         size = sum(len(entry.payload) for entry in accepted) + SLOT_BYTES * (len(accepted) + len(faulty))
         return Promise(self.promised, accepted, self.decided_through, faulty) if size <= PROMISE_BYTES_MAX else None
 
     def believe(self, ballot: Ballot, through: int, ready: Ready) -> bool:
-        """Take the leader of `ballot` at its word that slots through `through` are decided.
+        """Mark slots as decided because the leader of `ballot` reports that all slots through `through` are.
 
-        Only for entries accepted under that very ballot: one of an older ballot may have lost its slot.
-        Returns whether all of them were known here; if not, the rest has to be fetched.
+        This applies only to entries accepted under that same ballot, because an entry of an older ballot may not be the
+        chosen one. Return False if some entries are missing and must be fetched.
         """
         while self.decided_through < through:
             entry = self.accepted.get(self.decided_through + 1)
@@ -148,7 +158,7 @@ class Acceptor:
         return True
 
     def learn(self, entries: Iterable[Entry], ready: Ready) -> None:
-        """Take over decided entries that another replica sent. Those already known are passed over."""
+        """Add decided entries fetched from another replica, skipping those that are already decided here."""
         for entry in entries:
             if entry.slot <= self.decided_through:
                 continue
@@ -160,7 +170,7 @@ class Acceptor:
             self._decide(entry, ready)
 
     def install(self, through: int) -> None:
-        """State through slot `through`, which is ahead, was durably had from elsewhere: those slots are passed over."""
+        """Advance the decided prefix to `through`, because a snapshot of that slot has been durably installed."""
         assert through > self.decided_through
         for slot in [slot for slot in self.accepted if slot <= through]:
             self._accepted_bytes -= len(self.accepted.pop(slot).payload)

@@ -1,15 +1,15 @@
-"""What a new leader has to propose again: the heart of Paxos, on one page and free of state.
+"""Determines what a new leader must propose again. This is the core safety rule of Paxos, and it has no state.
 
-A promise says of each slot what was accepted there last: an entry, or nothing. Of a faulty slot it only says at which
-ballot; that is neither. Such a slot may be filled in three cases:
+For each slot, a promise reports the last accepted entry or that there is none. For a faulty slot it reports only the
+ballot, which is neither of those. The leader may fill such a slot in three cases:
 
-1. a quorum says definitely what it accepted: then whoever else did does not matter;
-2. an entry of the faulty one's ballot or a higher one is reported: then the highest ballot is known, payload and all
-   (there is one payload for a slot and ballot);
-3. every member has promised: what was chosen was accepted by a quorum, and not every copy of it is lost; so the highest
-   entry that is reported is the chosen one, if any is.
+1. A quorum reports definitely what it accepted. The other replicas then do not matter.
+2. A promise has an entry with the faulty slot's ballot or a higher one. The highest ballot and its payload are then
+known, because a slot has only one payload per ballot.
+3. Every member has promised. A chosen entry was accepted by a quorum and not every copy of it is lost, so if any entry
+was chosen, it is the highest one reported.
 
-Until then the candidate goes on collecting promises.
+Until one of these holds, the candidate keeps collecting promises.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from ostraka_server.values import NO_OP, Entry
 
 
 def adopt(promises: Collection[Promise], first: int) -> list[tuple[int, bytes]]:
-    """Slots and payloads to propose from `first` on: per slot the highest ballot's payload, a no-op for a hole.
+    """Return the slots and payloads to propose from `first` on: the highest ballot's payload, or a no-op for a gap.
 
-    `promises` are those of a quorum, none of which leaves a slot open, and `first` is above what any of them knows
-    decided. Lamport, "Paxos Made Simple", section 2.2 (P2c); holes: section 3.
+    `promises` must come from a quorum and leave no slot open, and `first` must be above every promise's decided prefix.
+    See Lamport, "Paxos Made Simple", section 2.2 (P2c), and section 3 for gaps.
     """
     assert all(promise.decided_through < first for promise in promises)
     highest = _highest(promises, first)
@@ -34,7 +34,7 @@ def adopt(promises: Collection[Promise], first: int) -> list[tuple[int, bytes]]:
 
 
 def open_slots(promises: Collection[Promise], first: int, members: int, quorum: int) -> list[int]:
-    """The slots from `first` on of which these promises do not tell what may have been chosen."""
+    """Return the slots from `first` on for which these promises do not determine what may have been chosen."""
     if len(promises) == members:
         return []
     highest = _highest(promises, first)

@@ -1,9 +1,9 @@
-"""One attempt at leading: ask, prepare, recover.
+"""One attempt to become the leader. It has three phases:
 
-ASKING      would a quorum promise this ballot? Nothing is burnt yet.
-PREPARING   the ballot is promised here and durable; promises are gathered.
-RECOVERING  a quorum promised; slots that one of them knows decided are fetched before anything is proposed, and where
-            faulty slots leave open what was chosen, more promises are waited for.
+- ASKING: The candidate asks whether a quorum would promise its ballot (pre-vote). No ballot is used up yet.
+- PREPARING: The candidate has durably promised its own ballot and collects promises.
+- RECOVERING: A quorum has promised. The candidate fetches the slots that any of them knows to be decided before it
+proposes anything. If faulty slots leave the chosen value open, it waits for more promises.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class Phase(Enum):
 
 @dataclass(slots=True)
 class Campaign:
-    """Who supports it and who promised; a replica counts once however often it answers."""
+    """Tracks the pre-votes and promises of one election. Each replica counts once, however often it responds."""
 
     ballot: Ballot
     quorum: int
@@ -32,17 +32,17 @@ class Campaign:
     promises: dict[ReplicaId, Promise] = field(default_factory=dict)
 
     def granted(self, replica: ReplicaId) -> bool:
-        """Count a grant; whether a quorum has been reached."""
+        """Count a pre-vote, and return whether a quorum has granted one."""
         self.grants.add(replica)
         return len(self.grants) >= self.quorum
 
     def promised(self, replica: ReplicaId, promise: Promise) -> bool:
-        """Count a promise; whether a quorum has been reached."""
+        """Count a promise, and return whether a quorum has promised."""
         assert promise.ballot == self.ballot
         self.promises[replica] = promise
         return len(self.promises) >= self.quorum
 
     def most_advanced(self) -> tuple[ReplicaId, int]:
-        """The promiser that knows the longest decided prefix, and its end."""
+        """Return the promising replica with the longest decided prefix, and the end of that prefix."""
         replica = max(self.promises, key=lambda each: (self.promises[each].decided_through, each))
         return replica, self.promises[replica].decided_through

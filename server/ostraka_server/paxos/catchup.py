@@ -1,7 +1,7 @@
-"""Catching up: one fetch at a time, from a replica that is known to be further.
+"""Schedules fetches of decided entries, one at a time, from a replica that is known to be ahead.
 
-A gap often closes by itself (messages overtake one another), so a follower fetches only after it has been behind
-for a while; a candidate, and whoever just got a piece and knows of more, at once.
+Reordered messages often close a gap, so a follower fetches only after it has lagged for a while. A candidate fetches
+immediately, and so does a replica that has just received a batch and knows that more is available.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from ostraka_server.values import ReplicaId
 
 
 class CatchUp:
-    """Whom to ask for decided entries, and when."""
+    """Decides from which replica to fetch decided entries, and when."""
 
     def __init__(self, patience_s: float, answer_timeout_s: float) -> None:
         self.deadline = inf
-        """When `due` may say something new."""
+        """The next time at which `due` may return a replica."""
         self._patience_s = patience_s
         self._answer_timeout_s = answer_timeout_s
         self._source: ReplicaId | None = None
@@ -24,7 +24,7 @@ class CatchUp:
         self._asked: ReplicaId | None = None
 
     def behind(self, source: ReplicaId, through: int, now: float, *, urgent: bool = False) -> None:
-        """`source` knows slots through `through` to be decided; here they are not."""
+        """Record that `source` knows slots through `through` to be decided, and this replica does not."""
         self._source = source
         self._through = max(self._through, through)
         if urgent and self._asked is None:
@@ -33,18 +33,18 @@ class CatchUp:
             self.deadline = now + self._patience_s
 
     def reached(self, decided_through: int) -> None:
-        """The decided prefix here now ends at `decided_through`."""
+        """Record that the local decided prefix now ends at `decided_through`."""
         if decided_through >= self._through:
             self.stop()
 
     def stop(self) -> None:
-        """Want nothing more."""
+        """Cancel any pending catch-up."""
         self._source = self._asked = None
         self._through = 0
         self.deadline = inf
 
     def due(self, now: float) -> ReplicaId | None:
-        """The replica to send a Fetch to now, if any. Asks again when an answer stays out."""
+        """Return the replica to send a Fetch to now, if any. A fetch without a response is repeated."""
         if now < self.deadline or self._source is None:
             return None
         self._asked = self._source
@@ -52,7 +52,7 @@ class CatchUp:
         return self._source
 
     def answered(self, source: ReplicaId, now: float) -> bool:
-        """Whether a Decided from `source` was asked for; the next fetch may then go at once."""
+        """Return whether a Decided from `source` was requested. If so, the next fetch may be sent immediately."""
         if self._asked != source:
             return False
         self._asked = None

@@ -1,4 +1,4 @@
-"""Intervals and bounds of a group. All times in seconds."""
+"""The intervals and limits of a Paxos group. All times are in seconds."""
 
 from __future__ import annotations
 
@@ -9,30 +9,34 @@ from ostraka_server.paxos.acceptor import AHEAD_BYTES_MAX, AHEAD_ENTRIES_MAX
 
 @dataclass(frozen=True, slots=True)
 class PaxosConfig:
-    """The same on every replica of a group, or at least close: nothing unsafe follows from a difference."""
+    """The settings of a group. Its replicas should use similar values, but a difference never affects safety."""
 
     heartbeat_s: float = 0.15
-    """A leader lets itself be heard this often."""
+    """The interval between a leader's heartbeats."""
 
     election_timeout_s: float = 0.7
-    """A follower that heard nothing for between one and two of these asks to lead; a leader that a quorum left
-    unanswered for one steps down; a voter that heard its leader within one supports nobody else."""
+    """The base timeout for detecting a failed leader.
+
+    A follower starts an election after one to two timeouts without a message from the leader. A leader steps down after
+    one timeout without responses from a quorum. A voter that has heard from its leader within one timeout grants no
+    pre-vote.
+    """
 
     window_entries: int = 64
-    """Proposals that may be undecided at a time."""
+    """The maximum number of undecided proposals."""
 
     window_bytes: int = 8 << 20
-    """Their payloads, in bytes. One entry is always admitted."""
+    """The maximum payload bytes of undecided proposals. One entry is always admitted."""
 
     resend_bytes: int = 1 << 20
-    """Payload bytes that are sent again to a follower at a time. One entry is always sent."""
+    """The maximum payload bytes retransmitted to a follower in one batch. One entry is always sent."""
 
     election_lag_entries: int = 10_000
-    """A voter supports nobody who is behind it by more decided entries: catch up first."""
+    """A voter grants no pre-vote to a candidate that lags it by more than this number of decided entries."""
 
     @property
     def pulse_s(self) -> float:
-        """The same for leaders of groups at rest, where a node has many: two may be lost and no leader is deposed."""
+        """The heartbeat interval of idle groups, of which a node may have many. Two may be lost without an election."""
         return max(self.heartbeat_s, self.election_timeout_s / 3)
 
     def __post_init__(self) -> None:

@@ -1,13 +1,13 @@
-"""How a new cluster's first epoch begins, and how a directory that was swapped is told from a member's.
+"""Forms a new cluster, and detects a data directory that has replaced a member's. A node passes three stages:
 
-FORMATTED  this directory minted its own replica ids, and learns those of all other initial members.
-RECORDED   the ids of all initial members are durable here.
-STARTED    every initial member was seen to have recorded the same ids: the first epoch has begun.
+- FORMATTED: The directory has generated its replica ids, and is learning those of the other initial members.
+- RECORDED: The ids of all initial members are durable on this node.
+- STARTED: Every initial member is known to have recorded the same ids, so the first epoch has begun.
 
-Rule 1: nobody takes part in consensus before every member has recorded all ids; so from then on a member's ids are
-known to all, and an empty directory in its place is recognised by each of them.
-Rule 2: recorded ids never change. Whoever shows others is refused, and told why.
-Rule 3: each step is durable before it is told to anyone.
+Rule 1: No node takes part in consensus before every member has recorded all ids. From then on, every member can detect
+an empty directory in the place of another member.
+Rule 2: Recorded ids never change. A node that announces different ids is rejected with the reason.
+Rule 3: Each stage is durable before it is announced.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class Stage(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """A node's name and the replica ids minted in its directory, one per group."""
+    """A node's name and the replica ids generated in its data directory, one per group."""
 
     node: str
     replicas: tuple[tuple[int, ReplicaId], ...]
@@ -35,7 +35,7 @@ class Identity:
 
 @dataclass(frozen=True, slots=True)
 class Announcement:
-    """What a node tells the others about itself and the formation."""
+    """A node's identity and its progress in forming the cluster, as sent to the other nodes."""
 
     identity: Identity
     stage: Stage
@@ -44,15 +44,15 @@ class Announcement:
 
 
 class FormationError(Exception):
-    """This node must not go on: the message says why and what to do."""
+    """This node must stop. The message gives the reason and the remedy."""
 
 
 class Stranger(Exception):
-    """The announcing node is refused; this node goes on undisturbed."""
+    """The announcing node is rejected. This node continues normally."""
 
 
 class Formation:
-    """One node's part in it. The caller makes each new `announcement` durable before it sends it (rule 3)."""
+    """Tracks a node's stage of formation. The caller makes each `announcement` durable before sending it."""
 
     def __init__(self, own: Announcement, expected: frozenset[str]) -> None:
         assert own.identity.node in expected
@@ -63,7 +63,7 @@ class Formation:
 
     @property
     def announcement(self) -> Announcement:
-        """What to record, then to tell."""
+        """The announcement to persist and then send."""
         return self._own
 
     @property
@@ -79,9 +79,9 @@ class Formation:
         return sorted(n for n in others if n not in self._heard or self._heard[n].stage < need)
 
     def hear(self, theirs: Announcement) -> bool:
-        """Take an announcement in; whether `announcement` changed.
+        """Process another node's announcement, and return whether `announcement` has changed.
 
-        Raises Stranger where the sender is none of the members, FormationError where this node is not.
+        Raises Stranger if the sender is not a member, and FormationError if this node is not.
         """
         node = theirs.identity.node
         if node not in self._expected or node == self._own.identity.node:
@@ -105,7 +105,7 @@ class Formation:
         self._check_replicas(theirs.identity)
 
     def _check_replicas(self, theirs: Identity) -> None:
-        """A replica of its own in every group, or the members that will be recorded for good make no cluster."""
+        """Check that the node has a distinct replica in every group, because the membership is recorded permanently."""
         groups = [group for group, _ in self._own.identity.replicas]
         if [group for group, _ in theirs.replicas] != groups:
             raise Stranger(f"node {theirs.node!r} does not have exactly one replica in each of the groups {groups}")

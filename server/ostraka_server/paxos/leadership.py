@@ -1,13 +1,13 @@
-"""What a leader does under its ballot: propose, count votes, send again, beat, confirm reads, hand over.
+"""The leader role: proposing, counting votes, retransmitting, heartbeats, read confirmation and transfer.
 
-Rule 1: one payload per slot (P3): slots are handed out once, in order, starting above the decided prefix.
-Rule 2: an entry is chosen once a quorum, each counted once, has it durable under this ballot.
-Rule 3: nothing is served before the barrier, the first entry of this ballot's own, is decided.
-Rule 4: entries that a follower did not accept within a heartbeat are sent to it again, in pieces of `resend_bytes` and
-one at a time. The next piece leaves as soon as this one is accepted.
-Rule 5: a slow follower is not sent more than it takes. Where it accepts a piece later than within a heartbeat, the next
-one waits for the leader's next heartbeat; a piece without an answer is repeated after ever longer waits.
-Rule 6: only an answer to the latest heartbeat brings the next one forward. Else duplicates would multiply.
+Rule 1: Each slot has one payload (P3). Slots are assigned once, in order, starting above the decided prefix.
+Rule 2: An entry is chosen once a quorum of distinct replicas has made it durable under this ballot.
+Rule 3: Nothing is served until the barrier, the first new entry of this ballot, is decided.
+Rule 4: Entries that a follower has not accepted within a heartbeat are retransmitted in batches (`Piece`) of
+`resend_bytes`, one batch at a time. The next batch is sent as soon as the previous one is accepted.
+Rule 5: A slow follower is not flooded. If it takes longer than a heartbeat to accept a batch, the next batch waits for
+the next heartbeat. An unacknowledged batch is repeated with backoff.
+Rule 6: Only a response to the latest heartbeat triggers an early heartbeat. Otherwise duplicates would multiply.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from ostraka_server.paxos.ready import Ready
 from ostraka_server.values import NO_OP, Ballot, Entry, ReplicaId
 
 COMPETE_EVERY = 10
-"""After so many entries, the next heartbeat lets all followers compete again for being the quickest."""
+"""After this number of entries, the next heartbeat clears `spare`, so that the fastest followers are found again."""
 BEATS_KEPT = 64
-"""Of so many heartbeats a leader knows when they left."""
+"""The number of recent heartbeats whose send time the leader remembers."""
 
 
 @dataclass(slots=True)
 class Pending:
-    """A proposal that is not known chosen."""
+    """A proposal that is not yet known to be chosen."""
 
     entry: Entry
     sent_at: float
@@ -40,7 +40,7 @@ class Pending:
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """Entries that were sent again to a follower, for the `times`-th time in a row without an answer."""
+    """A batch of entries retransmitted to a follower. `times` counts consecutive sends without a response."""
 
     slots: frozenset[int]
     sent_at: float
@@ -49,7 +49,7 @@ class Piece:
 
 @dataclass(slots=True)
 class LeadershipTransfer:
-    """A hand-over of leadership under way; proposals are refused until it succeeds or `deadline` passes."""
+    """A leadership transfer in progress. Proposals are rejected until it succeeds or `deadline` passes."""
 
     target: ReplicaId
     deadline: float
@@ -57,9 +57,9 @@ class LeadershipTransfer:
 
 
 class Leadership:
-    """Lives from the quorum of promises until the leader steps down; never revived.
+    """The state of a leader under one ballot. It is created by a quorum of promises and discarded at step-down.
 
-    What it wants sent and made durable goes into the `Ready` that it is given.
+    Its methods add messages to send and entries to persist to the `Ready` that they receive.
     """
 
     def __init__(
@@ -73,19 +73,19 @@ class Leadership:
     ) -> None:
         self.ballot = ballot
         self.barrier = 0
-        """Its slot, once it is proposed."""
+        """The slot of the barrier entry, or 0 until it is proposed."""
         self.pending: dict[int, Pending] = {}
-        """By slot and in their order, since slots are handed out in order."""
+        """The undecided proposals by slot, in slot order."""
         self.pending_bytes = 0
         self.next_slot = acceptor.decided_through + 1
         self.nonce = 0
-        """The last one used."""
+        """The last nonce used."""
         self.heartbeat_at = now
         self.heard = dict.fromkeys(others, now)
         self.reads = ReadRounds(quorum - 1)
         self.transfer: LeadershipTransfer | None = None
         self.spare: Collection[ReplicaId] = ()
-        """Followers without whom the latest entry was chosen."""
+        """The followers that were not needed to choose the latest entry."""
         self._compete_from = self.next_slot
         self._others = others
         self._quorum = quorum
@@ -93,14 +93,14 @@ class Leadership:
         self._acceptor = acceptor
         self._beats: deque[tuple[int, float]] = deque(maxlen=BEATS_KEPT)
         self._acks: dict[ReplicaId, tuple[HeartbeatAck, float]] = {}
-        """The latest of each follower, and when it came."""
+        """The latest acknowledgement from each follower, and its arrival time."""
         self._successor: ReplicaId | None = None
         self._successors_tried: set[ReplicaId] = set()
         self._unsent: list[Entry] = []
         self._sent_again: dict[ReplicaId, Piece] = {}
 
     def begin(self, adopted: Iterable[tuple[int, bytes]], now: float, ready: Ready) -> None:
-        """Propose what may have been chosen before, slot by slot, and the barrier above it."""
+        """Propose again every entry that may have been chosen earlier, followed by the barrier."""
         for slot, payload in adopted:
             proposed = self.propose(payload, now, ready)
             assert proposed == slot, "slots are handed out in order"
@@ -115,14 +115,14 @@ class Leadership:
 
     @property
     def serving(self) -> bool:
-        """Whether the barrier is decided: reads may be confirmed."""
+        """Whether the barrier is decided, so that reads may be confirmed."""
         return 0 < self.barrier <= self._acceptor.decided_through
 
     # Proposals
 
     @property
     def has_room(self) -> bool:
-        """Whether clients may propose: not before the barrier, during a hand-over, or with a full window."""
+        """Whether the leader accepts proposals: the barrier is decided, no transfer runs, and the window is open."""
         if not self.serving or self.transfer is not None:
             return False
         config = self._config
@@ -141,7 +141,7 @@ class Leadership:
         return entry.slot
 
     def flush(self, ready: Ready) -> None:
-        """End a turn: one Accept for all its proposals, and a round for the reads that wait for one."""
+        """End an iteration by sending its proposals in one Accept and starting a round for waiting reads."""
         if self._unsent:
             self._send_proposals(ready)
         if self.reads.wants_round and self.serving:
@@ -151,14 +151,14 @@ class Leadership:
             self._successor = None
 
     def _send_proposals(self, ready: Ready) -> None:
-        """The leader's own vote waits for its sync."""
+        """Broadcast the new proposals. The leader's own vote counts only after its sync."""
         entries, self._unsent = tuple(self._unsent), []
         self._broadcast(Accept(self.ballot, entries, self.decided_through), ready)
         own = Accepted(self.ballot, tuple([entry.slot for entry in entries]))
         ready.after_sync.append(Send(self.ballot.replica, own))
 
     def accepted(self, replica: ReplicaId, slots: Collection[int], now: float, ready: Ready) -> None:
-        """Count durable accepts under this ballot; decide what a quorum has. Slots already chosen are passed over."""
+        """Count a replica's durable accepts under this ballot, and decide the entries that have a quorum."""
         if replica != self.ballot.replica:
             self.heard[replica] = now
         for slot in slots:
@@ -173,7 +173,7 @@ class Leadership:
                 self._send_piece(replica, now, ready)
 
     def _decide_chosen(self, ready: Ready) -> None:
-        """The gapless chosen prefix is decided, and leaves the window."""
+        """Decide the gapless prefix of chosen entries, and remove it from the window."""
         through = before = self._acceptor.decided_through
         while (pending := self.pending.get(through + 1)) and len(pending.accepted_by) >= self._quorum:
             del self.pending[through + 1]
@@ -193,7 +193,7 @@ class Leadership:
         return 1 + sum(heard >= since for heard in self.heard.values()) >= self._quorum
 
     def tick(self, now: float, ready: Ready) -> None:
-        """Do what time demands."""
+        """Abandon a transfer that has timed out, and send any retransmissions and heartbeats that are due."""
         if self.transfer is not None and now >= self.transfer.deadline:
             self.transfer = None
         if now >= self.heartbeat_at:
@@ -202,27 +202,26 @@ class Leadership:
 
     @property
     def is_idle(self) -> bool:
-        """Whether there is nothing to do but to be heard."""
+        """Whether the leader has nothing to do except send heartbeats."""
         has_work = self.pending or self._unsent or self.transfer or self._successor is not None
         return self.serving and self.reads.are_over and not has_work
 
     def pulse(self, now: float, again_at: float) -> Sequence[Send]:
-        """Heartbeats that are due, where that is all there is to do; the next ones are due then."""
+        """Return the heartbeats that are due if the leader is idle, and schedule the next ones for `again_at`."""
         if now < self.heartbeat_at or not self.is_idle or not self.hears_quorum(now):
             return ()
         beat = self._heartbeat(now, again_at)
         return [Send(other, beat) for other in self._others]
 
     def hear_answer(self, sender: ReplicaId, ack: HeartbeatAck, now: float) -> bool:
-        """Whether nobody waits for this answer to a heartbeat but for hearing it; else `acknowledged` has to take
-        it."""
+        """Process an idle leader's heartbeat acknowledgement. Return False if `acknowledged` must handle it instead."""
         if ack.ballot != self.ballot or not self.is_idle or sender not in self.heard:
             return False
         self.heard[sender], self._acks[sender] = now, (ack, now)
         return True
 
     def beat(self, now: float, ready: Ready) -> None:
-        """Be heard by everyone."""
+        """Send a heartbeat to every follower."""
         self._broadcast(self._heartbeat(now, now + self._config.heartbeat_s), ready)
 
     def _heartbeat(self, now: float, again_at: float) -> Heartbeat:
@@ -233,17 +232,17 @@ class Leadership:
         return Heartbeat(self.ballot, self.nonce, self.decided_through)
 
     def is_prompt(self, follower: ReplicaId, now: float) -> bool:
-        """Whether it is heard, and answered its latest heartbeat within half an election timeout."""
+        """Return whether the follower has responded recently, with a latency below half an election timeout."""
         if follower not in self._acks:
             return False
         (ack, at), timeout_s = self._acks[follower], self._config.election_timeout_s
         sent_at = next((sent_at for nonce, sent_at in self._beats if nonce >= ack.nonce), at)
         return now - at < timeout_s and at - sent_at < timeout_s / 2
 
-    # Sending again
+    # Retransmission
 
     def _send_again(self, now: float, ready: Ready) -> None:
-        """With each heartbeat: to followers that are heard, unless a piece is under way that may yet be answered."""
+        """Retransmit to responsive followers on each heartbeat, unless a batch in flight may still be accepted."""
         config = self._config
         for other in self._others:
             piece = self._sent_again.get(other)
@@ -255,7 +254,7 @@ class Leadership:
                 self._send_piece(other, now, ready, piece.times + 1)
 
     def _send_piece(self, to: ReplicaId, now: float, ready: Ready, times: int = 1) -> None:
-        """Send once more what `to` did not accept within a heartbeat, as far as it fits a piece."""
+        """Retransmit one batch of the entries that `to` has not accepted within a heartbeat."""
         entries = self._unanswered(to, now - self._config.heartbeat_s)
         if entries:
             self._sent_again[to] = Piece(frozenset(entry.slot for entry in entries), now, times)
@@ -264,7 +263,7 @@ class Leadership:
             self._sent_again.pop(to, None)
 
     def _unanswered(self, replica: ReplicaId, since: float) -> tuple[Entry, ...]:
-        """The first entries that were sent before `since` and are not accepted by this replica."""
+        """Return the first batch of entries that were sent before `since` and that this replica has not accepted."""
         entries: list[Entry] = []
         room = self._config.resend_bytes
         for pending in self.pending.values():
@@ -279,8 +278,10 @@ class Leadership:
     # Reads
 
     def point_for(self, ballot: Ballot) -> int | None:
-        """The read point for a replica that has promised `ballot` and now asks; None where a round has to confirm it
-        (rule 5 of `reads.py`)."""
+        """Return the read index for a replica that has promised `ballot`, or None if a round must confirm it.
+
+        See rule 5 in `reads.py`.
+        """
         return self.decided_through if self.serving and self._quorum == 2 and ballot == self.ballot else None
 
     def _begin_round(self, ready: Ready) -> None:
@@ -296,7 +297,7 @@ class Leadership:
             ready.confirmed.extend((read, confirmed.read_point) for read in confirmed.reads)
 
     def acknowledged(self, replica: ReplicaId, ack: HeartbeatAck, now: float, ready: Ready) -> None:
-        """Another replica answered a heartbeat of this ballot."""
+        """Process a follower's acknowledgement of a heartbeat of this ballot."""
         self.heard[replica], self._acks[replica] = now, (ack, now)
         self.reads.answered(replica, ack.nonce)
         self._confirm_reads(ready)
@@ -304,10 +305,10 @@ class Leadership:
         if transfer is not None and transfer.target == replica and not self.pending:
             self._hand_over(transfer, ack, now, ready)
 
-    # Hand-over
+    # Leadership transfer
 
     def begin_transfer(self, target: ReplicaId, now: float, ready: Ready) -> bool:
-        """Begin to hand leadership to `target`. False where this cannot begin."""
+        """Start transferring leadership to `target`. Return False if a transfer cannot start now."""
         if not self.serving or self.transfer is not None or target not in self._others:
             return False
         self.transfer = LeadershipTransfer(target, now + self._config.election_timeout_s)
@@ -315,9 +316,12 @@ class Leadership:
         return True
 
     def give_way(self) -> None:
-        """Have a follower run for leadership, without waiting until it has everything: for a leader that is too slow
-        for a hand-over. It is the most advanced, then the quickest, of those that were not asked in vain. This one goes
-        on leading until the other's ballot ends that. The message leaves with the next turn or heartbeat."""
+        """Ask a follower to start an election without waiting for it to catch up.
+
+        This is for a leader that is too slow for a regular transfer. It picks the most advanced, and then the fastest,
+        of the followers that it has not tried yet. It keeps leading until that follower's ballot deposes it. The
+        message is sent with the next iteration or heartbeat.
+        """
         if self._successors_tried >= self._acks.keys():
             self._successors_tried.clear()
         ranked = [(ack.decided_through, ack.nonce, -at, other) for other, (ack, at) in self._acks.items()]
@@ -326,7 +330,7 @@ class Leadership:
             self._successors_tried.add(self._successor)
 
     def _hand_over(self, transfer: LeadershipTransfer, ack: HeartbeatAck, now: float, ready: Ready) -> None:
-        """The target has everything: let it run. If it knows less, tell it how far things are decided."""
+        """Ask the target to start an election if it has caught up. Otherwise send it the decided prefix soon."""
         if ack.decided_through == self.decided_through and not transfer.asked:
             transfer.asked = True
             ready.at_once.append(Send(transfer.target, TakeOver(self.ballot)))
@@ -336,7 +340,7 @@ class Leadership:
     # Output
 
     def _next_nonce(self) -> int:
-        """One that this ballot has never used."""
+        """Return a nonce that has not been used under this ballot."""
         self.nonce += 1
         return self.nonce
 

@@ -1,7 +1,7 @@
-"""Every message that replicas of a group exchange. All on one screen, all immutable.
+"""The immutable messages that the replicas of a group exchange.
 
-Each carries a ballot, and with it the epoch. Requests carry the ballot they are made in, answers the ballot they
-answer; group, sender and receiver stand on the envelope (`Send`, and the argument of `Replica.step`).
+Each has a ballot, which includes the epoch. A request has the sender's ballot, and a response has the ballot of its
+request. The group, sender and receiver are in the envelope (`Send`, and the arguments of `Replica.step`).
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from ostraka_server.values import Ballot, Entry, Faulty, ReplicaId
 
 @dataclass(frozen=True, slots=True)
 class PrePrepare:
-    """Would you promise this ballot? Burns nothing: only a node that can win goes on to Prepare."""
+    """A pre-vote request. It uses up no ballot, so only a node that can win proceeds to Prepare."""
 
     ballot: Ballot
     decided_through: int
@@ -21,7 +21,7 @@ class PrePrepare:
 
 @dataclass(frozen=True, slots=True)
 class PrePromise:
-    """Yes, or no with the reasons to learn from."""
+    """The response to a PrePrepare. It includes the voter's promise and progress, which explain a rejection."""
 
     ballot: Ballot
     granted: bool
@@ -39,9 +39,9 @@ class Prepare:
 
 @dataclass(frozen=True, slots=True)
 class Promise:
-    """Phase 1b: every slot through `decided_through` is decided (fetch those), and all that was accepted above it.
+    """Phase 1b. It reports the sender's decided prefix, which the candidate must fetch, and the entries above it.
 
-    For the slots in `faulty` something was accepted that the sender cannot read any more.
+    For the slots in `faulty`, the sender accepted an entry that it can no longer read.
     """
 
     ballot: Ballot
@@ -52,7 +52,7 @@ class Promise:
 
 @dataclass(frozen=True, slots=True)
 class Accept:
-    """Phase 2a. Every entry is of the message's ballot."""
+    """Phase 2a. Every entry has the ballot of the message."""
 
     ballot: Ballot
     entries: tuple[Entry, ...]
@@ -61,7 +61,7 @@ class Accept:
 
 @dataclass(frozen=True, slots=True)
 class Accepted:
-    """Phase 2b: these slots are durable here under this ballot."""
+    """Phase 2b. The sender has made these slots durable under this ballot."""
 
     ballot: Ballot
     slots: tuple[int, ...]
@@ -69,7 +69,7 @@ class Accepted:
 
 @dataclass(frozen=True, slots=True)
 class Nack:
-    """Refused: a higher ballot is promised here."""
+    """A rejection, because the sender has promised a higher ballot."""
 
     ballot: Ballot
     promised: Ballot
@@ -77,7 +77,7 @@ class Nack:
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """The leader lives. `nonce` is unique within the ballot and never sent twice to start a new round."""
+    """Shows that the leader is alive. `nonce` is unique within the ballot, and is never reused for a new round."""
 
     ballot: Ballot
     nonce: int
@@ -86,7 +86,7 @@ class Heartbeat:
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatAck:
-    """At the time of this answer no higher ballot was promised here."""
+    """Confirms that the sender had not promised a higher ballot when it responded."""
 
     ballot: Ballot
     nonce: int
@@ -95,7 +95,7 @@ class HeartbeatAck:
 
 @dataclass(frozen=True, slots=True)
 class Fetch:
-    """Send me decided entries from `first` on."""
+    """A request for the decided entries from `first` on."""
 
     ballot: Ballot
     first: int
@@ -103,7 +103,7 @@ class Fetch:
 
 @dataclass(frozen=True, slots=True)
 class Decided:
-    """Decided entries without a gap from `first` on (as many as fit a message), for one who asked."""
+    """The response to a Fetch: consecutive decided entries from `first` on, as many as fit in a message."""
 
     ballot: Ballot
     first: int
@@ -113,7 +113,7 @@ class Decided:
 
 @dataclass(frozen=True, slots=True)
 class TakeOver:
-    """The leader asks a caught-up replica to run for leadership at once."""
+    """The leader's request that a follower start an election immediately."""
 
     ballot: Ballot
 
@@ -126,7 +126,7 @@ Message = (
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """A message and where it goes. A message to the replica itself is stepped back into it like any other."""
+    """A message and its destination. A message to the replica itself is passed to `step` like any other."""
 
     to: ReplicaId
     message: Message

@@ -1,9 +1,9 @@
-"""Majorities. Any two of the same members intersect, which is all that agreement rests on."""
+"""Majority quorums. Agreement depends on the fact that any two majorities of the same members intersect."""
 
 from __future__ import annotations
 
 
 def majority(members: int) -> int:
-    """The smallest number of members of which any two such sets share one: 2 of 3, 3 of 4, 3 of 5."""
+    """Return the smallest quorum size at which any two quorums intersect: 2 of 3, 3 of 4, 3 of 5."""
     assert members > 0
     return members // 2 + 1

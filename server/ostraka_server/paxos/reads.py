@@ -1,14 +1,17 @@
-"""Confirmed reads: a read point is taken, then a quorum round shows that no other leader can have gone past it.
+"""Linearizable reads by read index (`read_point` in the code).
 
-Rule 1: a read is covered only by a round that began after the read arrived; later ones wait for the next round.
-Rule 2: the read point is taken before the round's messages leave.
-Rule 3: an answer to nonce n confirms every round with a nonce up to n: it was given later than all of them began.
-Rule 4: nonces only rise within a ballot. (etcd #20418: an id used again on retry, and an answer to the first try in
-flight, gave a stale read.)
-Rule 5: another replica that asks for a read point says by that which ballot it had promised then. Where it and the
-leader are a quorum, no round is needed: had another leader decided anything before the question, one of the two would
-have promised a higher ballot (`Leadership.point_for`).
-Ongaro, "Consensus: Bridging Theory and Practice", section 6.4.
+The leader notes its decided prefix. A round of heartbeats then confirms that no other leader can have passed it.
+
+Rule 1: A round covers only reads that arrived before it began. Later reads wait for the next round.
+Rule 2: The read index is taken before the round's messages are sent.
+Rule 3: A response to nonce n confirms every round with a nonce up to n, because it was sent after all of them began.
+Rule 4: Nonces only increase within a ballot. In etcd #20418, a retry reused an id, and a delayed response to the first
+attempt caused a stale read.
+Rule 5: A replica that requests a read index includes the ballot that it has promised. If that replica and the leader
+form a quorum, no round is needed. Had another leader decided anything before the request, one of the two would have
+promised a higher ballot (`Leadership.point_for`).
+
+See Ongaro, "Consensus: Bridging Theory and Practice", section 6.4.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from ostraka_server.values import ReplicaId
 
 @dataclass(frozen=True, slots=True)
 class Round:
-    """Reads that wait for a quorum's answers to this nonce or a later one."""
+    """Reads that wait for a quorum to acknowledge this nonce or a later one."""
 
     nonce: int
     read_point: int
@@ -29,21 +32,21 @@ class Round:
 
 
 class ReadRounds:
-    """A leader's reads: those that wait for a round, and the one round under way."""
+    """Tracks a leader's reads that wait for a round, and the single round in flight."""
 
     def __init__(self, others_needed: int) -> None:
-        self._others_needed = others_needed  # answers of others that make a quorum with the leader itself
+        self._others_needed = others_needed  # The acknowledgements that form a quorum with the leader.
         self._waiting: list[int] = []
         self._round: Round | None = None
         self._answered: dict[ReplicaId, int] = {}
 
     def add(self, read: int) -> None:
-        """A read arrived."""
+        """Queue a read for the next round."""
         self._waiting.append(read)
 
     @property
     def are_over(self) -> bool:
-        """Whether no read waits for anything."""
+        """Whether no read is queued or in flight."""
         return self._round is None and not self._waiting
 
     @property
@@ -59,11 +62,11 @@ class ReadRounds:
         self._waiting.clear()
 
     def answered(self, replica: ReplicaId, nonce: int) -> None:
-        """`replica` answered `nonce` under the leader's ballot."""
+        """Record that `replica` acknowledged `nonce` under the leader's ballot."""
         self._answered[replica] = max(nonce, self._answered.get(replica, 0))
 
     def confirmed(self) -> Round | None:
-        """The round under way, once a quorum has answered it; it is over then."""
+        """Finish and return the current round if a quorum has acknowledged it, or else return None."""
         current = self._round
         if current is None:
             return None
@@ -74,7 +77,7 @@ class ReadRounds:
         return current
 
     def abandon(self) -> Iterable[int]:
-        """The leadership is over: all reads that were not confirmed."""
+        """Remove and return all unconfirmed reads when the leader steps down."""
         unconfirmed = (*(self._round.reads if self._round else ()), *self._waiting)
         self._round = None
         self._waiting.clear()

@@ -1,4 +1,4 @@
-"""What a replica wants done after it was stepped. The driver obeys in the order of the fields."""
+"""The effects that a replica asks its driver to perform. The driver performs them in the order of the fields."""
 
 from __future__ import annotations
 
@@ -22,32 +22,32 @@ class ServeDecided:
 
 @dataclass(slots=True, init=False)
 class Ready:
-    """One turn's output of one replica.
+    """The output of one replica for one iteration of the driver.
 
-    1. `at_once` may go before anything below is done: none of it claims that something is durable.
-    2. `promise`, `entries` and `learned` are appended to the log, then one sync makes them durable.
-    3. Only after that sync `after_sync` is sent and `decided` applied; but what `take_durable` gives need not wait for
-       it, nor does `confirmed`, which is answered once its read point is applied.
-    4. Messages to the replica itself stand in `after_sync` only: its own vote counts once it is durable.
+    1. `at_once` may be sent first, because none of its messages asserts that anything is durable.
+    2. `promise`, `entries` and `learned` are appended to the log, and one sync makes them durable.
+    3. After that sync, `after_sync` is sent and `decided` is applied. The entries from `take_durable` need not wait for
+    the sync. Neither do the reads in `confirmed`, which are served once their read index is applied.
+    4. Messages to the replica itself are only ever in `after_sync`, so its own vote counts once it is durable.
     """
 
     at_once: list[Send]
     promise: Ballot | None
     entries: list[Entry]
-    """Accepted: each is a vote of this replica."""
+    """The accepted entries. Each is a vote of this replica."""
     learned: list[Entry]
-    """Fetched from others as decided: logged like entries, but no votes, and of any ballot."""
+    """Decided entries fetched from other replicas. They are logged too, but are not votes and may have any ballot."""
     after_sync: list[Send]
     decided: list[Entry]
-    """Without gaps, each slot once, in order, over the replica's life."""
+    """The newly decided entries. Over the replica's lifetime, each slot appears once, in order and without gaps."""
     serve: list[ServeDecided]
     confirmed: list[tuple[int, int]]
-    """(read, read point): the read may be answered from state that has applied through the read point."""
+    """Pairs of (read, read index). A read may be served once the state has been applied through its read index."""
     failed_reads: list[int]
-    """Reads that this replica can no longer confirm: it does not lead any more."""
+    """The reads that this replica cannot confirm, because it is not the leader."""
 
     def __init__(self) -> None:
-        """Nothing yet. By hand: every turn of every replica makes one, and `dataclass` takes twice as long."""
+        """Create an empty Ready. This runs in every iteration, and the generated `__init__` takes twice as long."""
         self.at_once = []
         self.promise = None
         self.entries = []
@@ -63,7 +63,7 @@ class Ready:
         return self.promise is not None or bool(self.entries) or bool(self.learned)
 
     def take_durable(self) -> Sequence[Entry]:
-        """Give up what of `decided` does not wait for this sync: entries that an earlier one made durable here."""
+        """Remove and return the decided entries that an earlier sync has already made durable."""
         unsynced = min((entry.slot for entry in (*self.entries, *self.learned)), default=None)
         end = len(self.decided)
         if unsynced is not None:

@@ -1,10 +1,10 @@
 """One replica of one group. Nothing here awaits, reads a clock, or draws a random number of its own.
 
-Every call changes state and adds to one `Ready`; the driver takes it and obeys: persist, sync, send, apply.
+Every call changes the state and adds to one `Ready`. The driver takes it, and persists, syncs, sends and applies.
 
-A replica always accepts and follows; it may run for leadership (`_campaign`) and lead (`leadership`). Handlers ignore
-what does not concern them, and count why; then they change state and emit. What is checked here is whom a message
-concerns and what it does to the roles; the rules of each role are in the part that keeps its state.
+A replica is always an acceptor, and may also be a candidate (`_campaign`) or the leader (`leadership`). A handler first
+drops an irrelevant message and counts the reason, then changes the state and emits messages. This module routes
+messages and changes roles. The rules of each role are in the component that holds its state.
 """
 
 from __future__ import annotations
@@ -43,11 +43,11 @@ if TYPE_CHECKING:
     from random import Random
 
 ROUND_MAX = 1 << 62
-"""Rounds rise by one an election: a message far beyond is nonsense, and must not carry the group there."""
+"""Messages with a higher round are invalid and ignored. An election increments the round by only one."""
 
 
 class Replica:
-    """One member of one group in one epoch. `now` is in seconds and never falls from call to call."""
+    """One member of one group in one epoch. `now` is in seconds and must never decrease between calls."""
 
     def __init__(
         self,
@@ -70,20 +70,20 @@ class Replica:
         self.ignored: Counter[str] = Counter()
         self.elections = 0
         self.may_lead = True
-        """False where the state that it would have to serve is lost, until a snapshot is installed."""
+        """False from the loss of this replica's state machine until a snapshot is installed."""
         self._random = random
         self._acceptor = Acceptor(durable)
         self._catchup = CatchUp(config.heartbeat_s, config.election_timeout_s)
         self._campaign: Campaign | None = None
         self.leadership: Leadership | None = None
-        """What it does as leader, while it leads."""
+        """The leader's state, or None if this replica is not the leader."""
         self._leader: ReplicaId | None = None
         self._leader_heard_at = float("-inf")
         self._highest_round = durable.promised.round
         self._ready = Ready()
         self._restart_election_timer(now)
 
-    # What others may know
+    # Public state
 
     @property
     def leads(self) -> bool:
@@ -92,17 +92,17 @@ class Replica:
 
     @property
     def serving(self) -> bool:
-        """Whether it leads and its barrier is decided: it may confirm reads."""
+        """Whether this replica is the leader and its barrier is decided, so that it may confirm reads."""
         return self.leadership is not None and self.leadership.serving
 
     @property
     def leader(self) -> ReplicaId | None:
-        """The leader of the highest ballot heard from, if it is still believed to lead."""
+        """The leader of the highest ballot seen, or None if no replica is currently known to lead."""
         return self._leader
 
     @property
     def role(self) -> str:
-        """leader, candidate or follower."""
+        """The current role: "leader", "candidate" or "follower"."""
         return "leader" if self.leads else "candidate" if self._campaign else "follower"
 
     @property
@@ -117,7 +117,7 @@ class Replica:
 
     @property
     def highest_slot(self) -> int:
-        """Nothing above it was ever accepted here, be it an entry that the disk has lost since."""
+        """The highest slot ever accepted here, including entries that the disk has lost since."""
         return max((self.decided_through, *self._acceptor.accepted, *self._acceptor.faulty))
 
     @property
@@ -127,14 +127,14 @@ class Replica:
 
     @property
     def deadline(self) -> float:
-        """When `tick` has something to do."""
+        """The next time at which `tick` has work to do."""
         own = self.leadership.heartbeat_at if self.leadership else self._election_at
         return min(own, self._catchup.deadline)
 
     # Input
 
     def step(self, sender: ReplicaId, message: Message, now: float) -> None:
-        """Take a message from a replica (or from itself, released after a sync)."""
+        """Process a message from another replica, or a message to itself that a sync has released."""
         if sender not in self.members:
             return self._ignore("unlisted sender")
         if message.ballot.epoch != self.epoch:
@@ -147,7 +147,7 @@ class Replica:
         _HANDLERS[type(message)](self, sender, message, now)
 
     def tick(self, now: float) -> None:
-        """Do what time demands. Harmless when called early."""
+        """Run the election, heartbeat and catch-up timers. Calling it early is harmless."""
         lead = self.leadership
         if lead is None:
             if now >= self._election_at:
@@ -160,11 +160,11 @@ class Replica:
             self._at_once(source, Fetch(self.ballot, self.decided_through + 1))
 
     def pulse(self, now: float, again_at: float) -> Sequence[Send]:
-        """As `Leadership.pulse`; `Ready` does without these heartbeats."""
+        """See `Leadership.pulse`. These heartbeats are returned directly and are not added to the `Ready`."""
         return self.leadership.pulse(now, again_at) if self.leadership else ()
 
     def hear_pulse(self, sender: ReplicaId, beat: Heartbeat, now: float) -> HeartbeatAck | None:
-        """The answer to a heartbeat that tells nothing new; None where it has to be taken by `step`."""
+        """Acknowledge a heartbeat that has no new information. Return None if `step` must handle it instead."""
         known = (self._leader, self.ballot, self._acceptor.promised_durably, self.decided_through)
         if self._campaign is not None or known != (sender, beat.ballot, beat.ballot, beat.decided_through):
             return None
@@ -173,50 +173,52 @@ class Replica:
         return HeartbeatAck(beat.ballot, beat.nonce, beat.decided_through)
 
     def hear_answer(self, sender: ReplicaId, ack: HeartbeatAck, now: float) -> bool:
-        """Whether an answer to a heartbeat tells only that the sender lives; else it has to be taken by `step`."""
+        """Process an acknowledgement that only shows liveness. Return False if `step` must handle it instead."""
         return self.leadership is not None and self.leadership.hear_answer(sender, ack, now)
 
     def hear_decided(self, leader: ReplicaId, ballot: Ballot, through: int, now: float) -> None:
-        """A leader tells beside its heartbeats how far things are decided under its ballot."""
+        """Process a leader's report of its decided prefix that arrived outside a heartbeat."""
         if (leader, ballot) == (self._leader, self.ballot):
             self._believe(leader, ballot, through, now)
 
     def propose(self, payload: bytes, now: float) -> int | None:
-        """Propose a payload; its slot, or None where `has_room` is false."""
+        """Propose a payload and return its slot, or return None if `has_room` is false."""
         lead = self.leadership
         return lead.propose(payload, now, self._ready) if lead is not None and lead.has_room else None
 
     def read(self, read: int, now: float) -> None:
-        """Ask for a confirmed read point; answered in `Ready.confirmed` or `Ready.failed_reads` under this number."""
+        """Request a read index. The id `read` later appears in `Ready.confirmed` or `Ready.failed_reads`."""
         if self.leadership is None:
             self._ready.failed_reads.append(read)
         else:
             self.leadership.reads.add(read)
 
     def transfer(self, target: ReplicaId, now: float) -> bool:
-        """Begin to hand leadership to `target`; proposals wait meanwhile. False where this cannot begin."""
+        """Start transferring leadership to `target`, which pauses proposals. Return False if it cannot start now."""
         return self.leadership is not None and self.leadership.begin_transfer(target, now, self._ready)
 
     def tell(self, now: float) -> None:
-        """While leading: have the others know at once how far things are decided."""
+        """If this replica is the leader, send the decided prefix to the followers immediately."""
         if self.leadership is not None:
             self.leadership.beat(now, self._ready)
 
     def stand(self, now: float) -> None:
-        """Where no leader is known, ask now whether a quorum would follow: a new group need not wait for a timeout."""
+        """Start a pre-vote now if no leader is known, so that a new group need not wait for a timeout."""
         if self._leader is None and (self._campaign is None or self._campaign.phase is Phase.ASKING):
             self._ask(now)
 
     def resign(self, now: float) -> None:
-        """Neither lead nor run until `may_lead` is set again: the state that it would have to serve is lost."""
+        """Step down and stay out of elections until `may_lead` is set again, because the state machine is lost."""
         self.may_lead = False
         self._campaign = None
         if self.leadership is not None:
             self._step_down(now)
 
     def install(self, through: int, now: float) -> None:
-        """A snapshot of the state through slot `through` was durably installed: go on behind it. Ignored while
-        leading, and where it is not ahead: what is known decided here is final."""
+        """Continue after slot `through`, for which a snapshot has been durably installed.
+
+        This is ignored on a leader, and if the snapshot is not ahead, because decided slots are final.
+        """
         if self.leads or through <= self.decided_through:
             return self._ignore("a snapshot that is not ahead")
         self._acceptor.install(through)
@@ -225,20 +227,20 @@ class Replica:
     # Output
 
     def synced(self, promise: Ballot) -> None:
-        """The driver's word that a Ready's promise is durable."""
+        """Record that the driver has made the promise of a `Ready` durable."""
         self._acceptor.promised_durably = max(promise, self._acceptor.promised_durably)
 
     def has_output(self) -> bool:
-        """Whether anything has gathered for `ready`."""
+        """Return whether `ready` has accumulated any output."""
         return bool(self._ready)
 
     def take_at_once(self) -> list[Send]:
-        """Of what has gathered, what may leave before anything is synced. The rest stays for `ready`."""
+        """Remove and return the messages that may be sent before a sync. All other output stays for `ready`."""
         sends, self._ready.at_once = self._ready.at_once, []
         return sends
 
     def ready(self) -> Ready:
-        """Take what has gathered since the last call."""
+        """Remove and return the output that has accumulated since the previous call."""
         if self.leadership is not None:
             self.leadership.flush(self._ready)
         ready, self._ready = self._ready, Ready()
@@ -253,7 +255,7 @@ class Replica:
     def _ignore(self, reason: str) -> None:
         self.ignored[reason] += 1
 
-    # Following: accept, acknowledge, believe what is decided, fetch and serve
+    # Follower: accepting, acknowledging, learning decisions, and fetching or serving entries
 
     def _on_accept(self, sender: ReplicaId, message: Accept, now: float) -> None:
         if self._refuse(sender, message.ballot):
@@ -273,7 +275,8 @@ class Replica:
         self._believe(sender, message.ballot, message.decided_through, now)
         ack = HeartbeatAck(message.ballot, message.nonce, self.decided_through)
         if self._acceptor.promised_durably == message.ballot:
-            self._at_once(sender, ack)  # it claims the promise alone: entries on their way to a slow disk are no matter
+            # The ack asserts only the promise, so it need not wait for entries to be synced.
+            self._at_once(sender, ack)
         else:
             self._after_sync(sender, ack)
 
@@ -297,8 +300,9 @@ class Replica:
 
     def _on_decided(self, sender: ReplicaId, message: Decided, now: float) -> None:
         if self.leads:
-            # Its followers take "decided through" as said of what they accepted under its ballot. Entries that another
-            # leader decided meanwhile would pass for its own: it must step down, not learn.
+            # Followers apply a leader's "decided through" to the entries that they accepted under its ballot. If it
+            # learned another leader's decisions, they would mistake its entries for the chosen ones. It must step down
+            # first.
             return self._ignore("a leader learns from nobody")
         slots = [entry.slot for entry in message.entries]
         if not slots or message.first > self.decided_through + 1:
@@ -310,7 +314,7 @@ class Replica:
         if not self._catchup.answered(sender, now):
             return self._ignore("decided entries not asked for")
         highest = max(entry.ballot for entry in message.entries)
-        if highest > self.ballot:  # learned is accepted: what was promised below it is overtaken
+        if highest > self.ballot:  # Learned entries count as accepted, so they raise the promise.
             self._note_round(highest)
             self._follow(highest, now)
         self._acceptor.learn(message.entries, self._ready)
@@ -318,16 +322,16 @@ class Replica:
         self._catch_up(now)
 
     def _catch_up(self, now: float) -> None:
-        """The decided prefix has grown by what others know: a candidate that waits for that looks again."""
+        """Handle a decided prefix that has grown by a fetch or a snapshot. A waiting candidate resumes recovery."""
         self._catchup.reached(self.decided_through)
         if (campaign := self._campaign) is not None and campaign.phase is Phase.RECOVERING:
             self._restart_election_timer(now)
             self._recover(campaign, now)
 
-    # Electing: ask, prepare, gather promises, recover what may have been chosen
+    # Elections: pre-vote, prepare, collecting promises, and recovering entries that may have been chosen
 
     def _ask(self, now: float) -> None:
-        """Nobody was heard for too long: would a quorum promise a higher ballot?"""
+        """Start a pre-vote, which asks whether a quorum would promise a higher ballot."""
         self._leader = None
         self._restart_election_timer(now)
         if not self.may_lead:
@@ -356,7 +360,7 @@ class Replica:
             self._prepare(now)
 
     def _prepare(self, now: float) -> None:
-        """A quorum would: promise the ballot here, and once that is durable ask for promises."""
+        """Promise a new ballot locally, and request promises from all members once that is durable."""
         self.elections += 1
         ballot = Ballot(self.epoch, self._highest_round + 1, self.id)
         self._highest_round = ballot.round
@@ -379,7 +383,8 @@ class Replica:
         campaign = self._campaign
         if campaign is None or campaign.phase is Phase.ASKING or message.ballot != campaign.ballot:
             return self._ignore("late promise")
-        # Accepted entries lie close above what is decided; after a restart that forgot how far that was, without gaps.
+        # Accepted entries are close above the decided prefix. After a restart that lost the end of the prefix, they may
+        # reach further, but without gaps.
         slots = [each.slot for each in message.accepted] + [each.slot for each in message.faulty]
         bound = message.decided_through + len(slots) + AHEAD_ENTRIES_MAX
         if any(not message.decided_through < slot <= bound for slot in slots):
@@ -389,8 +394,11 @@ class Replica:
             self._recover(campaign, now)
 
     def _recover(self, campaign: Campaign, now: float) -> None:
-        """Lead, unless a promiser knows decided slots that are not known here, which are fetched first; or faulty slots
-        leave open what was chosen: further promises may tell, or the election timer ends the attempt."""
+        """Become the leader if nothing is left to recover.
+
+        Decided slots that only another replica knows are fetched first. If faulty slots leave the chosen value open,
+        the candidate waits for more promises or for the election timeout.
+        """
         source, through = campaign.most_advanced()
         if self.decided_through < through:
             self._catchup.behind(source, through, now, urgent=True)
@@ -419,11 +427,11 @@ class Replica:
         self._election_at = now + self._election_timeout_s
 
     def _note_round(self, ballot: Ballot) -> None:
-        """The next campaign goes above every round that was heard of, unless it is nonsense."""
+        """Track the highest valid round seen, which the next election must exceed."""
         if ballot.round <= ROUND_MAX:
             self._highest_round = max(self._highest_round, ballot.round)
 
-    # Leading
+    # Leader
 
     def _on_accepted(self, sender: ReplicaId, message: Accepted, now: float) -> None:
         lead = self.leadership
@@ -439,7 +447,7 @@ class Replica:
             return self._ignore("nonce never sent")
         lead.acknowledged(sender, message, now, self._ready)
 
-    # Giving way to higher ballots
+    # Yielding to higher ballots
 
     def _refuse(self, sender: ReplicaId, ballot: Ballot) -> bool:
         if ballot.replica != sender:
@@ -467,7 +475,7 @@ class Replica:
             self._ignore("late nack")
 
     def _follow(self, ballot: Ballot, now: float) -> None:
-        """Promise `ballot`, and give up what is attempted under a lower one."""
+        """Promise `ballot`, and abandon any leadership or election under a lower one."""
         if self.leadership is not None and self.leadership.ballot < ballot:
             self._step_down(now)
         if self._campaign is not None and self._campaign.ballot < ballot:
