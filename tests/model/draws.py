@@ -36,11 +36,15 @@ class Draws:
         self.chance = chance
         self._shard = shard
         self._wall_ms = wall_ms
+        self._favorite = chance.choice(KEYS) if self.one_in(3) else None
+        """A key that most draws return, so that one request names it in several roles."""
 
     def one_in(self, number: int) -> bool:
         return self.chance.randrange(number) == 0
 
     def key(self) -> bytes:
+        if self._favorite is not None and not self.one_in(4):
+            return self._favorite
         return b"" if self.one_in(50) else self.chance.choice(KEYS)
 
     def value(self) -> bytes:

@@ -7,11 +7,20 @@ from typing import Any
 from tests.simulation.protocol.tier import ProtocolTier
 from tests.simulation.stack.spread import SpreadTier
 from tests.simulation.stack.tier import LeasesTier, LocksTier, ShardsTier, StackTier, TxnsTier
+from tests.simulation.stack.withholding import Withholding
 from tests.simulation.tier import Tier
 
 TIERS: dict[str, Tier[Any]] = {
     tier.name: tier
-    for tier in (ProtocolTier(), StackTier(), ShardsTier(), TxnsTier(), LocksTier(), LeasesTier(), SpreadTier())
+    for tier in (
+        ProtocolTier(),
+        StackTier(),
+        ShardsTier(),
+        Withholding(TxnsTier()),
+        LocksTier(),
+        Withholding(LeasesTier()),
+        SpreadTier(),
+    )
 }
 
 DEFAULT_TIER = "protocol"

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+import asyncio
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from unittest.mock import patch
 
+from ostraka.v1.common_pb2 import LINEARIZABLE
 from ostraka.v1.kv_pb2 import TxnRequest
-from ostraka.v1.transaction_pb2 import Attempt, ResolveRequest, Staged, StageRequest
-from ostraka_server.calls.call import Call
+from ostraka.v1.transaction_pb2 import Attempt, OutcomeRequest, ResolveRequest, Staged, StageRequest
+from ostraka_server.calls.call import READS, Call
 from ostraka_server.machine import Machine
 from ostraka_server.machine.claims import Claims, Span
 from ostraka_server.machine.staging import Stage, Staging
@@ -15,6 +17,7 @@ from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.machine.transacting import Answer, Transacting
 from ostraka_server.machine.transaction import write_again
 from ostraka_server.machine.workspace import Workspace
+from ostraka_server.replication import claim_waits
 from ostraka_server.replication.claim_waits import ClaimWaits
 from ostraka_server.transactions import resolver
 from ostraka_server.transactions.plan import Keys
@@ -137,3 +140,50 @@ def staged_parts_forgotten() -> Patches:
                 self.end(stage)
 
     return [patch.object(Staging, "load", load)]
+
+
+def forgotten_after_one_resolve() -> Patches:
+    """The anchor forgets a commit once any participant has resolved it. This needs three participants to show."""
+    original = Resolver._end
+
+    async def end(self: Resolver, attempt: Attempt, ranges: Sequence[Keys | Staged], staged: Sequence[Staged]) -> bool:
+        return any(await asyncio.gather(*(original(self, attempt, [keys], staged) for keys in ranges)))
+
+    return [patch.object(Resolver, "_end", end)]
+
+
+def aborted_without_an_outcome() -> Patches:
+    """A participant aborts its part if the anchor does not answer the request for the outcome."""
+
+    async def ask_after(self: Resolver, stage: Stage, keys: Keys) -> None:
+        deadline = self._clock.now() + resolver.ANSWER_S
+        reply = await self._asking.ask("outcome", OutcomeRequest(attempt=stage.attempt), deadline)
+        if not reply.outcome.pending:
+            await self._end(stage.attempt, [keys], reply.outcome.staged)
+
+    return [patch.object(Resolver, "_ask_after", ask_after)]
+
+
+def aborted_in_doubt() -> Patches:
+    """The coordinator aborts an attempt whose commit was not answered."""
+    return [patch.object(Resolver, "settle", Resolver.drop)]
+
+
+def last_role_wins() -> Patches:
+    """If a part names a key twice, the later claim replaces the earlier one, so a read can replace a write."""
+    original = Claims.add
+
+    def add(self: Claims, holder: bytes, claimed: Iterable[Span]) -> None:
+        original(self, holder, {(each.start, each.end): each for each in claimed}.values())
+
+    return [patch.object(Claims, "add", add)]
+
+
+def weaker_reads_pass_claims() -> Patches:
+    """Reads with a minimum revision or a staleness bound ignore claims, as plain serializable reads do."""
+    original = claim_waits._is_of_the_past
+
+    def is_of_the_past(call: Call) -> bool:
+        return original(call) or (call.kind in READS and call.request.strength != LINEARIZABLE)
+
+    return [patch.object(claim_waits, "_is_of_the_past", is_of_the_past)]

@@ -50,9 +50,9 @@ def _spreading(bug: Callable[[], Patches]) -> Mutant:
     return Mutant(frozenset(("C13",)), bug, frozenset(), None, "spread")
 
 
-def _committing(number: int | None, bug: Callable[[], Patches]) -> Mutant:
+def _committing(number: int | None, bug: Callable[[], Patches], *faults: Fault) -> Mutant:
     """A bug of transactions over several shards: they are torn, or others see them so, or they do not end."""
-    return Mutant(frozenset(("C2", "C10", "T5", "P6", "P14")), bug, frozenset(), number, "txns")
+    return Mutant(frozenset(("C2", "C10", "T5", "P6", "P14")), bug, frozenset(faults), number, "txns")
 
 
 def _unwatched(*kinds: type) -> Callable[[], Patches]:
@@ -148,6 +148,11 @@ MUTANTS: dict[str, Mutant] = {
     "dropped parts done": _committing(None, committing.dropped_parts_done),
     "parts done when staged": _committing(None, committing.parts_done_when_staged),
     "staged parts forgotten": _committing(None, committing.staged_parts_forgotten),
+    "forgotten after one resolve": _committing(None, committing.forgotten_after_one_resolve, Fault.WITHHELD),
+    "aborted without an outcome": _committing(20, committing.aborted_without_an_outcome, Fault.WITHHELD),
+    "aborted in doubt": _committing(20, committing.aborted_in_doubt, Fault.WITHHELD),
+    "last role wins": _committing(22, committing.last_role_wins, Fault.WITHHELD),
+    "weaker reads pass claims": _committing(22, committing.weaker_reads_pass_claims, Fault.WITHHELD),
 }
 """Of each tier, first those of the table of goals, by its numbers."""
 

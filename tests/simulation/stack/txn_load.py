@@ -4,7 +4,9 @@ C2   Lists that transactions append to are strictly serialisable, single reads b
 C10  Money moves between accounts: nobody ever sees another sum.
 T5   Whoever finds nobody on duty takes it, in a range that is in several shards: two never have it.
 
-Keys of each kind stand side by side, so that splits go through all of them.
+Keys of each kind stand side by side, so that splits go through all of them. The lists start in three shards, so that
+transactions have three participants. A request often names one key in several roles: compared, read before and after
+its write, inside a range, leased, and as the name of a lock. Lists are read with every option that promises freshness.
 """
 
 import asyncio
@@ -14,14 +16,15 @@ from ostraka.checking import Outcome
 from ostraka.checking.calls import Stamps
 from ostraka.checking.transactions import Append, ReadList, Transaction, check_lists
 from ostraka.errors import Aborted, AnswerLost, OstrakaError, OutcomeUnknown
-from ostraka.txn import Get, Put, Range, absent, mod_revision
+from ostraka.txn import Count, Get, Put, Range, absent, held, lease, mod_revision, version
 from tests.simulation.stack.promptness import prompt
 from tests.simulation.violation import Violation
 
 TIMEOUTS_S = 1.0, 5.0
-KINDS = {"append": 30, "read": 8, "read_all": 5, "move": 20, "sum": 10, "take": 20, "leave": 12, "look": 4}
+KINDS = {"append": 30, "read": 8, "read_all": 8, "move": 20, "sum": 10, "take": 15, "hold": 5, "leave": 12, "look": 4}
 """Of calls, with their weights. Each has a method."""
-SEVERAL_CALLS = "append", "take"
+SEVERAL_CALLS = "append", "take", "hold", "read", "read_all"
+HOLD_S = 2.0
 UNDER_WAY = 8
 """After healing, nobody begins anything while so many calls wait. A node that is slowed down may lead these keys, and
 then has less to give than is asked for: the queue would grow until no call is answered in time, whatever the code."""
@@ -59,10 +62,10 @@ class TxnLoad:
                 client.process.clock.call_at(client.process.clock.now() + random.expovariate(10), asking.cancel)
 
     async def _divide(self, client):
-        """Have keys of each kind in two shards from the beginning, if that can be done."""
-        for keys in (self._lists, self._accounts, self._duties):
+        """Put the lists in three shards and the keys of each other kind in two, if the faults allow it."""
+        for key in (self._lists[2], self._lists[1], self._accounts[2], self._duties[2]):
             try:
-                await client.split(keys[2], timeout=10.0)
+                await client.split(key, timeout=10.0)
             except OstrakaError as error:
                 self._cluster.trace.count(f"not divided: {type(error).__name__}")
 
@@ -93,14 +96,19 @@ class TxnLoad:
 
     async def _append(self, client, random, number, timeout):
         """To one or more, as they were read."""
-        keys, begun = random.sample(self._lists, min(random.choice((1, 2, 2, 3)), len(self._lists))), self._stamp()
+        keys, begun = random.sample(self._lists, min(random.choice((1, 2, 3, 4)), len(self._lists))), self._stamp()
         steps = []
         try:
             with prompt(client.process, timeout):
                 before = (await client.txn(then=[Get(key) for key in keys], timeout=timeout)).results
             was = dict(zip(keys, before, strict=True))
             unchanged = [mod_revision(key) == (kv.mod_revision if kv else 0) for key, kv in was.items()]
-            puts = [Put(key, (kv.value if kv else b"") + b"%d," % number) for key, kv in was.items()]
+            after = {key: (kv.value if kv else b"") + b"%d," % number for key, kv in was.items()}
+            puts = [Put(key, appended) for key, appended in after.items()]
+            if random.random() < 0.5:
+                unchanged += [lease(key) == 0 for key in keys if random.random() < 0.3]
+                puts += [random.choice((Get(key), Range(key, key + "~"), Count(key, key + "~"))) for key in keys]
+                random.shuffle(puts)
             begun = self._stamp()
             steps = [Append(key, number) for key in keys]
             with prompt(client.process, timeout):
@@ -109,21 +117,54 @@ class TxnLoad:
             self._note(begun, None, Outcome.UNKNOWN, steps)
             raise
         if done.succeeded:
+            self._check_own_reads(puts, done.results, {key: kv and kv.value for key, kv in was.items()})
             read = [ReadList(key, _values(kv)) for key, kv in was.items()]
             self._note(begun, self._stamp(), Outcome.OK, read + steps)
             with prompt(client.process, timeout):  # one's own writes
                 await self._read(client, random, number, timeout)
         self._cluster.trace.count(f"appended to {len(keys)}" if done.succeeded else "came too late")
 
+    def _check_own_reads(self, operations, results, values):
+        """Check that each read in a transaction saw the writes before it, and no others."""
+        for operation, result in zip(operations, results, strict=True):
+            if isinstance(operation, Put):
+                values[operation.key] = operation.value
+                continue
+            if isinstance(operation, Get):
+                found, expected = result and result.value, values[operation.key]
+            elif isinstance(operation, Range):
+                found, expected = result.kvs[0].value if result.kvs else None, values[operation.start]
+            else:
+                found, expected = result, int(values[operation.start] is not None)
+            if found != expected:
+                self._wrong.append(("C2", f"{operation} in a transaction returned {found!r}, not {expected!r}"))
+
     async def _read(self, client, random, number, timeout):
+        """Read one list in one of the ways that must see every acknowledged write."""
         key, begun = random.choice(self._lists), self._stamp()
-        found = await client.get(key, timeout=timeout)
+        way, options = random.choice(("get", "get", "range", "min_revision", "min_revision")), {}
+        if way == "min_revision":
+            with prompt(client.process, timeout):  # this key is never written, and no split separates it from the list
+                neighbor = await client.read(key + "\0", timeout=timeout)
+            options = {"serializable": True, "min_revision": neighbor.revision}
+        with prompt(client.process, timeout):
+            if way == "range":
+                found = next(iter([kv async for kv in client.range(key, key + "\0", timeout=timeout)]), None)
+            else:
+                found = await client.get(key, timeout=timeout, **options)
         self._note(begun, self._stamp(), Outcome.OK, [ReadList(key, _values(found))])
 
     async def _read_all(self, client, random, number, timeout):
-        begun = self._stamp()
-        done = await client.txn(then=[Get(key) for key in self._lists], timeout=timeout)
-        steps = [ReadList(key, _values(kv)) for key, kv in zip(self._lists, done.results, strict=True)]
+        """Read all lists at one point in time: in a transaction, or at a position."""
+        begun, in_transaction = self._stamp(), random.random() < 0.6
+        with prompt(client.process, timeout):
+            if in_transaction:
+                found = (await client.txn(then=[Get(key) for key in self._lists], timeout=timeout)).results
+            else:
+                position = await client.position(timeout=timeout)
+        if not in_transaction:
+            found = [await client.get(key, revision=position, timeout=timeout) for key in self._lists]
+        steps = [ReadList(key, _values(kv)) for key, kv in zip(self._lists, found, strict=True)]
         self._note(begun, self._stamp(), Outcome.OK, steps)
 
     def _note(self, begun, ended, outcome, steps):
@@ -161,6 +202,22 @@ class TxnLoad:
             await client.txn([nobody], then=[Put(key, str(number))], timeout=timeout)
         with prompt(client.process, timeout):
             await self._look(client, random, number, timeout)
+
+    async def _hold(self, client, random, number, timeout):
+        """Take the duty with a key that is also compared, read, leased, and the name of the lock that fences it."""
+        key, start, end = random.choice(self._duties), self._duties[0], self._duties[-1] + "~"
+        lock = client.lock(key, timeout=HOLD_S, blocking=False, raise_on_release_error=False)
+        if not await lock.acquire():
+            return
+        try:
+            async with client.lease(HOLD_S, near=key) as leased:
+                compares = [absent(start, end), version(key) == 0, held(lock)]
+                then = [Get(key), Put(key, str(number), lease=leased), Range(start, end)]
+                done = await client.txn(compares, then=then, timeout=timeout)
+        finally:
+            await lock.release()
+        if done.succeeded and (done.results[0] or [kv.key for kv in done.results[2].kvs] != [key.encode()]):
+            self._wrong.append(("T5", f"the transaction that took the duty with {key} saw {done.results}"))
 
     async def _leave(self, client, random, number, timeout):
         if random.random() < 0.5:

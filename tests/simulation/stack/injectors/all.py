@@ -8,8 +8,10 @@ from random import Random
 
 from tests.simulation.faults import Fault
 from tests.simulation.nemesis import Injector
+from tests.simulation.stack.host import Host
 from tests.simulation.stack.injectors.clients import ClientInjectors
 from tests.simulation.stack.injectors.disks import DiskInjectors
+from tests.simulation.stack.injectors.messages import MessageInjectors
 from tests.simulation.stack.injectors.network import NetworkInjectors
 from tests.simulation.stack.injectors.processes import ProcessInjectors
 from tests.simulation.stack.injectors.scene import Scene
@@ -25,6 +27,7 @@ class Injectors:
         self._scene = scene
         self._network, self._processes = NetworkInjectors(scene), ProcessInjectors(scene)
         self._disks, self._clients = DiskInjectors(scene), ClientInjectors(scene, load)
+        self._messages = MessageInjectors(scene)
         self.upgrades = UpgradeInjectors(scene)
         self.by_fault: Mapping[Fault, Injector] = {
             **self._network.by_fault,
@@ -33,20 +36,26 @@ class Injectors:
             **self._clients.by_fault,
             Fault.MALFORMED: self._malformed,
             Fault.OLDER_RELEASE: self.upgrades.strike,
+            Fault.WITHHELD: self._messages.strike,
             Fault.SPLIT: SplitInjectors(scene).strike,
         }
         for host in scene.hosts:
             host.on_end = partial(scene.ended, host)
-            host.on_serve = partial(scene.served, host)
+            host.on_serve = partial(self._served, host)
 
     def calm(self) -> None:
         """Every fault off. Who is down is started, unless its disk is lost."""
         self._network.calm()
+        self._messages.withholder.calm()
         self._disks.calm()
         self._processes.calm()
         self._clients.calm()
         for host in self._scene.hosts:
             self._scene.start(host)
+
+    def _served(self, host: Host) -> None:
+        self._scene.served(host)
+        self._scene.timeline.after(0.0, partial(self._messages.withholder.tap, host))
 
     def _malformed(self, random: Random) -> None:
         """What a node sends arrives otherwise, or a client sends what is no frame."""

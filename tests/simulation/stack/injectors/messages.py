@@ -21,7 +21,8 @@ from tests.simulation.stack.host import Host
 from tests.simulation.stack.injectors.scene import Scene
 from tests.simulation.stack.process import Process
 
-KINDS = tuple(sorted(BETWEEN_NODES))
+KINDS = tuple(sorted({*BETWEEN_NODES, "abort"}))
+"""An abort is a resolve request that names no committed part."""
 
 CLEANUP_S = asking.PATIENCE_S + resolver.ORPHANED_S + resolver.ANSWER_S + resolver.FORGET_S + 2 * resolver.LOOK_S
 """The time in which all timers of two-phase commit expire, one after the other."""
@@ -32,7 +33,8 @@ class Withheld:
     """The requests of one kind to the shard that has `key`, or that shard's replies to them."""
 
     kind: str
-    key: bytes
+    key: bytes | None
+    """None selects the shard that receives the next such request."""
     replies: bool = False
     held: list[Callable[[], None]] = field(default_factory=list)
     """For each withheld message, the function that delivers it."""
@@ -50,7 +52,7 @@ class Withholder:
         self._rules: list[Withheld] = []
         self._tapped: dict[str, Process] = {}
 
-    def withhold(self, kind: str, key: bytes, *, replies: bool = False) -> Withheld:
+    def withhold(self, kind: str, key: bytes | None, *, replies: bool = False) -> Withheld:
         """Withhold these messages until `release`."""
         self._rules.append(rule := Withheld(kind, key, replies))
         for host in self._cluster.nodes:
@@ -70,11 +72,16 @@ class Withholder:
 
     def tap(self, host: Host) -> None:
         """Intercept the requests of the host's current process. Call this again after a restart."""
-        if self._rules and host.serves and host.process is not None and self._tapped.get(host.name) is not host.process:
-            self._tapped[host.name] = host.process
-            assert host.up.replicas.transactions is not None
-            requests = host.up.replicas.transactions._asking
-            requests.begin = partial(self._intercept, host, host.process, requests.begin)
+        coordinator, process = host.up.replicas.transactions if host.serves else None, host.process
+        if (
+            self._rules
+            and coordinator is not None
+            and process is not None
+            and self._tapped.get(host.name) is not process
+        ):
+            self._tapped[host.name] = process
+            requests = coordinator._asking
+            requests.begin = partial(self._intercept, host, process, requests.begin)
 
     def _intercept(self, host: Host, process: Process, begin: Callable[[Call], None], call: Call) -> None:
         rule = next((each for each in self._rules if process.alive and _matches(each, host, call)), None)
@@ -84,7 +91,7 @@ class Withholder:
 
         def hold(deliver: Callable[[], None]) -> None:
             self._cluster.trace.count(Fault.WITHHELD)
-            self._cluster.trace.count(f"withheld {call.kind}{' reply' * rule.replies}")
+            self._cluster.trace.count(f"withheld {rule.kind}{' reply' * rule.replies}")
             rule.held.append(partial(process.happen, "withheld", deliver))
             clock.call_at(call.deadline, partial(call.answer, refusals.deadline(surely_not_done=False)))
 
@@ -105,13 +112,16 @@ class Withholder:
 
 def _matches(rule: Withheld, host: Host, call: Call) -> bool:
     router = host.up.replicas.router
-    if call.kind != rule.kind or router is None or (about := reach(rule.kind, call.request)) is None:
+    kind = "abort" if call.kind == "resolve" and not call.request.staged else call.kind
+    if kind != rule.kind or router is None or (about := reach(call.kind or "", call.request)) is None:
         return False
+    if rule.key is None:
+        rule.key = about.start
     return router.layout.shard_of(about.start).group == router.layout.shard_of(rule.key).group
 
 
 class MessageInjectors:
-    """Withholds a random kind of message from a random shard for longer than all cleanup timers."""
+    """Withholds a random kind of message from one shard for longer than all cleanup timers."""
 
     def __init__(self, scene: Scene) -> None:
         self._scene = scene
@@ -121,19 +131,14 @@ class MessageInjectors:
     def strike(self, random: Random) -> None:
         """Do nothing while an earlier strike lasts, because several together would stop all transactions."""
         timeline = self._scene.timeline
-        router = next((host.up.replicas.router for host in self._scene.hosts if host.serves), None)
-        if router is None or timeline.now < self._free_at:
+        if timeline.now < self._free_at:
             return
-        kind = random.choice((*KINDS, "resolve", "resolve"))  # the state after the commit has the most to lose
-        shards = router.layout.shards
-        rules = [self.withholder.withhold(kind, random.choice(shards).start, replies=random.random() < 0.3)]
-        if kind == "outcome" or (kind == "resolve" and random.random() < 0.5):
-            rules.append(self._keep_staged(kind, random.choice(shards).start))
+        kinds = [random.choice(KINDS)] if random.random() < 0.8 else []
+        # Some kinds matter only while a resolve is missing. For example, no shard asks for an outcome otherwise.
+        if kinds in ([], ["outcome"]) or (kinds != ["resolve"] and random.random() < 0.5):
+            kinds.append("resolve")
         seconds, deliver = CLEANUP_S * random.uniform(1.0, 1.3), random.random() < 0.5
         self._free_at = timeline.now + seconds
-        for rule in rules:
+        for kind in kinds:
+            rule = self.withholder.withhold(kind, None, replies=random.random() < (0.2 if kind == "resolve" else 0.5))
             timeline.after(seconds, partial(self.withholder.release, rule, deliver=deliver))
-
-    def _keep_staged(self, kind: str, key: bytes) -> Withheld:
-        """A shard asks for an outcome only if a resolve is missing, so these two kinds are also withheld together."""
-        return self.withholder.withhold("resolve" if kind == "outcome" else "outcome", key)
