@@ -10,13 +10,12 @@ event loop of its first call; on another one, calls raise RuntimeError.
 
 from __future__ import annotations
 
-import functools
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from datetime import datetime
 from functools import partial
 from types import TracebackType
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
 from ostraka._administration import Administration, checked_timeout
 from ostraka._balancer import Balancer, policy, with_weights
@@ -55,6 +54,7 @@ from ostraka._nodes import Nodes
 from ostraka._over_shards import OverShards
 from ostraka._router import Router
 from ostraka._scan import PAGE_KEYS, Scan
+from ostraka._transactional import Decorated
 from ostraka._writer import CLOSE_TIMEOUT_S, Writer
 from ostraka.clock import BootClock, Clock
 from ostraka.election import Election
@@ -73,6 +73,7 @@ __all__ = ["DEFAULT_HOST", "DEFAULT_PORT", "DEFAULT_TIMEOUT_S", "Balancer", "Cli
 
 Done = TypeVar("Done")
 Parameters = ParamSpec("Parameters")
+Owner = TypeVar("Owner")
 
 
 class Client(Administration, Named):
@@ -371,20 +372,53 @@ class Client(Administration, Named):
         fence: Fence | Iterable[Fence] | None = None,
         timeout: float | None = None,
     ) -> Done:
-        """Run `function` with a transaction and commit that; again, if others have changed meanwhile what it had read.
-        Returns what the function does. It may run several times: let it do nothing but reads and writes of its
-        transaction. Raises Aborted after `timeout` seconds. `fence`: as for `put`."""
+        """Run `function(tx)` in a transaction, and retry it until it commits without a conflict.
+
+        The function can run several times, so it should have no side effects other than calls on `tx`.
+
+        Args:
+            function: Takes a `Transaction`. It cannot be a generator, and it cannot start another transaction.
+            fence: Commit only while this lock is held, as in `put`.
+            timeout: The time limit in seconds for all attempts together.
+
+        Returns:
+            The function's result from the attempt that committed.
+
+        Raises:
+            Aborted: The transaction did not commit within the timeout. Nothing was written.
+            OutcomeUnknown: The commit got no response. It was applied completely or not at all.
+            RuntimeError: This client is already running a transaction in the calling thread or task.
+        """
         return await self._repeating.run(function, fence, self._seconds(timeout))
 
+    @overload
     def transactional(
         self, function: Callable[Concatenate[Transaction, Parameters], Awaitable[Done]]
-    ) -> Callable[Parameters, Coroutine[Any, Any, Done]]:
-        """A decorator: the function runs by `transact` whenever it is called, and gets the transaction as its first
-        argument, before those of the call."""
+    ) -> Callable[Parameters, Coroutine[Any, Any, Done]]: ...
 
-        @functools.wraps(function)
-        async def call(*args: Parameters.args, **kwargs: Parameters.kwargs) -> Done:
-            return await self.transact(lambda transaction: function(transaction, *args, **kwargs))
+    @overload
+    def transactional(
+        self, function: Callable[Concatenate[Owner, Transaction, Parameters], Awaitable[Done]]
+    ) -> Callable[Concatenate[Owner, Parameters], Coroutine[Any, Any, Done]]: ...
+
+    def transactional(  # type: ignore[misc]
+        self, function: Callable[Concatenate[Transaction, Parameters], Awaitable[Done]]
+    ) -> Callable[Parameters, Coroutine[Any, Any, Done]]:
+        """Decorate a function or method so that each call runs it with `transact`.
+
+        The transaction is passed as the first argument, or after `self` or `cls`. A caller that is already in a
+        transaction passes it explicitly, and the function then runs as a part of that transaction.
+
+        Raises:
+            TypeError: The function is a generator.
+        """
+        decorated = Decorated(function)
+
+        @decorated.wraps
+        async def call(*args: Any, **kwargs: Any) -> Done:
+            if decorated.is_given(Transaction, args):
+                return await function(*args, **kwargs)
+            return await self.transact(decorated.bind(args, kwargs))
 
         return call
 

@@ -15,12 +15,13 @@ import inspect
 import weakref
 from collections.abc import Callable, Coroutine, Iterator
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, cast, overload
 
 from ostraka import aio
 from ostraka._endpoints import Named
 from ostraka._loop_thread import Portal
 from ostraka._scan import Scan
+from ostraka._transactional import Decorated
 from ostraka.balancing import Balancing
 from ostraka.position import Position
 from ostraka.sync_locks import Election, Lease, Lock, in_a_thread
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from ostraka._codec import Fence
 
 Parameters = ParamSpec("Parameters")
+Owner = TypeVar("Owner")
 Result = TypeVar("Result")
 Inner = TypeVar("Inner")
 Made = TypeVar("Made")
@@ -174,21 +176,54 @@ class Client(Named):
         fence: Fence | Iterable[Fence] | None = None,
         timeout: float | None = None,
     ) -> Result:
-        """Run `function` with a transaction and commit that; again, if others have changed meanwhile what it had read.
-        Returns what the function does. It may run several times: let it do nothing but reads and writes of its
-        transaction. Raises Aborted after `timeout` seconds. `fence`: as for `put`."""
+        """Run `function(tx)` in a transaction, and retry it until it commits without a conflict.
+
+        The function can run several times, so it should have no side effects other than calls on `tx`.
+
+        Args:
+            function: Takes a `Transaction`. It cannot be a generator, and it cannot start another transaction.
+            fence: Commit only while this lock is held, as in `put`.
+            timeout: The time limit in seconds for all attempts together.
+
+        Returns:
+            The function's result from the attempt that committed.
+
+        Raises:
+            Aborted: The transaction did not commit within the timeout. Nothing was written.
+            OutcomeUnknown: The commit got no response. It was applied completely or not at all.
+            RuntimeError: This client is already running a transaction in the calling thread or task.
+        """
         client = self._client
         return transact(self._portal, client._repeating, function, fence, client._seconds(timeout))
 
+    @overload
     def transactional(
         self, function: Callable[Concatenate[Transaction, Parameters], Result]
-    ) -> Callable[Parameters, Result]:
-        """A decorator: the function runs by `transact` whenever it is called, and gets the transaction as its first
-        argument, before those of the call."""
+    ) -> Callable[Parameters, Result]: ...
 
-        @functools.wraps(function)
-        def call(*args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
-            return self.transact(lambda transaction: function(transaction, *args, **kwargs))
+    @overload
+    def transactional(
+        self, function: Callable[Concatenate[Owner, Transaction, Parameters], Result]
+    ) -> Callable[Concatenate[Owner, Parameters], Result]: ...
+
+    def transactional(  # type: ignore[misc]
+        self, function: Callable[Concatenate[Transaction, Parameters], Result]
+    ) -> Callable[Parameters, Result]:
+        """Decorate a function or method so that each call runs it with `transact`.
+
+        The transaction is passed as the first argument, or after `self` or `cls`. A caller that is already in a
+        transaction passes it explicitly, and the function then runs as a part of that transaction.
+
+        Raises:
+            TypeError: The function is a generator.
+        """
+        decorated = Decorated(function)
+
+        @decorated.wraps
+        def call(*args: Any, **kwargs: Any) -> Result:
+            if decorated.is_given(Transaction, args):
+                return function(*args, **kwargs)
+            return self.transact(decorated.bind(args, kwargs))
 
         return call
 

@@ -1,4 +1,4 @@
-"""Transactions that read first and then write: optimistic, committed all at once.
+"""Optimistic transactions that read first and then write atomically.
 
     @client.transactional
     async def transfer(tx, source, target, amount):
@@ -8,8 +8,8 @@
         tx.put(source, str(funds - amount))
         tx.put(target, str(int((await tx.get(target)).value) + amount))
 
-Nothing is locked. Reads note what they saw, writes are collected. At the end one `txn` does the writes if all that was
-read is still so; else the function is run again. So it may run several times, and should do nothing but that.
+Nothing is locked. Reads are recorded and writes are buffered. The commit is one conditional transaction, which applies
+the writes if nothing that was read has changed. Otherwise the function runs again, so it should have no side effects.
 """
 
 from __future__ import annotations
@@ -17,11 +17,14 @@ from __future__ import annotations
 import asyncio
 import inspect
 import random
+import weakref
 from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextvars import ContextVar
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from ostraka._codec import END_OF_KEYS, Fence, Leased, as_bytes, key_or_range, key_range, next_key
+from ostraka._transactional import check_not_generator
 from ostraka.clock import Clock
 from ostraka.errors import Aborted, OutcomeUnknown, TooLarge
 from ostraka.txn import Compare, Delete, Operation, Put, Txn, mod_revision
@@ -37,29 +40,37 @@ Result = TypeVar("Result")
 Bytes = bytes | str
 
 PATIENCE_S: Final = 0.5
-"""So long a transaction waits for its turn to be tried again: whoever has it may take long over it."""
+"""How long a retry waits in the queue. The function at the head of the queue may be slow."""
 PAUSE_S: Final = 0.002
 PAUSE_MAX_S: Final = 0.05
-"""Between the tries of who has its turn: at most so much more each time, up to so much."""
+"""The maximum pause between retries grows by `PAUSE_S` with each conflict, up to `PAUSE_MAX_S`."""
 
 _PUT_NOW: Final = 0
-"""Stands for the revisions of what the transaction itself has put."""
+"""The revisions and version that are reported for a key which the transaction itself has put."""
+
+_enclosing: Final = ContextVar[tuple["weakref.ref[Transaction]", ...]]("ostraka_transactions", default=())
+"""The transactions that this thread or task has entered. Those that are no longer active are removed lazily, because a
+block can be left in another context than the one in which it was entered."""
 
 
 class Transaction:
-    """Made by `Client.transaction`, or given to the function that `Client.transact` runs.
+    """A transaction that records its reads, buffers its writes, and commits them atomically.
 
+    Get one from `Client.transaction`, or as the argument of a function that `Client.transact` runs.
+
+    Example:
         async with client.transaction() as tx:
             found = await tx.get("counter")
             tx.put("counter", str(int(found.value) + 1))
 
-    Leaving the block commits; `Aborted` is raised if somebody has changed what was read. An exception within it drops
-    all writes. What is read may be of different moments until the commit finds that all of it holds at once."""
+    Leaving the block commits, and raises `Aborted` if anything that was read has changed. An exception in the block
+    discards all writes. Reads can come from different points in time until the commit has validated them.
+    """
 
     def __init__(
         self, client: Client, fence: Fence | Iterable[Fence] | None, timeout: Callable[[], float | None]
     ) -> None:
-        """Use `Client.transaction`. `timeout`: of the next call."""
+        """Use `Client.transaction` instead. `timeout` returns the timeout of the next call."""
         self._client = client
         self._fence = fence
         self._timeout = timeout
@@ -68,25 +79,44 @@ class Transaction:
         self._writes = Writes()
         self._required: list[Compare] = []
         self._outcome: bool | Exception | None = None
-        """What `commit` returns or raises; None until it has ended."""
+        """The result or exception of `commit`, or None while the transaction is open."""
+        self._is_active = False
+        self._is_sealed = False
         self.revision = 0
-        """Of the commit; 0 before it, and where there was nothing to do."""
+        """The revision of the commit. It is 0 before the commit, and if there was nothing to write."""
 
     async def get(self, key: Bytes) -> KeyValue | None:
-        """The key as the transaction sees it, with what it has put itself; None if it does not exist."""
+        """Read a key, taking the transaction's own writes into account.
+
+        Returns:
+            The key and its value, or None if the key does not exist.
+
+        Raises:
+            OstrakaError: The read failed, as in `Client.get`.
+            RuntimeError: The transaction function has already returned.
+        """
         raw = as_bytes(key)
         if self._writes.has(raw):
             return self._writes.get(raw)
         if raw not in self._reads:
             found = await self._client.get(raw, timeout=self._left())
-            self._reads.setdefault(raw, found)  # another task may have read it meanwhile, and counts on that
+            self._reads.setdefault(raw, found)  # Another task may have read the key in the meantime.
         return self._reads[raw]
 
     async def range(
         self, start: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None
     ) -> list[KeyValue]:
-        """The keys of [start, end) or with a prefix, in order, as the transaction sees them. Others may then neither
-        change nor delete one of them, nor create another, until the commit."""
+        """Read the keys in [start, end) or with `prefix`, taking the transaction's own writes into account.
+
+        The commit fails if another client creates, changes or deletes a key in the range in the meantime.
+
+        Returns:
+            The keys and their values, in key order.
+
+        Raises:
+            OstrakaError: The read failed, as in `Client.range`.
+            RuntimeError: The transaction function has already returned.
+        """
         first, last = key_range(start, end, prefix)
         scan = self._client.range(first, None if last == END_OF_KEYS else last, timeout=self._left())
         found = {kv.key: kv async for kv in scan}
@@ -99,25 +129,44 @@ class Transaction:
         return self._writes.over(found, first, last)
 
     def put(self, key: Bytes, value: Bytes, *, lease: Leased | int | None = None) -> None:
-        """Set the key, if the transaction commits."""
+        """Set a key when the transaction commits. With `lease`, the key is deleted when that lease ends.
+
+        Raises:
+            RuntimeError: The transaction has ended.
+        """
         self._check_open()
         self._writes.put(Put(as_bytes(key), as_bytes(value), lease=lease))
 
     def delete(self, key: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None) -> None:
-        """Delete one key, the keys of [key, end), or all keys with a prefix, if the transaction commits."""
+        """Delete one key, the keys in [key, end), or all keys with `prefix` when the transaction commits.
+
+        Raises:
+            RuntimeError: The transaction has ended.
+        """
         self._check_open()
         self._writes.delete(*key_or_range(key, end, prefix))
 
     def require(self, *compares: Compare) -> None:
-        """Have these hold when it commits, too: `tx.require(held(lock))`."""
+        """Add compares that must be true at the commit, for example `tx.require(held(lock))`.
+
+        Raises:
+            RuntimeError: The transaction has ended.
+        """
         self._check_open()
         self._required.extend(compares)
 
     async def commit(self) -> bool:
-        """Do all writes at once. False, and nothing is done, if what was read does not hold any more. Raises Aborted if
-        that does, and what it requires does not. A second call only tells what came of the first."""
+        """Apply all writes atomically. Calling it again repeats the first result.
+
+        Returns:
+            True if the transaction committed, or False if something that it read has changed and nothing was written.
+
+        Raises:
+            Aborted: A compare that was passed to `require` is false.
+            OutcomeUnknown: No response arrived. The transaction was applied completely or not at all.
+        """
         if self._outcome is None:
-            self._outcome = OutcomeUnknown("the commit was cancelled, or is still under way")
+            self._outcome = OutcomeUnknown("the commit was cancelled or is still in flight")
             try:
                 self._outcome = await self._commit()
             except Exception as error:
@@ -131,27 +180,47 @@ class Transaction:
         if not operations and not self._required and self._fence is None:
             return await self.holds()
         unchanged = self._unchanged()
-        reads = [Txn(unchanged)] if self._required else []  # tells which of the two has failed
+        reads = [Txn(unchanged)] if self._required else []  # Distinguishes a conflict from a false requirement.
         done = await self._txn([*unchanged, *self._required], then=operations, otherwise=reads, fence=self._fence)
         self.revision = done.revision
         if not done.succeeded and reads and done[reads[0]].succeeded:
-            raise Aborted("what it requires does not hold")
+            raise Aborted("a compare that was passed to require() is false")
         return done.succeeded
 
     async def _was_overtaken(self) -> bool:
-        """Whether others have changed what it had read, and it has surely done nothing."""
+        """Return whether something that was read has changed, and the transaction has definitely written nothing."""
         return not await self.holds() if self._outcome is None else self._outcome is False
 
     def _left(self) -> float | None:
-        """The timeout of a read. After the commit that is the client's: nothing can be aborted any more."""
+        """Return the timeout of a read. After an explicit commit, reads use the client's timeout."""
+        if self._is_sealed:
+            raise RuntimeError(
+                "the transaction has ended, so this read would not be part of it: "
+                "do all reads before the transaction function returns"
+            )
         return self._timeout() if self._outcome is None else None
 
     def _check_open(self) -> None:
-        if self._outcome is not None:
-            raise RuntimeError("the transaction has ended: what is written now would never take effect")
+        if self._outcome is not None or self._is_sealed:
+            raise RuntimeError("the transaction has ended, so this write would be lost: start a new transaction")
+
+    def _enter(self) -> None:
+        """Mark the transaction as active in this thread or task. Raises RuntimeError if it would be nested."""
+        active = [each for ref in _enclosing.get() if (each := ref()) and each._is_active and each._outcome is None]
+        if any(each._client is self._client and each is not self for each in active):
+            raise RuntimeError(
+                "transactions cannot be nested, because the inner one would commit even if the outer one fails: "
+                "pass the outer transaction to the inner function, as in `inner(tx, ...)`"
+            )
+        self._is_active = True
+        _enclosing.set(tuple(map(weakref.ref, (*active, self))))
+
+    def _seal(self) -> None:
+        """End a run of a transaction function. A lazy iterator that the function returned cannot read any more."""
+        self._is_active, self._is_sealed = False, True
 
     async def holds(self) -> bool:
-        """Whether all that was read is so at one moment."""
+        """Return whether all reads so far are consistent with one point in time."""
         compares = self._unchanged()
         return len(compares) < 2 or (await self._txn(compares)).succeeded
 
@@ -160,7 +229,7 @@ class Transaction:
             return await self._client.txn(compares, **rest, timeout=self._timeout())
         except TooLarge as error:
             if self._ranges:
-                error.add_note("What a transaction has read is compared: each key, and a range once for each shard.")
+                error.add_note("The commit compares everything that was read: each key, and each range once per shard.")
             raise
 
     def _unchanged(self) -> list[Compare]:
@@ -168,31 +237,33 @@ class Transaction:
         return [*of_keys, *self._ranges]
 
     async def __aenter__(self) -> Self:
+        self._enter()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self._is_active = False
         if kind is None and not await self.commit():
-            raise Aborted("what it had read was changed before it ended")
+            raise Aborted("a key that the transaction read was changed before the commit")
         self._outcome = self._outcome or False
 
 
 class Writes:
-    """What a transaction is going to do: no key twice."""
+    """The buffered writes of a transaction, with at most one write per key."""
 
     def __init__(self) -> None:
         self._puts: dict[bytes, Put | None] = {}
         """None where the key is to be deleted."""
         self._gone: list[tuple[bytes, bytes]] = []
-        """Ranges to be deleted, but for later puts."""
+        """Ranges to delete, except for keys that were put afterwards."""
 
     def put(self, put: Put) -> None:
-        """Instead of whatever was to be done with the key."""
+        """Buffer a put, which replaces any earlier write of the key."""
         self._puts[as_bytes(put.key)] = put
 
     def delete(self, key: bytes, range_end: bytes) -> None:
-        """One key, or a range."""
+        """Buffer the deletion of one key or of a range."""
         if not range_end:
             self._puts[key] = None
             return
@@ -201,22 +272,22 @@ class Writes:
             del self._puts[each]
 
     def has(self, key: bytes) -> bool:
-        """Whether it says what becomes of a key."""
+        """Return whether a buffered write affects the key."""
         return key in self._puts or any(_within(key, *each) for each in self._gone)
 
     def get(self, key: bytes) -> KeyValue | None:
-        """What a key becomes."""
+        """Return the key as the buffered writes leave it."""
         put = self._puts.get(key)
         return None if put is None else KeyValue(key, as_bytes(put.value), _PUT_NOW, _PUT_NOW, _PUT_NOW)
 
     def over(self, found: dict[bytes, KeyValue], start: bytes, range_end: bytes) -> list[KeyValue]:
-        """The keys of a range, after it."""
+        """Return the keys of a range after applying the buffered writes to `found`."""
         kept: dict[bytes, KeyValue | None] = {key: kv for key, kv in found.items() if not self.has(key)}
         kept.update((key, self.get(key)) for key in self._puts if _within(key, start, range_end))
         return [kv for key in sorted(kept) if (kv := kept[key]) is not None]
 
     def operations(self) -> Iterator[Operation[Any]]:
-        """For a `txn`, which puts no key that it deletes."""
+        """Yield the writes as operations. Deleted ranges are cut around the puts, as `txn` requires."""
         for key, put in self._puts.items():
             if put is not None:
                 yield put
@@ -251,16 +322,15 @@ class _DeleteRange(Operation[None]):
 
 
 class Queue:
-    """Of one client's transactions that have met others: one at a time is tried again. So they do not keep one another
-    from committing, however many want the same keys."""
+    """Serializes the retries of one client, so that conflicting transaction functions cannot starve each other."""
 
     def __init__(self, pause: Callable[..., Awaitable[None]]) -> None:
-        """`pause` returns at a time, or once a task has ended."""
+        """`pause` waits until a deadline or until a task has ended."""
         self._pause = pause
         self._turn = asyncio.Lock()
 
     async def enter(self, deadline: float) -> bool:
-        """Whether it was one's turn by then, and `leave` has to follow."""
+        """Wait for the head of the queue until `deadline`. If this returns True, call `leave` afterwards."""
         entering = asyncio.ensure_future(self._turn.acquire())
         try:
             await self._pause(deadline, entering)
@@ -271,12 +341,12 @@ class Queue:
         return not entering.cancel()
 
     def leave(self) -> None:
-        """The next one may try."""
+        """Let the next transaction retry."""
         self._turn.release()
 
 
 class Tries:
-    """Of one function, until it commits."""
+    """The attempts to commit one transaction function."""
 
     def __init__(self, repeating: Repeating, fence: Fence | Iterable[Fence] | None, timeout: float) -> None:
         self._of = repeating
@@ -285,22 +355,32 @@ class Tries:
         self._deadline = repeating.clock.now() + timeout
         self._conflicts = 0
         self._has_turn = False
+        self._current: Transaction | None = None
 
     def transaction(self) -> Transaction:
-        """For the next one."""
-        return Transaction(self._of.client, self._fence, self._left)
+        """Return the transaction for the next attempt, which is active in the calling thread or task."""
+        self.seal()
+        self._current = Transaction(self._of.client, self._fence, self._left)
+        self._current._enter()
+        return self._current
+
+    def seal(self) -> None:
+        """End the transaction of the current attempt."""
+        if self._current is not None:
+            self._current._seal()
+            self._current = None
 
     def _left(self) -> float:
-        """Seconds. Raises Aborted where there are none: a commit that left now would end in doubt."""
+        """Return the remaining seconds. Raises Aborted if there are none, because a late commit would be in doubt."""
         left = self._deadline - self._of.clock.now()
         if left > 0:
             return left
         if not self._conflicts:
-            raise Aborted(f"it took longer than its timeout, {self._timeout:g} s")
-        raise Aborted(f"others changed what it had read, {self._conflicts} times in {self._timeout:g} s")
+            raise Aborted(f"the transaction function exceeded its timeout of {self._timeout:g} s")
+        raise Aborted(f"the transaction conflicted with other writes {self._conflicts} times in {self._timeout:g} s")
 
     async def pause(self) -> None:
-        """Before another one. Raises Aborted where there is no time for that."""
+        """Wait before the next attempt. Raises Aborted if the timeout has expired."""
         self._conflicts += 1
         if self._has_turn:
             pause = self._of.rng.uniform(0, min(PAUSE_MAX_S, PAUSE_S * self._conflicts))  # each client has but one
@@ -311,7 +391,7 @@ class Tries:
         self._left()
 
     async def end(self) -> None:
-        """It has committed, or will not."""
+        """Leave the retry queue after the last attempt."""
         if self._has_turn:
             self._has_turn = False
             self._of.queue.leave()
@@ -320,12 +400,12 @@ class Tries:
 def _running(function: Callable[[Transaction], Awaitable[Result]], transaction: Transaction) -> Awaitable[Result]:
     running = function(transaction)
     if not inspect.isawaitable(running):
-        raise TypeError("the function of a transaction has to be `async def` here; for others there is ostraka.Client")
+        raise TypeError("ostraka.aio.Client needs an `async def` transaction function; use ostraka.Client for others")
     return running
 
 
 class Repeating:
-    """Runs functions in transactions until these commit."""
+    """Retries transaction functions until they commit."""
 
     def __init__(self, client: Client, clock: Clock, rng: random.Random) -> None:
         self.client = client
@@ -334,7 +414,7 @@ class Repeating:
         self.queue = Queue(client._caller.pause)
 
     def begin(self, fence: Fence | Iterable[Fence] | None, timeout: float) -> Tries:
-        """For a function that somebody else runs."""
+        """Start the attempts for a function that the caller runs."""
         return Tries(self, fence, timeout)
 
     async def run(
@@ -343,8 +423,8 @@ class Repeating:
         fence: Fence | Iterable[Fence] | None,
         timeout: float,
     ) -> Result:
-        """What it returned when its transaction was committed. Raises Aborted, or what the function raised where all
-        that it had read was so."""
+        """Run `function` until its transaction commits, and return its result. See `Client.transact`."""
+        check_not_generator(function)
         tries = self.begin(fence, timeout)
         try:
             while True:
@@ -359,4 +439,5 @@ class Repeating:
                         return result
                 await tries.pause()
         finally:
+            tries.seal()
             await tries.end()

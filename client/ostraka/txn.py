@@ -1,13 +1,16 @@
-"""What a transaction is made of: compares, and operations.
+"""Compares and operations for conditional transactions.
 
     from ostraka.txn import Get, Put, value
 
-    done = client.txn([value("door") == "shut"], then=[Put("door", "open")], otherwise=[Get("door")])
-    if not done.succeeded:
-        print("it is", done.results[0])
+    result = client.txn([value("door") == "shut"], then=[Put("door", "open")], otherwise=[Get("door")])
+    if not result.succeeded:
+        print("the door is", result.results[0])
 
-If all compares hold, `then` is executed, else `otherwise`: atomically and under one revision. Compares see the state
-before the transaction, operations also the writes before them in their list.
+If all compares are true, `then` is executed, and otherwise `otherwise`. The operations are applied atomically. Compares
+see the state before the transaction, and each operation also sees the writes that precede it in its list.
+
+The compare functions take one key, a range [key, end), or a `prefix`. A compare of a range must be true for every key
+in it. An empty range is treated like one missing key.
 """
 
 from __future__ import annotations
@@ -32,6 +35,7 @@ from ostraka._codec import (
     put_order_and_filters,
     put_result,
 )
+from ostraka.errors import TooLarge
 from ostraka.position import Position
 from ostraka.v1 import kv_pb2
 from ostraka.values import DeleteResult, KeyValue, PutResult, RangeResult, TxnResult
@@ -61,6 +65,11 @@ Bytes = bytes | str
 T = TypeVar("T")
 Done = TypeVar("Done", covariant=True)
 
+_ENCODABLE_DEPTH: Final = 32
+_ENCODABLE_OPERATIONS: Final = 200_000
+"""The cluster enforces the real limits, which are far lower. These only prevent an encoding that would exhaust the
+stack or the memory."""
+
 # -- compares
 
 _EQUAL: Final = kv_pb2.Compare.EQUAL
@@ -71,19 +80,19 @@ _LESS: Final = kv_pb2.Compare.LESS
 
 @dataclass(frozen=True, slots=True)
 class Compare:
-    """Made by comparing `value`, `version`, `create_revision`, `mod_revision` or `lease`; decided by the cluster."""
+    """A condition that the cluster evaluates. Create one by comparing `value`, `version` or a similar field."""
 
     wire: kv_pb2.Compare
 
     def __bool__(self) -> NoReturn:
         raise TypeError(
-            "a compare is decided by the cluster, not here: give it to txn(). All of a transaction's compares have to "
-            "hold; `and`, `or`, `not` and chains like 0 < version(key) < 3 are not for them"
+            "a compare has no truth value, because the cluster evaluates it: pass a list of compares to txn() instead "
+            "of using `if`, `and`, `or`, `not` or a chain such as 0 < version(key) < 3"
         )
 
 
 class _Field(ABC, Generic[T]):
-    """Something of a key, or of each key of a range, compared with a T."""
+    """A field of a key, or of every key in a range, that can be compared with a T."""
 
     def __init__(self, target: str, keys: tuple[bytes, bytes]) -> None:
         self._target = target
@@ -97,9 +106,9 @@ class _Field(ABC, Generic[T]):
 
     @abstractmethod
     def _operand(self, other: object) -> object:
-        """The other side as the field takes it. Raises TypeError or ValueError if it is no T."""
+        """Convert the other operand. Raises TypeError or ValueError if it is not a valid T."""
 
-    # Not a bool: the comparison itself is what is wanted.
+    # These return the comparison itself instead of a bool.
     def __eq__(self, other: object) -> Compare:  # type: ignore[override]
         return self._compared(_EQUAL, other)
 
@@ -116,62 +125,66 @@ class _Field(ABC, Generic[T]):
 
 
 class ValueField(_Field[Bytes]):
-    """Compared with bytes, or str (UTF-8), in the order of bytes."""
+    """A value, which can be compared with bytes or str (UTF-8) in lexicographic byte order."""
 
     def _operand(self, other: object) -> bytes:
         return as_bytes(other)  # type: ignore[arg-type]
 
 
 class NumberField(_Field[int]):
-    """Compared with whole numbers from 0."""
+    """A version, revision or lease id, which can be compared with a non-negative integer."""
 
     def _operand(self, other: object) -> int:
         if type(other) is not int:
-            raise TypeError(f"{self._target} is compared with an int, not {type(other).__name__}")
+            raise TypeError(f"{self._target} must be compared with an int, not {type(other).__name__}")
         if not 0 <= other < 1 << 64:
-            raise ValueError(f"{self._target} is compared with {other}; it counts from 0")
+            raise ValueError(f"{self._target} must be compared with a number from 0 to 2**64 - 1; got {other}")
         return other
 
 
 def value(key: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None) -> ValueField:
-    """The value of a key, or of each key of [key, end) or with a prefix: `value("a") == "1"`. Never holds for a missing
-    key."""
+    """Return the value of a key for a compare, as in `value("a") == "1"`. The compare is false for a missing key."""
     return ValueField("value", key_or_range(key, end, prefix))
 
 
 def version(key: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None) -> NumberField:
-    """Puts since the key was created; 0 if the key does not exist, or the range is empty."""
+    """Return the number of puts since the key was created, for a compare. It is 0 for a missing key."""
     return NumberField("version", key_or_range(key, end, prefix))
 
 
 def create_revision(key: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None) -> NumberField:
-    """The revision of the put that created the key; 0 as with `version`."""
+    """Return the revision at which the key was created, for a compare. It is 0 for a missing key."""
     return NumberField("create_revision", key_or_range(key, end, prefix))
 
 
 def mod_revision(key: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None) -> NumberField:
-    """The revision of the last put: `mod_revision(kv.key) == kv.mod_revision` holds while nobody has touched it since
-    `kv` was read. 0 as with `version`."""
+    """Return the revision of the key's last put, for a compare. It is 0 for a missing key.
+
+    `mod_revision(kv.key) == kv.mod_revision` is true if the key has not changed since `kv` was read.
+    """
     return NumberField("mod_revision", key_or_range(key, end, prefix))
 
 
 def lease(key: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None) -> NumberField:
-    """The lease that the key is attached to; 0 without a lease, and as with `version`."""
+    """Return the id of the key's lease, for a compare. It is 0 for a missing key or a key without a lease."""
     return NumberField("lease", key_or_range(key, end, prefix))
 
 
 def absent(key: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None) -> Compare:
-    """The key does not exist; of a range or prefix: no key does."""
+    """Return a compare that is true if the key does not exist, or if the range is empty."""
     return version(key, end, prefix=prefix) == 0
 
 
 def exists(key: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None) -> Compare:
-    """The key exists; of a range or prefix: at least one does."""
+    """Return a compare that is true if the key exists, or if the range contains at least one key."""
     return version(key, end, prefix=prefix) > 0
 
 
 def held(lock: Fence) -> Compare:
-    """The lock is held as it is now by the caller, or with this token: `held(lock)`, `held(("orders/17", token))`."""
+    """Return a compare that is true while a lock is held with the same fencing token.
+
+    Pass a lock that you hold, as in `held(lock)`, or its name and token, as in `held(("orders/17", token))`.
+    """
     name, token = lock if isinstance(lock, tuple) else lock.fence
     return Compare(kv_pb2.Compare(operator=_EQUAL, key=as_bytes(name), held=token))
 
@@ -180,29 +193,29 @@ def held(lock: Fence) -> Compare:
 
 
 class Operation(ABC, Generic[Done]):
-    """Part of a transaction. `Done` is the type of its result."""
+    """The base class of the operations in a transaction. `Done` is the type of the result."""
 
     writes: bool = False
 
     @abstractmethod
     def put_into(self, operation: kv_pb2.Operation) -> None:
-        """Write it into a request."""
+        """Encode the operation into a request."""
 
     @abstractmethod
     def result(self, response: kv_pb2.OperationResponse) -> Done:
-        """The result in a response."""
+        """Decode the operation's result from a response."""
 
 
 @dataclass(frozen=True, eq=False)
 class Put(Operation[PutResult]):
-    """Set a key. `prev`: also return the previous value."""
+    """Sets a key. The result is a `PutResult`, which includes the previous value if `prev` is true."""
 
     key: Bytes
     value: Bytes
     _: KW_ONLY
     prev: bool = False
     lease: Leased | int | None = None
-    """The key goes when it ends."""
+    """The key is deleted when this lease ends."""
 
     writes = True
 
@@ -218,7 +231,10 @@ class Put(Operation[PutResult]):
 
 @dataclass(frozen=True, eq=False)
 class Get(Operation[KeyValue | None]):
-    """Read a key as the transaction has left it so far, or at a `revision`. None if it does not exist."""
+    """Reads a key. The result is a `KeyValue`, or None if the key does not exist.
+
+    The read sees the transaction's earlier writes, unless it has a `revision`.
+    """
 
     key: Bytes
     _: KW_ONLY
@@ -234,9 +250,12 @@ class Get(Operation[KeyValue | None]):
 
 @dataclass(frozen=True, eq=False)
 class Range(Operation[RangeResult]):
-    """Read the keys of [start, end) or of a prefix, as the transaction has left them so far, or at a `revision`. The
-    options are those of `Client.range`, but that a revision is one shard's. The transaction raises TooLarge if the
-    result does not fit into one answer."""
+    """Reads the keys in [start, end) or with a prefix. The result is a `RangeResult`.
+
+    The read sees the transaction's earlier writes, unless it has a `revision`. The options are those of `Client.range`,
+    except that a range with a revision must lie in one shard. The transaction raises TooLarge if the result does not
+    fit into one response.
+    """
 
     start: Bytes | None = None
     end: Bytes | None = None
@@ -252,7 +271,7 @@ class Range(Operation[RangeResult]):
 
     def put_into(self, operation: kv_pb2.Operation) -> None:
         if self.limit is not None and self.limit < 1:
-            raise ValueError(f"limit is {self.limit}; in a transaction it must be 1 or more")
+            raise ValueError(f"limit must be at least 1 in a transaction; got {self.limit}")
         request = operation.range
         request.key, request.range_end = key_range(self.start, self.end, self.prefix)
         request.limit, request.keys_only = self.limit or 0, self.keys_only
@@ -266,7 +285,7 @@ class Range(Operation[RangeResult]):
 
 @dataclass(frozen=True, eq=False)
 class Count(Operation[int]):
-    """The number of keys in [start, end) or of a prefix, as the transaction has left them so far."""
+    """Counts the keys in [start, end) or with a prefix, including the transaction's earlier writes."""
 
     start: Bytes | None = None
     end: Bytes | None = None
@@ -285,21 +304,24 @@ class Count(Operation[int]):
 
 
 def _put_revision(revision: int | Position | None, request: kv_pb2.RangeRequest) -> None:
-    """A transaction takes no position, but the revision that it has for the range. Raises ValueError."""
+    """Set the request's revision. A position is converted to its revision for the range, or raises ValueError."""
     if isinstance(revision, Position):
         end = b"" if request.range_end == END_OF_KEYS else request.range_end
         revision = revision.revision_of_range(request.key, end)
         if revision is None:
             raise ValueError(
-                "the position has several shards in this range: read it outside the transaction, since the past stays "
-                "as it is"
+                "the range spans several shards at this position: read it with client.range() outside the "
+                "transaction, which is safe because history does not change"
             )
     ReadOptions(revision).put_into(request)
 
 
 @dataclass(frozen=True, eq=False)
 class Delete(Operation[DeleteResult]):
-    """Delete one key, the keys of [key, end), or all keys with `prefix`. `prev`: also return what was deleted."""
+    """Deletes one key, the keys in [key, end), or all keys with `prefix`.
+
+    The result is a `DeleteResult`, which includes the deleted keys if `prev` is true.
+    """
 
     key: Bytes | None = None
     end: Bytes | None = None
@@ -319,7 +341,10 @@ class Delete(Operation[DeleteResult]):
 
 
 class Txn(Operation[TxnResult]):
-    """A transaction within another. All compares, also the nested ones, are decided before anything is executed."""
+    """A nested transaction, with the arguments of `Client.txn`. The result is a `TxnResult`.
+
+    All compares, including nested ones, are evaluated before any operation is executed.
+    """
 
     def __init__(
         self,
@@ -332,17 +357,20 @@ class Txn(Operation[TxnResult]):
         self.then, self.otherwise = tuple(then), tuple(otherwise)
         for compare in self.compares:
             if not isinstance(compare, Compare):
-                raise TypeError(f"a compare is made with value(), version() and the like, it is no {_kind(compare)}")
+                raise TypeError(f"expected a compare such as value(key) == ..., not {_kind(compare)}")
         for operation in (*self.then, *self.otherwise):
             if not isinstance(operation, Operation):
-                raise TypeError(f"an operation is a Put, Get, Range, Count, Delete or Txn, not {_kind(operation)}")
+                raise TypeError(f"expected a Put, Get, Range, Count, Delete or Txn, not {_kind(operation)}")
         self.writes = any(operation.writes for operation in (*self.then, *self.otherwise))
+        nested = [operation for operation in (*self.then, *self.otherwise) if isinstance(operation, Txn)]
+        self._depth: int = 1 + max((each._depth for each in nested), default=0)
+        self._size: int = len(self.then) + len(self.otherwise) + sum(each._size for each in nested)
 
     def __repr__(self) -> str:
         return f"Txn({list(self.compares)!r}, then={list(self.then)!r}, otherwise={list(self.otherwise)!r})"
 
     def leased(self) -> Iterator[tuple[bytes, Any]]:
-        """The keys that it puts with leases, and these."""
+        """Yield each key that is put with a lease, together with that lease."""
         for operation in (*self.then, *self.otherwise):
             if isinstance(operation, Txn):
                 yield from operation.leased()
@@ -354,7 +382,11 @@ class Txn(Operation[TxnResult]):
         self.fill(operation.txn)
 
     def fill(self, request: kv_pb2.TxnRequest) -> None:
-        """Write it into a request."""
+        """Encode the transaction into a request. Raises TooLarge if it is far beyond what a cluster accepts."""
+        if self._depth > _ENCODABLE_DEPTH:
+            raise TooLarge(f"the transaction is nested {self._depth:,} levels deep; a cluster accepts at most 8")
+        if self._size > _ENCODABLE_OPERATIONS:
+            raise TooLarge(f"the transaction has {self._size:,} operations, including those of nested transactions")
         request.compares.extend(compare.wire for compare in self.compares)
         for listed, to in ((self.then, request.then), (self.otherwise, request.otherwise)):
             for operation in listed:
@@ -364,7 +396,7 @@ class Txn(Operation[TxnResult]):
         return self.read(response.txn)
 
     def read(self, response: kv_pb2.TxnResponse) -> TxnResult:
-        """The result in a response."""
+        """Decode the transaction's result from a response."""
         done = self.then if response.succeeded else self.otherwise
         results = tuple(operation.result(each) for operation, each in zip(done, response.responses, strict=True))
         return TxnResult(response.header.revision, response.succeeded, results, done)

@@ -1,4 +1,4 @@
-"""What calls return. Keys and values are bytes, also where they were written as str."""
+"""The results of calls. Keys and values are always bytes, even if they were written as str."""
 
 from __future__ import annotations
 
@@ -12,55 +12,55 @@ Done = TypeVar("Done")
 
 
 class KeyValue(NamedTuple):
-    """A key with its value, as of the revision that was read. A tuple, because programs read very many of them."""
+    """A key and its value at the revision that was read. It is a tuple, which is cheap to create in large numbers."""
 
     key: bytes
     value: bytes
-    """Empty where only keys were asked for."""
+    """Empty if the read used `keys_only`."""
     create_revision: int
     """The shard's revision at the put that created the key."""
     mod_revision: int
     """The shard's revision at the last put."""
     version: int
-    """Puts since the key was created: 1 for a new key."""
+    """The number of puts since the key was created. It is 1 for a new key."""
 
 
 @dataclass(frozen=True, slots=True)
 class Read:
-    """A key, and which state of it was read."""
+    """The result of `Client.read`: a key, and the revision at which it was read."""
 
     kv: KeyValue | None
     """None if the key does not exist."""
     revision: int
-    """The shard's revision on the node that answered."""
+    """The shard's revision on the node that served the read."""
     read_revision: int
-    """The revision that was read: the same, unless you asked for an older one."""
+    """The revision that was read. It equals `revision` unless you requested an older one."""
     staleness: float | None
-    """The answer is at most so many seconds old; None without `max_staleness`."""
+    """An upper bound on the age of the result in seconds, or None if the read had no `max_staleness`."""
     lease: int = 0
-    """The lease that the key is attached to; 0 without one, and where the past was read."""
+    """The id of the key's lease. It is 0 if the key has no lease, and for a read of an older revision."""
 
 
 @dataclass(frozen=True, slots=True)
 class PutResult:
-    """A put that took effect."""
+    """The result of a put that was applied."""
 
     revision: int
-    """The shard's revision that this put made. 0 where its transaction or fence also names an earlier shard."""
+    """The revision that the put created. It is 0 if the put's transaction or fence has a lower key in another shard."""
     prev: KeyValue | None = None
-    """The previous value: only if asked for, and if the key existed."""
+    """The previous value, if `prev=True` was passed and the key existed."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeleteResult:
-    """A delete that took effect, even if there was no key to delete."""
+    """The result of a delete that was applied, even if no key matched."""
 
     revision: int
-    """The shard's revision afterwards; made by this delete if it deleted anything. May be 0, as with a put."""
+    """The shard's revision after the delete. It is 0 in the same case as `PutResult.revision`."""
     deleted: int
-    """How many keys there were."""
+    """The number of keys that were deleted."""
     prev: tuple[KeyValue, ...] = ()
-    """The deleted keys, in order: only if asked for."""
+    """The deleted keys in key order, if `prev=True` was passed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,30 +69,34 @@ class RangeResult:
 
     kvs: tuple[KeyValue, ...]
     more: bool
-    """There are keys beyond the limit."""
+    """True if the limit left out some keys."""
     count: int
-    """Keys in the range, regardless of limit and filters."""
+    """The number of keys in the range, regardless of limit and filters."""
 
 
 @dataclass(frozen=True, slots=True)
 class TxnResult:
-    """A transaction that was executed."""
+    """The result of a conditional transaction. It is true if all compares were true."""
 
     revision: int
-    """The shard's revision afterwards; made by its writes if there were any."""
+    """The revision, after the transaction, of the shard that holds its lowest key."""
     succeeded: bool
-    """Whether all compares held, so that `then` was executed; else `otherwise` was."""
+    """True if all compares were true and `then` was executed. False if `otherwise` was executed."""
     results: tuple[Result, ...]
-    """One for each operation of the executed list, in order."""
+    """One result for each operation of the executed list, in order."""
     _done: tuple[Operation[Any], ...] = field(repr=False, compare=False, default=())
 
+    def __bool__(self) -> bool:
+        """Return `succeeded`, so that `if client.txn(...)` tests the compares."""
+        return self.succeeded
+
     def __getitem__(self, operation: Operation[Done]) -> Done:
-        """The result of this operation object. Raises KeyError if it is not in the list that was executed."""
+        """Return the result of an operation. Raises KeyError if it is not in the list that was executed."""
         for each, result in zip(self._done, self.results, strict=True):
             if each is operation:
                 return cast("Done", result)
-        raise KeyError(f"{operation!r} was not done: it is not in the list that the compares chose")
+        raise KeyError(f"{operation!r} was not executed: check `succeeded` to see which list was")
 
 
 Result = KeyValue | RangeResult | PutResult | DeleteResult | TxnResult | int | None
-"""Of a Get, Range, Put, Delete, Txn, Count; None of a Get that found nothing."""
+"""The result of a Get, Range, Put, Delete, Txn or Count. None is the result of a Get that found no key."""

@@ -169,7 +169,7 @@ async def test_locks_and_conditions_are_checked_with_the_commit(clock):
         unmet = client.transaction()
         unmet.require(exists("b"))
         unmet.put("z", "3")
-        with pytest.raises(Aborted, match="requires"):
+        with pytest.raises(Aborted, match="passed to require"):
             await unmet.commit()
         assert (await client.get("z")).value == b"1"
 
@@ -298,7 +298,7 @@ async def test_nothing_is_committed_once_the_time_is_over(clock):
             await clock.sleep(1.0)
             tx.put("a", "")
 
-        with pytest.raises(Aborted, match=r"longer than its timeout, 0.5 s"):
+        with pytest.raises(Aborted, match=r"exceeded its timeout of 0.5 s"):
             await client.transact(slow, timeout=0.5)
         assert await client.get("a") is None
 

@@ -139,7 +139,7 @@ def test_a_result_is_found_by_its_operation(client: Client) -> None:
     assert done[door].revision == 5
     found = done[nested][inner]
     assert found is not None and found.value == b"2"
-    with pytest.raises(KeyError, match="was not done"):
+    with pytest.raises(KeyError, match="was not executed"):
         done[other]
     with pytest.raises(KeyError):
         done[Get("a")]
@@ -188,14 +188,14 @@ def test_what_the_cluster_refuses(
 @pytest.mark.parametrize(
     ("make", "error", "says"),
     [
-        (lambda: bool(value("a") == "1"), TypeError, "decided by the cluster"),
-        (lambda: 0 < version("a") < 3, TypeError, "chains like"),
+        (lambda: bool(value("a") == "1"), TypeError, "the cluster evaluates it"),
+        (lambda: 0 < version("a") < 3, TypeError, "a chain such as"),
         (lambda: value("a") == "1" and value("b") == "2", TypeError, "`and`"),
         (lambda: not absent("a"), TypeError, "`not`"),
         (lambda: value("a") == 1, TypeError, "bytes or str, not int"),
         (lambda: version("a") == "1", TypeError, "an int, not str"),
         (lambda: version("a") == True, TypeError, "an int, not bool"),  # noqa: E712
-        (lambda: version("a") > -1, ValueError, "counts from 0"),
+        (lambda: version("a") > -1, ValueError, "a number from 0"),
         (lambda: value(), ValueError, "name a key"),
         (lambda: value("a", prefix="b"), ValueError, "not both"),
         (lambda: Txn([True]), TypeError, "value\\(\\), version\\(\\) and the like, it is no bool"),  # type: ignore[list-item]
@@ -211,6 +211,6 @@ def test_what_makes_no_sense_is_told_at_once(make: Callable[[], object], error: 
 
 @pytest.mark.parametrize("operation", [Delete(), Range(limit=0), Get("a", revision=0), Range("a", prefix="b")])
 def test_operations_that_make_no_sense_are_not_sent(client: Client, operation: Operation[Any], shard: Shard) -> None:
-    with pytest.raises(ValueError, match=r"name a key|limit is 0|revisions count from 1|not both"):
+    with pytest.raises(ValueError, match=r"name a key|limit must be at least 1|revisions count from 1|not both"):
         client.txn(then=[Put("c", ""), operation])
     assert shard.machine.get(b"c") is None
