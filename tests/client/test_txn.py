@@ -198,7 +198,7 @@ def test_what_the_cluster_refuses(
         (lambda: version("a") > -1, ValueError, "a number from 0"),
         (lambda: value(), ValueError, "name a key"),
         (lambda: value("a", prefix="b"), ValueError, "not both"),
-        (lambda: Txn([True]), TypeError, "value\\(\\), version\\(\\) and the like, it is no bool"),  # type: ignore[list-item]
+        (lambda: Txn([True]), TypeError, "expected a compare .* not bool"),  # type: ignore[list-item]
         (lambda: Txn(then=["put a 1"]), TypeError, "a Put, Get, .* not str"),  # type: ignore[list-item]
         (lambda: Txn(then=[absent("a")]), TypeError, "not Compare"),  # type: ignore[list-item]
         (lambda: {value("a"): 1}, TypeError, "unhashable"),
