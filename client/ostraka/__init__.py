@@ -1,7 +1,16 @@
-"""Ostraka's Python SDK: `ostraka.Client`, its asyncio twin `ostraka.aio.Client`, errors and values.
+"""The Python SDK for Ostraka, a strongly consistent, sharded key-value store.
 
-Nothing is imported before it is asked for (PEP 562): the server imports `ostraka.v1.kv_pb2`, which runs this
-file, in modules that must stay free of grpc.
+`ostraka.Client` is the blocking client, and `ostraka.aio.Client` offers the same operations for asyncio. This package
+also exports the error classes and the result types.
+
+    import ostraka
+
+    with ostraka.Client("127.0.0.1:7401") as client:
+        client.put("greeting", "hello")
+        print(client.get("greeting"))
+
+Exported names are imported on first use (PEP 562). Importing `ostraka.v1.kv_pb2` runs this file, and the server does so
+from modules that must not import grpc.
 """
 
 from __future__ import annotations
@@ -129,4 +138,4 @@ def _version() -> str:
     try:
         return version("ostraka")
     except PackageNotFoundError:
-        return "0+not.installed"  # run from a source tree: no version was ever given to it
+        return "0+not.installed"  # A source tree that is not installed has no version metadata.

@@ -1,4 +1,4 @@
-"""Tasks that run beside what started them."""
+"""Ownership of asyncio tasks that run in the background."""
 
 from __future__ import annotations
 
@@ -10,24 +10,32 @@ Result = TypeVar("Result")
 
 
 class Background:
-    """Keeps them until they end: asyncio itself would let them be collected."""
+    """Starts background tasks and keeps them alive until they finish.
+
+    asyncio holds only weak references to tasks, so a task that nothing else references can be garbage collected while
+    it is still running.
+    """
 
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def start(self, coroutine: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
-        """Run it."""
+        """Run `coroutine` as a task on the running event loop, and return the task.
+
+        Raises:
+            RuntimeError: No event loop is running in this thread.
+        """
         task = asyncio.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
     async def ended(self) -> None:
-        """Wait for those that run now, however they end."""
+        """Wait for the tasks that are running now. Their results and exceptions are discarded."""
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def cancel(self) -> None:
-        """Cancel them all, and wait for that."""
+        """Cancel all running tasks and wait until they have finished."""
         for task in self._tasks:
             task.cancel()
         await self.ended()

@@ -1,15 +1,19 @@
-"""Which node answers a read: what a policy sees of the nodes, and how to write one.
+"""Client-side load balancing: inspect how reads are distributed, or write your own policy.
+
+Writes always go to the leader, but any replica can serve a read. The client's balancer chooses the replica:
 
     client = ostraka.Client("db1:7401", balancer="weighted")
     for node in client.balancer.snapshot():
         print(node.address, node.picks, node.latency)
 
-Reads go to any replica, writes to the leader. `balancer=` takes the name of a policy, a weight for each endpoint, or an
-object with a method `pick`:
+`balancer=` accepts the name of a built-in policy, a mapping from endpoints to weights, or an object that implements
+`Policy`:
 
     class Nearest:
         def pick(self, endpoints, now):
             return min(endpoints, key=lambda each: each.latency(now) or 0.0)
+
+    client = ostraka.Client("db1:7401", balancer=Nearest())
 """
 
 from __future__ import annotations
@@ -23,17 +27,25 @@ from ostraka.v1.load_pb2 import LoadReport
 __all__ = ["Balancing", "Endpoint", "EndpointState", "Policy"]
 
 AVERAGED_S: Final = 1.0
-"""Latencies count less the older they are: after so many seconds by a factor of e."""
+"""The time constant of the latency average. A sample's weight decays by a factor of e in this many seconds."""
 EXPIRY_S: Final = 10.0
-"""What was seen of an endpoint counts for so long; then nothing is known of it."""
+"""The number of seconds after which an endpoint's latency, silence and utilization expire unless they are updated."""
 FULL_MAX: Final = 10.0
-"""A node that says more has lost count."""
+"""The upper bound on reported utilization. Higher values are implausible and are clamped."""
 BLACKOUT_S: Final = 1.0
-"""Nor is anything known for so long after the first answer: a new connection is slow to begin with."""
+"""The number of seconds after the first response in which no latency is reported, because a new connection is slow."""
 
 
 class Endpoint:
-    """A node as a client knows it."""
+    """The client's statistics for one node, from which a `Policy` chooses.
+
+    The client creates and updates endpoints. A policy should only read the attributes and call `latency`, `silence` and
+    `utilization`, passing the `now` that `Policy.pick` received.
+
+    Args:
+        address: The node's client address, as "host:port".
+        weight: The relative weight that the user configured for the node.
+    """
 
     __slots__ = (
         "_asked_at",
@@ -55,50 +67,59 @@ class Endpoint:
     def __init__(self, address: str, weight: float = 1.0) -> None:
         self.address = address
         self.node = ""
-        """Its name, once it is known."""
+        """The node's name, or "" until the client has learned it."""
         self.zone = ""
-        """Where it says it is."""
+        """The zone that the node reports, or "" if none is known."""
         self.weight = weight
-        """The user's."""
+        """The relative weight that the user configured."""
         self.in_flight = 0
-        """Reads that it was asked and has not answered."""
+        """The number of reads that are waiting for a response from the node."""
         self.picks = 0
-        """Reads that it was asked so far."""
+        """The total number of reads sent to the node."""
         self._seconds = self._count = 0.0
         self._known_at = math.inf
         self._seen_at = self._asked_at = self._loaded_at = -math.inf
-        self._unanswered_since = math.inf  # the first read that was asked since the last answer
+        self._unanswered_since = math.inf  # When the first read after the last response was sent.
         self._utilization = 0.0
 
     def __repr__(self) -> str:
         return f"<endpoint {self.address}{f' ({self.node})' if self.node else ''}>"
 
     def latency(self, now: float) -> float | None:
-        """Seconds until it answers a read, on average lately; None where that is not known."""
+        """Return the moving average of the node's read latency at time `now`, in seconds.
+
+        Returns None until 1 second after the node's first response, and if the last sample is more than 10 seconds old.
+        """
         if now > self._seen_at + EXPIRY_S or now < self._known_at:
             return None
         return self._seconds / self._count
 
     def silence(self, now: float) -> float:
-        """Seconds for which it was asked without an answer."""
+        """Return for how many seconds, at time `now`, the node has been sent reads without responding to any.
+
+        Returns 0 if the node has responded since the last read was sent, or if that read is more than 10 seconds old.
+        """
         until = now if self.in_flight else self._asked_at
         return 0.0 if now > self._asked_at + EXPIRY_S else max(0.0, until - self._unanswered_since)
 
     def utilization(self, now: float) -> float | None:
-        """How much of what it can do it does, as it reports: it is full at 1. None where it has not told lately."""
+        """Return the utilization that the node last reported, where 0 means idle and 1 means saturated.
+
+        Returns None if the node has sent no report in the 10 seconds before `now`.
+        """
         return None if now > self._loaded_at + EXPIRY_S else self._utilization
 
-    # What the client tells
+    # The client calls the following methods to update the statistics.
 
     def asked(self, now: float) -> None:
-        """A read leaves for it."""
+        """Record that a read was sent to the node at time `now`."""
         self.picks += 1
         self.in_flight += 1
         self._asked_at = now
         self._unanswered_since = min(self._unanswered_since, now)
 
     def answered(self, now: float, seconds: float) -> None:
-        """A read was answered, `seconds` after it was asked."""
+        """Record that the node responded at time `now` to a read that was sent `seconds` earlier."""
         self.in_flight -= 1
         self._unanswered_since = math.inf
         if self._known_at == math.inf:
@@ -106,7 +127,10 @@ class Endpoint:
         self._observe(now, seconds)
 
     def outrun(self, now: float, seconds: float) -> None:
-        """Another one answered a read for it, after so long: it would have taken longer."""
+        """Record that another node responded first to a hedged read, at time `now`.
+
+        `seconds` is how long the read had waited for this node, and is therefore a lower bound on its latency.
+        """
         self.in_flight -= 1
         if self._known_at != math.inf and self._count:
             self._observe(now, max(seconds, self._seconds / self._count))
@@ -118,59 +142,70 @@ class Endpoint:
         self._seen_at = now
 
     def failed(self) -> None:
-        """A read ended without an answer, or with an error."""
+        """Record that a read ended with an error or without a response."""
         self.in_flight -= 1
 
     def withdrawn(self) -> None:
-        """Nobody waits for a read any more, which says nothing of the node."""
+        """Record that the caller stopped waiting for a read. This does not count against the node."""
         self.in_flight -= 1
         if not self.in_flight:
             self._unanswered_since = math.inf
 
     def forget(self) -> None:
-        """It was away: what was seen before says nothing."""
+        """Discard the latency and silence measurements, which are obsolete after the node was unavailable."""
         self._known_at, self._seen_at, self._unanswered_since = math.inf, -math.inf, math.inf
 
     def reported(self, now: float, load: LoadReport) -> None:
-        """It has told how busy it is."""
-        self._utilization = min(FULL_MAX, max(0.0, load.application_utilization))  # 0 also where it is no number
+        """Record the load report `load`, which arrived from the node at time `now`."""
+        self._utilization = min(FULL_MAX, max(0.0, load.application_utilization))  # NaN becomes 0.
         self._loaded_at = now
 
 
 class Policy(Protocol):
-    """A way to share reads among endpoints."""
+    """The interface of a balancing policy. Pass an instance as the client's `balancer` argument."""
 
     def pick(self, endpoints: Sequence[Endpoint], now: float) -> Endpoint:
-        """One of `endpoints`: each once, at least one; which ones they are may change with every call. `now`: seconds,
-        from any origin."""
+        """Choose the endpoint that receives the next read.
+
+        Args:
+            endpoints: The candidates. There is at least one, and none occurs twice. They may differ on every call.
+            now: The current time, in seconds from an arbitrary origin.
+
+        Returns:
+            One of `endpoints`.
+        """
 
 
 class EndpointState(NamedTuple):
-    """What `Balancing.snapshot` tells of a node."""
+    """The balancer's view of one node, as returned by `Balancing.snapshot`."""
 
     address: str
+    """The node's client address, as "host:port"."""
     node: str
-    """Its name; empty before it is known."""
+    """The node's name, or "" until the client has learned it."""
     zone: str
+    """The zone that the node reports, or "" if none is known."""
     state: str
-    """"serving"; "ejected", while it gets no reads; "spare", where it is used only when no other can be reached."""
+    """One of three values: "serving"; "ejected" if the node temporarily receives no reads; or "spare" if the node is
+    used only when no other node is reachable."""
     why: str
-    """Of an ejected one."""
+    """The reason for the ejection, or "" if the node is not ejected."""
     picks: int
-    """Reads that it was asked so far."""
+    """The total number of reads sent to the node."""
     in_flight: int
+    """The number of reads that are waiting for a response from the node."""
     weight: float | None
-    """By which the policy picks it now; None where it goes by none."""
+    """The weight that the policy currently gives the node, or None if the policy does not expose weights."""
     latency: float | None
-    """Seconds until it answers, on average lately."""
+    """The moving average of the read latency in seconds, or None if it is unknown."""
     utilization: float | None
-    """As it reports: it is full at 1."""
+    """The utilization that the node reports, where 1 means saturated, or None if it is unknown."""
     ejections: int
-    """How often it was ejected so far."""
+    """The number of times that the node was ejected."""
 
 
 class Balancing:
-    """A client's balancer, to look at. Made by `Client.balancer`; any thread may use it."""
+    """A read-only, thread-safe view of a client's balancer. Obtain it from `Client.balancer`."""
 
     def __init__(self, look: Callable[[], list[EndpointState]]) -> None:
         self._look = look
@@ -179,5 +214,5 @@ class Balancing:
         return f"<balancing {', '.join(f'{each.address}: {each.picks}' for each in self.snapshot())}>"
 
     def snapshot(self) -> list[EndpointState]:
-        """Every endpoint that the client knows, as it is now."""
+        """Return the current state of every endpoint that the client knows. This sends no request."""
         return self._look()

@@ -1,8 +1,8 @@
-"""Time, injected: nothing in the SDK or the server reads a clock or sleeps in any other way.
+"""Injectable clocks. The SDK and the server read the time and sleep only through these interfaces.
 
-In production a second is a second of CLOCK_BOOTTIME, which also counts while the machine is suspended
-(`time.monotonic` and `loop.time` stop then, and a lease measured by them would be believed too long). In the
-simulator every process has a clock of its own that can drift, jump and stop.
+In production, time comes from CLOCK_BOOTTIME, which keeps counting while the machine is suspended. `time.monotonic` and
+`loop.time` stop during a suspend, so a client that used them could consider an expired lease valid. In the simulator,
+each process has its own clock, which can drift, jump and stop.
 """
 
 from __future__ import annotations
@@ -14,44 +14,45 @@ from collections.abc import Callable, Generator
 from typing import Final, Protocol
 
 TICK_S: Final = 0.001
-"""uvloop counts time in these. A timer of less than half of one fires at once: to wait with such would be to spin."""
+"""The resolution of uvloop's timers. A timer below half a tick fires immediately, so waiting with one would
+busy-loop."""
 
 
 class Timer(Protocol):
-    """A call that is yet to come."""
+    """A handle for a callback that was scheduled with `Clock.call_at`."""
 
     def cancel(self) -> None:
-        """Cancel the call. Harmless once it has happened."""
+        """Cancel the callback. This has no effect if the callback has already run."""
 
 
 class Clock(Protocol):
-    """One process's time, in seconds from an arbitrary origin; never goes back."""
+    """The monotonic clock of one process. It counts seconds from an arbitrary origin and never goes backwards."""
 
     def now(self) -> float:
-        """Seconds since the clock's origin."""
+        """Return the number of seconds since the clock's origin."""
 
     def call_at(self, when: float, callback: Callable[[], object]) -> Timer:
-        """Call `callback` on the running loop once `now() >= when`."""
+        """Schedule `callback` on the running event loop for when `now() >= when`. Return a timer that can cancel it."""
 
     async def sleep(self, seconds: float) -> None:
-        """Return after so many seconds; at once, but not before other tasks ran, for zero or less."""
+        """Wait for `seconds`. If `seconds` is zero or negative, only let other tasks run before returning."""
 
 
 class WallClock(Protocol):
-    """What people's clocks show. It may jump and go back: it tells when something was, never for how long."""
+    """The calendar time. It can jump in either direction, so use it for timestamps and never to measure durations."""
 
     def unix_ms(self) -> int:
-        """Milliseconds since 1970."""
+        """Return the number of milliseconds since the Unix epoch."""
 
 
 @types.coroutine
 def next_turn() -> Generator[None]:
-    """Let everything run that is ready; no time need pass."""
+    """Yield to the event loop for one iteration, so that all ready tasks run. No time needs to pass."""
     yield
 
 
 class BootClock:
-    """CLOCK_BOOTTIME where there is one (Linux), else the monotonic clock."""
+    """The production `Clock`. It uses CLOCK_BOOTTIME where available (Linux), and otherwise CLOCK_MONOTONIC."""
 
     def __init__(self) -> None:
         self._id: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -72,10 +73,11 @@ class BootClock:
 
 
 class _Alarm:
-    """Rings when the time has come. The loop's own timers may fire before: uvloop's by up to a millisecond.
+    """A timer that never fires early. The event loop's own timers can: those of uvloop by up to 1 ms.
 
-    It lets go of its callback once that is called or cancelled. Whoever keeps the alarm would else be in a cycle with
-    it, and stay in memory with all that it holds until the collector runs."""
+    The alarm drops its callback after calling it or being cancelled. Otherwise the owner of the alarm would form a
+    reference cycle with it, and would stay in memory until the garbage collector runs.
+    """
 
     __slots__ = ("_callback", "_clock", "_loop", "_timer", "_when")
 
@@ -104,12 +106,12 @@ def _nothing() -> None:
 
 
 def cpu_seconds() -> float:
-    """Processor time that this process has used so far."""
+    """Return the CPU time that this process has used, in seconds."""
     return time.process_time()
 
 
 class SystemWallClock:
-    """This machine's."""
+    """The production `WallClock`, which reads the operating system's time."""
 
     def unix_ms(self) -> int:
         return time.time_ns() // 1_000_000

@@ -1,4 +1,4 @@
-"""A position: at which revision each shard was read."""
+"""Positions, which identify a snapshot of keys in several shards."""
 
 from __future__ import annotations
 
@@ -13,35 +13,53 @@ from google.protobuf.message import DecodeError
 from ostraka.v1.common_pb2 import Position as Wire
 
 CHECK_BYTES = 4
-"""Texts are cut and changed on their way."""
+"""The length of the checksum in a position's text form. It detects text that was truncated or altered."""
 
 
 class Position:
-    """What was read of keys that are in several shards. Ask for it as `revision=` to read the same again.
+    """The revision at which each shard of a key range was read.
 
-    `str` makes text of it, and `Position.parse` a position of that text. What is in it is nobody's concern."""
+    Every shard counts its own revisions, so one number cannot identify a snapshot of several shards. Obtain a position
+    from `Client.position` or from a scan, and pass it as `revision=` to read the same snapshot again:
+
+        position = client.position()
+        client.get("account/1", revision=position)
+
+    Positions are hashable and can be compared for equality. To store or send one, convert it with `str` and restore it
+    with `Position.parse`. Treat the text as opaque.
+    """
 
     __slots__ = ("_wire",)
 
     def __init__(self, wire: Wire) -> None:
-        """Use what a scan tells, or `parse`."""
+        """Wrap the protocol message `wire`. Applications obtain positions from the client or from `parse`."""
         self._wire = wire
 
     @classmethod
     def at(cls, revision: int, start: bytes, end: bytes) -> Self:
-        """Of keys of [start, end) that were in one shard; an `end` of b"" means no end."""
+        """Return the position of a key range that was read from a single shard.
+
+        Args:
+            revision: The shard's revision.
+            start: The first key of the range.
+            end: The exclusive end of the range, or b"" if the range is unbounded.
+        """
         return cls(Wire(parts=[Wire.Part(start=start, revision=revision)], end=end))
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """The position that this text stands for. Raises ValueError."""
+        """Return the position whose text form, as produced by `str(position)`, is `text`.
+
+        Raises:
+            ValueError: `text` is not a position, or it was truncated or altered.
+        """
         try:
             data = base64.urlsafe_b64decode(text.removeprefix("@").encode("ascii"))
             wire = Wire.FromString(data[:-CHECK_BYTES])
         except (ValueError, DecodeError):
             data, wire = b"", Wire()
         if not text.startswith("@") or not wire.parts or data[-CHECK_BYTES:] != _check(data[:-CHECK_BYTES]):
-            raise ValueError(f"{text!r} is no position, as an earlier read has told it")
+            raise ValueError(f"{text!r} is not a valid position: use the exact text of one that a read returned")
         return cls(wire)
 
     def __str__(self) -> str:
@@ -59,27 +77,40 @@ class Position:
 
     @property
     def wire(self) -> Wire:
-        """As it is sent."""
+        """The position as a protocol message."""
         return self._wire
 
     @property
     def revisions(self) -> Sequence[int]:
-        """Of each shard, in the order of keys."""
+        """The revision of each shard, in key order."""
         return [part.revision for part in self._wire.parts]
 
     def revision_of(self, key: bytes) -> int:
-        """At which revision the shard of a key was read. Raises ValueError where it was not."""
+        """Return the revision at which the shard that contains `key` was read.
+
+        Raises:
+            ValueError: `key` is outside the range that the position covers.
+        """
         parts, end = self._wire.parts, self._wire.end
         if key < parts[0].start or (end and key >= end):
-            raise ValueError(f"the position is that of other keys than {key!r}")
+            raise ValueError(f"the position does not cover the key {key!r}: use a position whose range includes it")
         return parts[bisect_right(parts, key, key=lambda part: part.start) - 1].revision
 
     def revision_of_range(self, start: bytes, end: bytes) -> int | None:
-        """At which revision [start, end) was read, where an `end` of b"" means no end; None where that were several
-        shards. Raises ValueError where it was not read."""
+        """Return the revision at which a key range was read, or None if the range spanned several shards.
+
+        Args:
+            start: The first key of the range.
+            end: The exclusive end of the range, or b"" if the range is unbounded.
+
+        Raises:
+            ValueError: Part of the range is outside the range that the position covers.
+        """
         revision, own_end = self.revision_of(start), self._wire.end
         if own_end and not b"" < end <= own_end:
-            raise ValueError(f"the position is that of other keys than {own_end!r}")
+            raise ValueError(
+                f"the position does not cover the keys from {own_end!r} on: use a position of the whole range"
+            )
         is_divided = any(start < part.start and (not end or part.start < end) for part in self._wire.parts)
         return None if is_divided else revision
 

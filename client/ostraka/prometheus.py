@@ -1,13 +1,13 @@
-"""Metrics of a client's balancer, for programs that show theirs with prometheus-client.
+"""Export the metrics of a client's balancer through prometheus-client.
 
-    pip install ostraka[prometheus]
+Install the optional dependency with `pip install ostraka[prometheus]`, and then register the client:
 
     from ostraka.prometheus import register
 
     client = ostraka.Client("db1:7401", balancer="weighted")
     register(client)
 
-They are read when they are asked for, and cost nothing between.
+The values are read at scrape time, so the metrics cost nothing between scrapes.
 """
 
 from __future__ import annotations
@@ -27,33 +27,40 @@ __all__ = ["register"]
 Read = Callable[[EndpointState], float | None]
 
 _COUNTERS: tuple[tuple[str, str, Read], ...] = (
-    ("ostraka_client_reads", "Reads sent to the node.", lambda each: each.picks),
-    ("ostraka_client_ejections", "Times that the node was left out.", lambda each: each.ejections),
+    ("ostraka_client_reads", "Number of reads sent to the node.", lambda each: each.picks),
+    ("ostraka_client_ejections", "Number of times that the node was ejected.", lambda each: each.ejections),
 )
 _GAUGES: tuple[tuple[str, str, Read], ...] = (
-    ("ostraka_client_ejected", "Whether the node is left out now.", lambda each: each.state == "ejected"),
-    ("ostraka_client_reads_in_flight", "Reads that wait for the node.", lambda each: each.in_flight),
-    ("ostraka_client_read_latency_seconds", "Until the node answers, on average lately.", lambda each: each.latency),
-    ("ostraka_client_weight", "By which the balancer picks the node.", lambda each: each.weight),
-    ("ostraka_client_node_utilization", "As the node reports: it is full at 1.", lambda each: each.utilization),
+    ("ostraka_client_ejected", "1 while the node is ejected, otherwise 0.", lambda each: each.state == "ejected"),
+    ("ostraka_client_reads_in_flight", "Number of reads waiting for a response.", lambda each: each.in_flight),
+    ("ostraka_client_read_latency_seconds", "Recent average read latency of the node.", lambda each: each.latency),
+    ("ostraka_client_weight", "Current weight of the node in the balancer.", lambda each: each.weight),
+    (
+        "ostraka_client_node_utilization",
+        "Utilization reported by the node; 1 is saturated.",
+        lambda each: each.utilization,
+    ),
 )
 
 
 class Balanced(Protocol):
-    """Either client."""
+    """An object with a balancer: `ostraka.Client` or `ostraka.aio.Client`."""
 
     @property
     def balancer(self) -> Balancing: ...
 
 
 class _Clients(Collector):
-    """All clients that a registry shows, by name: one collector may give each metric once only."""
+    """The collector for all clients of one registry, by name.
+
+    The clients share a collector because a registry allows only one collector for each metric name.
+    """
 
     def __init__(self) -> None:
         self.balancers: dict[str, Balancing] = {}
 
     def collect(self) -> Iterator[Metric]:
-        """Called by the registry."""
+        """Yield the current metric families. The registry calls this on each scrape."""
         seen = [(name, each) for name, balancer in tuple(self.balancers.items()) for each in balancer.snapshot()]
         labels = ("client", "endpoint", "node")
         for kind, definitions in ((CounterMetricFamily, _COUNTERS), (GaugeMetricFamily, _GAUGES)):
@@ -69,14 +76,25 @@ _collectors: WeakKeyDictionary[CollectorRegistry, _Clients] = WeakKeyDictionary(
 
 
 def register(client: Balanced, name: str = "", registry: CollectorRegistry = REGISTRY) -> Callable[[], None]:
-    """Show the client's balancer in `registry`, until what this returns is called. `name` tells clients of one process
-    apart. Raises ValueError where another one is shown under it."""
+    """Export the balancer metrics of a client.
+
+    Args:
+        client: An `ostraka.Client` or `ostraka.aio.Client`.
+        name: The value of the `client` label, which distinguishes several clients in one registry.
+        registry: The registry to add the metrics to. The default is prometheus-client's global registry.
+
+    Returns:
+        A function without arguments that stops exporting this client's metrics.
+
+    Raises:
+        ValueError: A client with this name is already registered in `registry`.
+    """
     clients = _collectors.get(registry)
     if clients is None:
         clients = _collectors[registry] = _Clients()
         registry.register(clients)
     if name in clients.balancers:
-        raise ValueError(f"a client named {name!r} is shown already: give each a name=")
+        raise ValueError(f"a client named {name!r} is already registered: pass a different name= for each client")
     clients.balancers[name] = client.balancer
 
     def forget() -> None:

@@ -83,7 +83,7 @@ def test_a_body_that_tells_nothing_is_a_mistake() -> None:
 def test_an_outcome_is_told_once() -> None:
     with History(ticking()).get(1, b"k") as call:
         call.unknown()
-        with pytest.raises(RuntimeError, match="told already"):
+        with pytest.raises(RuntimeError, match="already recorded"):
             call.ok()
 
 

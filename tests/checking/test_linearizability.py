@@ -112,7 +112,7 @@ def test_a_search_that_gives_up_is_a_failure() -> None:
     assert not result.ok
     assert result.undecided == (b"k",)
     assert result.steps == 3
-    assert "gave up on 1 keys, first b'k'" in str(result)
+    assert "reached max_steps on 1 keys, starting with b'k'" in str(result)
     assert check_linearizable(history, max_steps=5).ok
 
 

@@ -115,7 +115,7 @@ async def test_keys_of_any_shard_are_put_with_the_id_of_a_lease(clock):
 def test_a_text_that_was_cut_off_or_changed_is_no_position():
     parts = [Wire.Part(start=start, revision=9) for start in (b"\0", b"m", b"t", b"x")]
     for text in (str(Position(Wire(parts=parts)))[:29], "@CgcKAQAQ4d0KCgcKAW0Q4NA1".upper()):
-        with pytest.raises(ValueError, match="is no position"):
+        with pytest.raises(ValueError, match="is not a valid position"):
             Position.parse(text)
 
 
@@ -135,7 +135,7 @@ async def test_a_position_of_some_keys_compacts_nothing(clock):
     async with holding(clock) as here:
         old = (await here.client.put("a", "1")).revision
         new = (await here.client.put("a", "2")).revision
-        with pytest.raises(ValueError, match="other keys"):
+        with pytest.raises(ValueError, match="does not cover the key"):
             await here.client.compact(Position.at(new, b"\0", b"m"))
         assert (await here.client.get("a", revision=old)).value == b"1"
 

@@ -45,7 +45,7 @@ def test_its_text_is_one_word_that_shells_and_urls_leave_alone(it: Position) -> 
      str(TWO).upper(), str(TWO)[:-1], str(TWO)[:9], "@AAAA"],
 )  # fmt: skip
 def test_what_is_no_position_is_refused_and_shown(text: str) -> None:
-    with pytest.raises(ValueError, match="is no position, as an earlier read has told it") as refused:
+    with pytest.raises(ValueError, match="is not a valid position: use the exact text") as refused:
         Position.parse(text)
     assert repr(text) in str(refused.value)
 
@@ -58,7 +58,7 @@ def test_a_key_was_read_at_the_revision_of_its_shard() -> None:
 
 @pytest.mark.parametrize("key", [b"", b"x", b"z"])
 def test_of_other_keys_a_position_tells_nothing(key: bytes) -> None:
-    with pytest.raises(ValueError, match=f"the position is that of other keys than {key!r}"):
+    with pytest.raises(ValueError, match=f"the position does not cover the key {key!r}"):
         TWO.revision_of(key)
 
 
@@ -67,7 +67,7 @@ def test_a_range_has_a_revision_where_it_is_in_one_shard() -> None:
     assert [TWO.revision_of_range(*each) for each in ranges] == [4, 7, None]
     assert Position.at(5, b"b", b"").revision_of_range(b"c", b"") == 5
     for beyond in (b"x\0", b""):
-        with pytest.raises(ValueError, match="the position is that of other keys"):
+        with pytest.raises(ValueError, match="the position does not cover the key"):
             TWO.revision_of_range(b"m", beyond)
 
 

@@ -15,7 +15,7 @@ def test_each_node_has_its_metrics() -> None:
     with ostraka.Client("a1:1", _transport=cluster) as client:
         forget = register(client, "orders", registry)
         register(client, "again", registry)
-        with pytest.raises(ValueError, match="'orders' is shown already"):
+        with pytest.raises(ValueError, match="'orders' is already registered"):
             register(client, "orders", registry)
         client.put("k", "v")
         while len(client.balancer.snapshot()) < 3:

@@ -1,14 +1,18 @@
-"""Checks what callers saw of a key-value store. Needs nothing but the standard library; see DESIGN.md.
+"""Consistency checkers for recorded histories of a key-value store.
 
-history = History(clock.now)
-with history.put(process, key, value) as call:
-    call.ok(revision=(await client.put(key, value)).revision)
-...
-result = check_linearizable(history.operations())
-assert result.ok, str(result)
+Record each operation with its result, and then check whether the history is linearizable:
 
-`ostraka.checking.witness` checks calls of any kind against the order in which they were applied,
-`ostraka.checking.transactions` whether transactions are serialisable.
+    history = History(clock.now)
+    with history.put(process, key, value) as call:
+        call.ok(revision=(await client.put(key, value)).revision)
+    ...
+    result = check_linearizable(history.operations())
+    assert result.ok, str(result)
+
+`ostraka.checking.witness` checks operations of any kind against the order in which the store applied them.
+`ostraka.checking.transactions` checks whether transactions are serializable.
+
+The package depends only on the standard library. DESIGN.md describes the algorithms.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""What acknowledging writes promises, checked without a search: they are there at the end, and they kept coming.
+"""Durability and availability checks: acknowledged writes survive, and writes keep being acknowledged.
 
-Weaker than linearizability, but never undecided, and it says of a lost write just that.
+These checks are weaker than linearizability. They need no search, so they always reach a verdict, and they report a
+lost write as such instead of as a general ordering violation.
 """
 
 from __future__ import annotations
@@ -15,30 +16,38 @@ from .history import Kind, Operation
 
 
 class LostWrite(NamedTuple):
-    """An acknowledged write that is gone, though nothing came after it that explains what is there instead."""
+    """An acknowledged write that is missing, although no later write explains the key's final value."""
 
     write: Operation
-    """The acknowledged write of its key that has the highest revision, else that was called last."""
+    """The key's acknowledged write with the highest revision. Without revisions, it is the one that was called last."""
     found: bytes | None
-    """What was read in the end; None if the key was absent."""
+    """The key's final value, or None if the key was absent."""
 
 
 class Gap(NamedTuple):
-    """A stretch of time in which no write was acknowledged, in seconds of the history's clock."""
+    """An interval in which no write was acknowledged. `begin` and `end` are seconds on the history's clock."""
 
     begin: float
     end: float
 
     @property
     def seconds(self) -> float:
+        """The length of the interval."""
         return self.end - self.begin
 
 
 def lost_writes(operations: Iterable[Operation], final: Mapping[bytes, bytes | None]) -> list[LostWrite]:
-    """The keys with acknowledged writes whose final value was left by no write that can have been the last.
+    """Find keys with an acknowledged write whose final value does not come from a write that could be the last.
 
-    `final` is the whole content, read after all acknowledged operations; a key that it lacks was absent. A write cannot
-    have been the last if an acknowledged one was called after it returned, or has a higher revision.
+    A write cannot be the last if an acknowledged write of the same key was called after it returned, or has a higher
+    revision.
+
+    Args:
+        operations: The recorded history.
+        final: The store's entire content, read after all acknowledged operations. A missing key counts as absent.
+
+    Returns:
+        One `LostWrite` for each such key. The list is empty if no write was lost.
     """
     writes: defaultdict[bytes, list[Operation]] = defaultdict(list)
     for operation in operations:
@@ -54,12 +63,23 @@ def lost_writes(operations: Iterable[Operation], final: Mapping[bytes, bytes | N
 
 
 def longest_gap(operations: Iterable[Operation], begin: float, end: float) -> Gap:
-    """The longest stretch of [begin, end] in which no write was acknowledged, the first of equals.
+    """Find the longest interval in which no write was acknowledged.
 
-    Writes must have been offered all that time, or the gap is the callers' own. Raises ValueError if end < begin.
+    The result measures unavailability only if the clients attempted writes during the whole period.
+
+    Args:
+        operations: The recorded history.
+        begin: The start of the period to examine, in seconds on the history's clock.
+        end: The inclusive end of that period.
+
+    Returns:
+        The longest gap. If several are equally long, the earliest is returned.
+
+    Raises:
+        ValueError: `end` is before `begin`.
     """
     if end < begin:
-        raise ValueError(f"the time from {begin} to {end} runs backwards")
+        raise ValueError(f"end must not be before begin; got begin={begin} and end={end}")
     acknowledged = sorted(
         operation.returned
         for operation in operations
@@ -73,7 +93,7 @@ def longest_gap(operations: Iterable[Operation], begin: float, end: float) -> Ga
 
 
 def _possible_last_values(writes: Sequence[Operation], acknowledged: Sequence[Operation]) -> set[bytes | None]:
-    """What the key may hold at the end: the values of the writes that no acknowledged one surely followed."""
+    """Return the key's possible final values: those of the writes that no acknowledged write definitely followed."""
     last_call = max(write.call for write in acknowledged)
     last_revision = max(write.revision or 0 for write in acknowledged)
     return {

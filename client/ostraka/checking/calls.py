@@ -1,7 +1,7 @@
-"""One call as its caller saw it, and what every recorder of calls is made of.
+"""The record of one call, and the building blocks that all recorders share.
 
-Rule 1. An effect, if there is one, lies between the call and its return.
-Rule 2. Two events stamped by one `Stamps` never carry the same time: what was recorded first is earlier.
+Rule 1. If a call takes effect, it does so between its invocation and its return.
+Rule 2. One `Stamps` object never gives two events the same time. The event that is recorded first is earlier.
 """
 
 from __future__ import annotations
@@ -15,41 +15,49 @@ from typing import Generic, Self, TypeVar
 
 
 class Outcome(Enum):
-    """What the caller knows about the effect."""
+    """The caller's knowledge of whether a call took effect. `OK` means that it did."""
 
     OK = "ok"
     FAILED = "failed"
-    """It surely did not happen, and never will."""
+    """The call was definitely not applied and never will be."""
     UNKNOWN = "unknown"
-    """It may have happened, may happen later, or may never happen."""
+    """The call may have been applied, may be applied later, or may never be applied."""
 
 
 @dataclass(frozen=True, slots=True)
 class Recorded:
-    """A call. Times are seconds of a clock that all callers share. Raises ValueError if the fields contradict."""
+    """The fields that every recorded call has. `call` and `returned` are seconds on a clock that all callers share.
+
+    Raises:
+        ValueError: `returned` is before `call`, or does not agree with `outcome`.
+    """
 
     process: int
-    """The caller, one of those that have one call under way at a time."""
+    """The number of the logical caller. Each process has at most one call in flight."""
     call: float
     returned: float | None
-    """None exactly if the outcome is unknown: the effect may come at any time after the call."""
+    """The return time. It is None if and only if the outcome is unknown, in which case the call can take effect at any
+    time after its invocation."""
     outcome: Outcome
 
     def __post_init__(self) -> None:
         if (self.returned is None) != (self.outcome is Outcome.UNKNOWN):
-            raise ValueError("an operation has no time of return exactly if its outcome is unknown")
+            raise ValueError("returned must be None if and only if the outcome is unknown")
         if self.returned is not None and self.returned < self.call:
-            raise ValueError(f"returned at {self.returned}, before its call at {self.call}")
+            raise ValueError(f"returned must not be before call; got call={self.call} and returned={self.returned}")
 
 
 Record = TypeVar("Record", bound=Recorded)
 
 
 class OpenCall(Generic[Record]):
-    """A call under way: a context manager whose body makes the call and tells how it ended.
+    """A context manager that records one call. Its body makes the call and then reports the outcome.
 
-    An exception that leaves the body untold (cancellation too) makes the outcome unknown, and goes on.
-    A body that ends normally without telling is a mistake: RuntimeError.
+    If an exception or a cancellation ends the body before an outcome is reported, the outcome stays unknown and the
+    exception propagates.
+
+    Raises:
+        RuntimeError: The body ended normally without reporting an outcome, or it reported an outcome twice.
     """
 
     def __init__(self, begun: Record, now: Callable[[], float]) -> None:
@@ -59,20 +67,20 @@ class OpenCall(Generic[Record]):
 
     @property
     def record(self) -> Record:
-        """What is known so far; of unknown outcome until told otherwise."""
+        """The record so far. Its outcome is unknown until another outcome is reported."""
         return self._record
 
     def failed(self) -> None:
-        """It surely had no effect, and never will have."""
+        """Report that the call was definitely not applied and never will be."""
         self._tell(replace(self._record, returned=self._now(), outcome=Outcome.FAILED))
 
     def unknown(self) -> None:
-        """Nobody can say whether it takes effect."""
+        """Report that the call may or may not take effect."""
         self._tell(self._record)
 
     def _tell(self, told: Record) -> None:
         if self._told:
-            raise RuntimeError("the outcome of this call was told already")
+            raise RuntimeError("the outcome of this call is already recorded: call ok(), failed() or unknown() once")
         self._record = told
         self._told = True
 
@@ -87,14 +95,17 @@ class OpenCall(Generic[Record]):
 
 
 class Stamps:
-    """Times for the calls and returns of any number of tasks of one event loop (not of several threads)."""
+    """Generates strictly increasing timestamps for the tasks of one event loop. It is not thread-safe."""
 
     def __init__(self, now: Callable[[], float]) -> None:
-        """`now` gives seconds; where it stands still or goes back, stamps rise by the least that a float can."""
+        """Use the clock `now`, which returns seconds.
+
+        While that clock stands still or goes backwards, each timestamp is the next float after the previous one.
+        """
         self._clock = now
         self._last = -math.inf
 
     def __call__(self) -> float:
-        """The next stamp, above all before it."""
+        """Return a timestamp that is greater than all earlier ones."""
         self._last = max(self._clock(), math.nextafter(self._last, math.inf))
         return self._last

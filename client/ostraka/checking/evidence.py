@@ -1,8 +1,8 @@
-"""What a key's operations tell about each other, before any order is tried.
+"""Preprocessing that derives constraints from one key's operations before the search starts.
 
-The search is exponential in what is undecided at one time. Here is settled what is the same in every order that
-explains the history, so no verdict changes: `settle` does so for writes of unknown outcome, `narrow` for changes
-whose revision is known.
+The search is exponential in the number of operations that are undecided at the same time. This module fixes only facts
+that hold in every valid order, so it never changes a verdict. `settle` handles writes with an unknown outcome, and
+`narrow` handles changes with a known revision.
 """
 
 from __future__ import annotations
@@ -17,10 +17,11 @@ from .register import UNREAD, Effect
 
 
 def settle(operations: Sequence[Operation]) -> list[Effect]:
-    """What an order of one key's operations has to place, and what it may.
+    """Convert one key's operations into the effects that the search must place or may place.
 
-    Left out: what failed, gets that answered nothing, and unknown writes that nobody can have noticed. An unknown write
-    whose value was read, and put by no other, did happen: before the first who read it returned.
+    Failed operations, gets without a result, and unknown writes that no operation can have observed are dropped. If an
+    unknown write's value was read and no other put writes that value, the write took effect before the first such read
+    returned.
     """
     noticed = _Noticed(operations)
     settled = []
@@ -36,10 +37,11 @@ def settle(operations: Sequence[Operation]) -> list[Effect]:
 
 
 def narrow(effects: Iterable[Effect]) -> list[Effect]:
-    """The same effects, the changes of known revision held to the order of revisions by their times.
+    """Return `effects` with the time interval of each change narrowed to agree with the order of revisions.
 
-    A change comes after everything of a lower revision was called, before anything of a higher one returned and before
-    any get that read it did. Equal times stay in the order of revisions. Times that contradict revisions stay.
+    A change takes effect after every operation with a lower revision was called. It takes effect before any operation
+    with a higher revision returned, and before any get that read it returned. Effects with equal times stay in revision
+    order. If the times contradict the revisions, no interval is narrowed.
     """
     ordered = sorted(effects, key=_by_revision)
     from_the_end = list(_before_higher(reversed(ordered)))
@@ -48,7 +50,7 @@ def narrow(effects: Iterable[Effect]) -> list[Effect]:
 
 
 class _Noticed:
-    """What the answered operations of one key noticed, and until when."""
+    """Indexes the states that one key's successful operations observed, and the latest time of each observation."""
 
     def __init__(self, operations: Sequence[Operation]) -> None:
         self._writers = Counter(
@@ -69,7 +71,10 @@ class _Noticed:
             self._absent_until = max(self._absent_until, returned)
 
     def unknown(self, write: Operation) -> Effect | None:
-        """When the unknown write can have taken effect; None if no answer depends on it, as none does on a get."""
+        """Return the possible effect of an operation with an unknown outcome, or None if no result depends on it.
+
+        No result ever depends on a get.
+        """
         undecided = Effect(write, write.call, math.inf, write.value, None)
         if write.kind is Kind.GET:
             return None
@@ -77,7 +82,7 @@ class _Noticed:
             return undecided if self._absent_until >= write.call else None
         readers = [reader for reader in self._readers[write.value] if reader[0] >= write.call]
         if not readers:
-            # A delete may have found it, unread as it is.
+            # No get read the value, but a delete may have observed that the key existed.
             return undecided._replace(value=UNREAD) if self._present_until >= write.call else None
         if self._writers[write.value] > 1:
             return undecided
@@ -86,12 +91,12 @@ class _Noticed:
 
 
 def _by_revision(effect: Effect) -> tuple[float, bool]:
-    """A change, then the gets that read it, then the next change; what has no revision comes last."""
+    """Sort key that puts each change before the gets that read it, and effects without a revision last."""
     return math.inf if effect.revision is None else effect.revision, effect.operation.kind is Kind.GET
 
 
 def _after_lower(ordered: Iterable[Effect]) -> Iterator[Effect]:
-    """Changes called no earlier than anything before them in the order of revisions."""
+    """Delay the call time of each change to the latest call time that precedes it in revision order."""
     last_call = -math.inf
     for effect in ordered:
         if effect.revision is not None:
@@ -102,7 +107,10 @@ def _after_lower(ordered: Iterable[Effect]) -> Iterator[Effect]:
 
 
 def _before_higher(backwards: Iterable[Effect]) -> Iterator[Effect]:
-    """Changes that end no later than anything after them in the order of revisions, which is given from its end."""
+    """Advance the deadline of each change to the earliest deadline that follows it in revision order.
+
+    `backwards` and the result are in descending revision order.
+    """
     first_end = math.inf
     for effect in backwards:
         if effect.revision is not None:

@@ -1,4 +1,4 @@
-"""A violation for people: what cannot be placed, what the key held by then, and a picture of the calls around it."""
+"""The report of a linearizability violation: the offending operation, the key's state, and a timeline diagram."""
 
 from __future__ import annotations
 
@@ -12,27 +12,31 @@ from .register import Effect, Register, Unread
 from .wgl import Search
 
 ROWS = 16
-"""At most so many operations in a picture."""
+"""The maximum number of operations in a diagram."""
 TAIL = 4
-"""So many operations from the end of the longest order are shown even where they overlap nothing."""
+"""The number of operations from the end of the longest valid order that are shown even if they overlap nothing."""
 
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """One key's history has an order until just before `culprit` returned, and none from there on."""
+    """A linearizability violation on one key. `str(violation)` is a readable report.
+
+    The history of `key` is linearizable until just before the operation `culprit` returned, and not after that.
+    """
 
     key: bytes
     culprit: Operation
     order: tuple[Operation, ...]
-    """The longest order of what came before: the longest linearizable prefix."""
+    """The longest linearizable prefix of the history, in linearization order."""
     held: Register
-    """What the key held at the end of that order."""
+    """The state of the key at the end of `order`."""
     window: tuple[Operation, ...]
-    """What to look at, in order of call: the culprit, who wrote its value, what overlaps it, the end of the order."""
+    """The operations that the report shows, in call order: the culprit, the puts of its value, the operations that
+    overlap it, and the end of `order`."""
 
     @staticmethod
     def of(key: bytes, history: Sequence[Operation], found: Search[Effect, Register]) -> Violation:
-        """The explanation of a search through the key's history that found a culprit."""
+        """Build the violation for `key` from its `history` and the search result `found`, which must have a culprit."""
         assert found.culprit is not None
         culprit = found.culprit.operation
         placed = tuple(effect.operation for effect in found.order)
@@ -52,28 +56,28 @@ class Violation:
             [
                 f"key {self.key!r}: no order explains {describe(self.culprit)}",
                 *(f"  {hint}" for hint in self._hints()),
-                f"  the {len(self.order)} operations that can be placed before leave the key {held}",
+                f"  after the {len(self.order)} operations that can be ordered before it, the key is {held}",
                 *(f"  {row}" for row in picture(((describe(op), op) for op in self.window), self.culprit)),
             ]
         )
 
     def _hints(self) -> Iterator[str]:
-        """Short answers to the first question that a reader has, where there is one."""
+        """Yield short explanations for the cases that have an obvious cause."""
         if self.culprit.outcome is Outcome.UNKNOWN:
-            yield "its outcome is unknown, but its value was read by then"
+            yield "its outcome is unknown, but a get had already returned its value"
         if self.culprit.kind is not Kind.GET or self.culprit.value is None:
             return
         writers = [op for op in self.window if _wrote(op, self.culprit.value)]
         if not writers:
-            yield "nobody put that value"
+            yield "no put wrote that value"
         elif all(op.outcome is Outcome.FAILED for op in writers):
             yield "every put of that value had failed"
         elif self.culprit.returned is not None and min(map(_call, writers)) > self.culprit.returned:
-            yield "that value was put only later"
+            yield "every put of that value started after the get returned"
 
 
 def describe(operation: Operation) -> str:
-    """One operation in a few words, such as `p3 get -> b'a' at revision 7`."""
+    """Return a one-line summary of `operation`, such as `p3 get -> b'a' at revision 7`."""
     asked = f"p{operation.process} {operation.kind.value}"
     if operation.kind is Kind.PUT:
         asked += f" {_text(operation.value)}"
@@ -93,7 +97,7 @@ def _call(operation: Operation) -> float:
 
 
 def _overlaps(operation: Operation, culprit: Effect) -> bool:
-    """Whether the operation could have taken effect at the same time."""
+    """Return whether `operation` could have taken effect at the same time as `culprit`."""
     ended = operation.returned is not None and operation.returned < culprit.call
     return not ended and operation.call <= culprit.before
 

@@ -1,4 +1,4 @@
-"""What callers saw of single keys, and a recorder for it."""
+"""Operations on single keys, and the recorder that collects them into a history."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from .calls import OpenCall, Outcome, Recorded, Stamps
 
 
 class Kind(Enum):
-    """What was asked of the key."""
+    """The type of an operation."""
 
     GET = "get"
     PUT = "put"
@@ -19,29 +19,36 @@ class Kind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Operation(Recorded):
-    """One call on one key. Raises ValueError if the fields contradict each other."""
+    """One recorded get, put or delete of one key. See `Recorded` for the process, the times and the outcome.
+
+    Raises:
+        ValueError: The fields contradict each other, for example if a failed operation has a revision.
+    """
 
     kind: Kind
     key: bytes
     value: bytes | None = None
-    """put: what is written. get: what was read, None if the key was absent."""
+    """For a put, the value written. For a get, the value read, or None if the key was absent."""
     revision: int | None = None
-    """put, delete: the change's own revision. get: that of the change that was read. None if not told."""
+    """For a put or delete, the revision that it created. For a get, the revision of the change that it read. None if
+    the store did not report a revision."""
     existed: bool | None = None
-    """delete: whether there was a key to delete. None if not told."""
+    """For a delete, whether the key existed. None if the store did not report this."""
 
     def __post_init__(self) -> None:
         Recorded.__post_init__(self)
         if self.kind is Kind.PUT and self.value is None:
-            raise ValueError("a put has a value")
+            raise ValueError("a put must have a value")
         if self.kind is Kind.DELETE and self.value is not None:
-            raise ValueError("a delete has no value")
+            raise ValueError("a delete must not have a value")
         if self.existed is not None and self.kind is not Kind.DELETE:
-            raise ValueError("only a delete tells whether the key existed")
+            raise ValueError("existed can be set only for a delete")
         if self.outcome is not Outcome.OK and self._has_answer():
-            raise ValueError(f"an operation whose outcome is {self.outcome.value} has no answer")
+            raise ValueError(f"an operation whose outcome is {self.outcome.value} must not have a result")
         if self.revision is not None and not (self.existed or self.value is not None):
-            raise ValueError("a revision belongs to a change or to a value that was read")
+            raise ValueError(
+                "revision can be set only for a put, a get that found the key, or a delete with existed=True"
+            )
 
     def _has_answer(self) -> bool:
         read = self.kind is Kind.GET and self.value is not None
@@ -49,18 +56,28 @@ class Operation(Recorded):
 
 
 class Call(OpenCall[Operation]):
-    """An operation under way."""
+    """An operation in flight. Use it as a context manager, and end the body with `ok`, `failed` or `unknown`."""
 
     @property
     def operation(self) -> Operation:
-        """What is known so far; of unknown outcome until told otherwise."""
+        """The operation as recorded so far. Its outcome is unknown until another outcome is reported."""
         return self._record
 
     def ok(self, *, value: bytes | None = None, revision: int | None = None, existed: bool | None = None) -> None:
-        """It took effect and answered this; `value` is for gets only. Raises ValueError if it cannot be."""
+        """Report that the operation succeeded, and record its result.
+
+        Args:
+            value: For a get, the value read. Omit it if the key was absent.
+            revision: The revision that a put or delete created, or the revision of the value that a get read.
+            existed: For a delete, whether the key existed.
+
+        Raises:
+            ValueError: An argument does not apply to this operation.
+            RuntimeError: An outcome was already reported.
+        """
         if self._record.kind is Kind.PUT:
             if value is not None:
-                raise ValueError("a put answers no value")
+                raise ValueError("a put returns no value: call ok() without value=")
             value = self._record.value
         self._tell(
             replace(
@@ -75,33 +92,40 @@ class Call(OpenCall[Operation]):
 
 
 class History:
-    """Records the operations of any number of tasks of one event loop (not of several threads).
+    """Records the operations of any number of tasks on one event loop. It is not thread-safe.
 
-    history = History(clock.now)
-    with history.put(process, key, value) as call:
-        result = await client.put(key, value)
-        call.ok(revision=result.revision)
+    `get`, `put` and `delete` each return a `Call`. Their `process` argument numbers the logical caller, which must have
+    at most one operation in flight.
+
+    Example:
+        history = History(clock.now)
+        with history.put(process, key, value) as call:
+            result = await client.put(key, value)
+            call.ok(revision=result.revision)
     """
 
     def __init__(self, now: Callable[[], float]) -> None:
-        """`now` gives seconds."""
+        """Create an empty history. `now` returns the current time in seconds."""
         self._stamp = Stamps(now)
         self._calls: list[Call] = []
 
     def get(self, process: int, key: bytes) -> Call:
-        """Begin a get: `ok(value=..., revision=...)`, or `ok()` if the key is absent."""
+        """Start recording a get of `key`. Finish with `ok(value=..., revision=...)`, or `ok()` if the key is absent."""
         return self._begin(process, Kind.GET, key, None)
 
     def put(self, process: int, key: bytes, value: bytes) -> Call:
-        """Begin a put: `ok(revision=...)`. Values that occur once make checking sharper and faster."""
+        """Start recording a put of `value` to `key`. Finish with `ok(revision=...)`.
+
+        Unique values make the check faster and let it detect more violations.
+        """
         return self._begin(process, Kind.PUT, key, value)
 
     def delete(self, process: int, key: bytes) -> Call:
-        """Begin a delete: `ok(existed=..., revision=...)`."""
+        """Start recording a delete of `key`. Finish with `ok(existed=..., revision=...)`."""
         return self._begin(process, Kind.DELETE, key, None)
 
     def operations(self) -> list[Operation]:
-        """Everything so far, in order of call; calls still under way are of unknown outcome."""
+        """Return all operations so far, in call order. Operations that are still in flight have an unknown outcome."""
         return [call.operation for call in self._calls]
 
     def _begin(self, process: int, kind: Kind, key: bytes, value: bytes | None) -> Call:

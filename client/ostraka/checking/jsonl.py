@@ -1,7 +1,7 @@
-"""Histories as JSON Lines: an operation a line, so files can be searched, cut and put together.
+"""Saves and loads histories as JSON Lines. Each operation is one line, so files can be searched, split and joined.
 
-Keys and values are bytes; JSON has none. A byte is written as the character of the same number (Latin-1), which
-keeps every byte and leaves ASCII readable. Times keep every bit. Fields that are None are left out.
+JSON has no bytes type, so keys and values are decoded as Latin-1, which preserves every byte and keeps ASCII readable.
+Times keep their full precision. Fields that are None are omitted.
 """
 
 from __future__ import annotations
@@ -17,14 +17,23 @@ from .history import Kind, Operation
 
 
 def dump_operations(operations: Iterable[Operation]) -> Iterator[str]:
-    """Lines, each with its newline: `file.writelines(dump_operations(...))`."""
+    """Yield one line of JSON for each of `operations`, including the trailing newline.
+
+    Example:
+        with open("history.jsonl", "w") as file:
+            file.writelines(dump_operations(history.operations()))
+    """
     for operation in operations:
         fields = {name: _encode(value) for name, value in asdict(operation).items() if value is not None}
         yield json.dumps(fields) + "\n"
 
 
 def load_operations(lines: Iterable[str]) -> list[Operation]:
-    """The operations that `dump_operations` wrote. Raises ValueError that names the line if one is malformed."""
+    """Parse `lines` that `dump_operations` produced, such as an open file, and return the operations.
+
+    Raises:
+        ValueError: A line is malformed. The message includes the line number.
+    """
     operations = []
     for number, line in enumerate(lines, start=1):
         try:

@@ -1,6 +1,6 @@
-"""Is there one order of all operations that explains every answer and agrees with real time?
+"""The linearizability check: it searches for an order of operations that explains every result and respects real time.
 
-Operations on one key concern no other (linearizability is local), so each key is searched by itself.
+Linearizability is a local property, so each key is checked separately.
 """
 
 from __future__ import annotations
@@ -18,30 +18,33 @@ from .wgl import search
 
 
 class Verdict(Enum):
-    """What the check of a history came to."""
+    """The conclusion of `check_linearizable`."""
 
     LINEARIZABLE = "linearizable"
     VIOLATION = "violation"
     UNKNOWN = "unknown"
-    """The budget ran out before every key was decided."""
+    """The search reached `max_steps` before every key was decided."""
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The verdict on a history; as text, one line or the explained violation."""
+    """The result of `check_linearizable`, with the number of `operations` and `keys` in the history.
+
+    `str(result)` is a one-line summary, followed by the report of the `violation` if there is one.
+    """
 
     verdict: Verdict
     operations: int
     keys: int
     steps: int
-    """Configurations tried, over all keys."""
+    """The number of search configurations tried, over all keys."""
     violation: Violation | None = None
     undecided: tuple[bytes, ...] = ()
-    """Keys that the budget did not suffice for, fewest operations first."""
+    """The keys that were not decided within `max_steps`, ordered by ascending number of operations."""
 
     @property
     def ok(self) -> bool:
-        """Whether the history surely is linearizable: an unknown verdict is a failure."""
+        """Whether the history was proved linearizable. This is False if the verdict is unknown."""
         return self.verdict is Verdict.LINEARIZABLE
 
     def __str__(self) -> str:
@@ -49,15 +52,25 @@ class Result:
         if self.violation is not None:
             return f"not linearizable ({size})\n{self.violation}"
         if self.undecided:
-            return f"undecided ({size}): gave up on {len(self.undecided)} keys, first {self.undecided[0]!r}"
+            return (
+                f"undecided ({size}): the search reached max_steps on {len(self.undecided)} keys, "
+                f"starting with {self.undecided[0]!r}; raise max_steps or use fewer concurrent callers per key"
+            )
         return f"linearizable ({size})"
 
 
 def check_linearizable(operations: Iterable[Operation], *, max_steps: int = 2_000_000) -> Result:
-    """Check a whole history, every key of which began absent; stop at the first key that violates.
+    """Check whether a history of single-key operations is linearizable.
 
-    `max_steps` bounds time and memory over all keys (10 to 30 us and about 200 bytes a step). Keys with few operations
-    come first, since they are decided soonest and their violations are the easiest to read.
+    Keys with few operations are checked first, because they are decided fastest and their violations are the easiest to
+    read. The check stops at the first key with a violation.
+
+    Args:
+        operations: The complete history. Every key must have been absent at its start.
+        max_steps: The search budget for all keys together. A step costs about 10 to 30 microseconds and 200 bytes.
+
+    Returns:
+        The result. Test `result.ok`, which is False both for a violation and for an exhausted budget.
     """
     by_key: defaultdict[bytes, list[Operation]] = defaultdict(list)
     for operation in operations:
@@ -70,7 +83,7 @@ def check_linearizable(operations: Iterable[Operation], *, max_steps: int = 2_00
         found = search(RegisterModel(), narrow(effects), max_steps - steps)
         steps += found.steps
         if found.culprit is not None:
-            # Narrowed times decide sooner, but the callers' own make the better explanation.
+            # Narrowed times reach a verdict faster, but the recorded times give a more accurate report.
             plain = search(RegisterModel(), effects, max_steps - steps)
             violation = Violation.of(key, history, found if plain.culprit is None else plain)
             return Result(Verdict.VIOLATION, total, len(by_key), steps, violation)

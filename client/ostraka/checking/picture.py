@@ -1,4 +1,4 @@
-"""Calls as bars on a line of time, for the text of a violation."""
+"""Draws calls as bars on a timeline, for violation reports."""
 
 from __future__ import annotations
 
@@ -7,13 +7,14 @@ from collections.abc import Iterable
 from .calls import Recorded
 
 TEXT_BYTES = 24
-"""Longer values are cut."""
+"""The length at which a value is truncated in a report."""
 
 
 def picture(rows: Iterable[tuple[str, Recorded]], marked: Recorded | None) -> list[str]:
-    """A row for each labelled call, a bar from its call to its return; an arrow before `marked` if there is such a one.
+    """Return one line for each (label, call) in `rows`, with a bar from the call's invocation to its return.
 
-    Distances show the order of events, not durations. A bar without an end has no known one.
+    An arrow points at the call `marked`, if there is one. Horizontal distances show the order of events, not durations.
+    A bar that ends in `>` belongs to a call with an unknown outcome.
     """
     rows = list(rows)
     events = {op.call for _, op in rows} | {op.returned for _, op in rows if op.returned is not None}
@@ -29,7 +30,7 @@ def picture(rows: Iterable[tuple[str, Recorded]], marked: Recorded | None) -> li
 
 
 def text(value: bytes | None) -> str:
-    """A value, cut where it is long."""
+    """Format `value` for a report. A long value is truncated, and None is shown as "absent"."""
     if value is None:
         return "absent"
     return repr(value) if len(value) <= TEXT_BYTES else f"{value[:TEXT_BYTES]!r}..."

@@ -1,7 +1,7 @@
-"""What one key means, one operation after another: put always changes it, a delete of nothing does not.
+"""The sequential model of one key. A put always changes the key, and a delete of an absent key changes nothing.
 
-A state stands for every register that the operations so far allow. They agree on the value; where the revision of the
-last change was never told, they differ in it, and `revision` is the least.
+One model state represents all registers that are consistent with the operations so far. They have the same value. If
+the revision of the last change was not reported, their revisions differ, and `revision` is the lowest possible.
 """
 
 from __future__ import annotations
@@ -13,60 +13,61 @@ from .history import Kind, Operation
 
 
 class Unread(Enum):
-    """Stands for the values that no get returned: nothing can tell one of them from another."""
+    """A placeholder for all values that no get returned. The history cannot distinguish such values."""
 
-    UNREAD = "a value that nobody read"
+    UNREAD = "a value that no get returned"
 
 
 UNREAD: Literal[Unread.UNREAD] = Unread.UNREAD
 
 
 class Register(NamedTuple):
-    """A key between two operations."""
+    """The state of a key between two operations."""
 
     value: bytes | Unread | None
-    """None: absent."""
+    """The key's value, or None if the key is absent."""
     revision: int
-    """Of the last change, or the least it can be. The next change is above it."""
+    """The revision of the last change, or a lower bound on it. The next change has a higher revision."""
     exact: bool
-    """Whether `revision` is the last change's own."""
+    """Whether `revision` is the actual revision of the last change instead of a lower bound."""
 
 
 ABSENT = Register(None, 0, False)
-"""How every key begins."""
+"""The initial state of every key."""
 
 
 class Effect(NamedTuple):
-    """An operation to be placed at one instant of [call, before]: answered, or a write that may have happened."""
+    """An operation to be placed at one instant in [call, before]: a successful one, or a write that may have
+    applied."""
 
     operation: Operation
     call: float
     before: float
-    """Infinite if the operation may as well be left out."""
+    """The latest time at which the operation can take effect. It is infinite if the operation is optional."""
     value: bytes | Unread | None
-    """What the key holds after it."""
+    """The key's value after the operation."""
     revision: int | None
-    """As the operation tells it, or as others give it away."""
+    """The revision that the operation reported, or that was inferred from other operations."""
 
 
 class RegisterModel:
-    """The model of one key for `wgl.search`."""
+    """The model of one key, for use with `wgl.search`."""
 
     initial = ABSENT
 
     def step(self, state: Register, effect: Effect) -> Register | None:
-        """The state after the effect, or None if its answer cannot come from `state`."""
+        """Return the state after `effect`, or None if the operation's result is impossible in `state`."""
         operation = effect.operation
         if operation.kind is Kind.GET:
             return _get(state, effect.value, effect.revision)
         if operation.kind is Kind.DELETE:
             return _delete(state, operation.existed, effect.revision)
         if effect.value is UNREAD and state.value is not None:
-            return None  # of no use: all that can follow it can follow the present value as well
+            return None  # Prune: any operation that can follow this put can also follow the current value.
         return _change(state, effect.value, effect.revision)
 
     def is_read(self, effect: Effect) -> bool:
-        """Whether it leaves the key alone in whatever state it is possible."""
+        """Return whether `effect` leaves the key unchanged in every state in which it is possible."""
         return effect.operation.kind is Kind.GET or effect.operation.existed is False
 
 

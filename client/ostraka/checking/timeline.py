@@ -1,6 +1,6 @@
-"""The calls and returns of what is not yet placed, in order of time: a doubly linked list on arrays.
+"""The calls and returns of unplaced operations in time order, as a doubly linked list stored in arrays.
 
-Taking an operation out and putting it back costs the same however long the history is.
+Removing and restoring an operation take constant time.
 """
 
 from __future__ import annotations
@@ -10,14 +10,14 @@ from itertools import pairwise
 
 
 class Timeline:
-    """Operations are numbered from 0 in order of call; all of them return.
+    """The events of n operations that all return. Operations are numbered from 0 in call order.
 
-    Entry 0 is head and tail, 1 to n are the calls, n+1 to 2n the returns of the same operations.
+    Entry 0 is both head and tail. Entries 1 to n are the calls, and entries n+1 to 2n are the corresponding returns.
     """
 
     def __init__(self, calls: Sequence[float], returns: Sequence[float]) -> None:
         self._n = n = len(calls)
-        # At equal times calls come first: such operations overlap.
+        # Calls sort before returns at equal times, so such operations count as concurrent.
         events = [(time, 0, 1 + i) for i, time in enumerate(calls)]
         events += [(time, 1, 1 + n + i) for i, time in enumerate(returns)]
         self._next = [0] * (2 * n + 1)
@@ -27,15 +27,18 @@ class Timeline:
             self._previous[right] = left
 
     def __bool__(self) -> bool:
-        """Whether any operation is left."""
+        """Return whether any operation remains."""
         return self._next[0] != 0
 
     def first(self) -> int:
-        """The operation called first, or the number of operations if none is left."""
+        """Return the remaining operation that was called first, or n if none remains."""
         return self._next[0] - 1 if self else self._n
 
     def window(self) -> tuple[list[int], int]:
-        """The operations called before the first return, and the one that returns there. Some must be left."""
+        """Return the operations called before the first return, and the operation to which that return belongs.
+
+        The timeline must not be empty.
+        """
         calls = []
         entry = self._next[0]
         while entry <= self._n:
@@ -44,14 +47,14 @@ class Timeline:
         return calls, entry - self._n - 1
 
     def remove(self, operation: int) -> None:
-        """Take out its call and its return."""
+        """Unlink the call and the return of `operation`."""
         for entry in (1 + operation, 1 + self._n + operation):
             left, right = self._previous[entry], self._next[entry]
             self._next[left] = right
             self._previous[right] = left
 
     def restore(self, operation: int) -> None:
-        """Undo the last `remove` not yet undone: its entries still know their neighbours."""
+        """Undo the most recent `remove` that has not been undone. Unlinked entries still point to their neighbours."""
         for entry in (1 + self._n + operation, 1 + operation):
             self._next[self._previous[entry]] = entry
             self._previous[self._next[entry]] = entry

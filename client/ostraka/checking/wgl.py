@@ -1,7 +1,8 @@
-"""The search for an order: every operation at one instant between its call and its return, each answer explained.
+"""The search for a linearization: an instant for each operation, between call and return, that explains every result.
 
-After Wing and Gong (1993) with Lowe's memo (2017), in the form that Porcupine made popular. Whatever was called before
-the first return still to come may be placed next; that return cannot be passed before its operation is placed.
+This is the algorithm of Wing and Gong (1993) with Lowe's memoization (2017), in the form that Porcupine popularized.
+Any operation that was called before the earliest remaining return may be placed next. The search cannot pass that
+return until its operation is placed.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from .timeline import Timeline
 
 
 class Timed(Protocol):
-    """An operation to be placed in [call, before]. `before` is infinite if it may as well be left out."""
+    """An operation to be placed in the interval [call, before]. `before` is infinite if the operation is optional."""
 
     @property
     def call(self) -> float: ...
@@ -29,47 +30,47 @@ State = TypeVar("State")
 
 
 class Model(Protocol[OpIn, State]):
-    """What operations mean one after another. States are hashable and never None.
+    """The sequential specification of the operations. States must be hashable and must not be None.
 
-    Optional operations that lead from one state to the same state do so from every state.
+    If two optional operations lead from one state to the same state, they must do so from every state.
     """
 
     @property
     def initial(self) -> State: ...
 
     def step(self, state: State, operation: OpIn, /) -> State | None:
-        """The state after the operation; None if the operation is impossible in `state`."""
+        """Return the state after `operation`, or None if the operation is impossible in `state`."""
 
     def is_read(self, operation: OpIn, /) -> bool:
-        """Whether `step` never leads it to a state in which more is possible than before."""
+        """Return whether `operation` never leads to a state that allows more than the state before it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Search(Generic[Op, State]):
-    """What a search found: an order that explains every answer, unless it gave up or there is a culprit."""
+    """The result of a search. `order` explains every result unless `gave_up` or `culprit` is set."""
 
     steps: int
-    """Configurations tried."""
+    """The number of configurations tried."""
     gave_up: bool
-    """The budget ran out: nothing is known."""
+    """Whether the search exhausted its budget without reaching a verdict."""
     culprit: Op | None
-    """The history is explained until just before this operation returned, and no further."""
+    """The offending operation, if any. The history is linearizable only until just before this operation returned."""
     order: tuple[Op, ...]
-    """The order found; without one, the longest of those that got furthest in time."""
+    """The linearization. If none was found, this is the longest of the partial orders that got furthest in time."""
     state: State
-    """After `order`."""
+    """The model's state after `order`."""
 
 
 def search(model: Model[Op, State], operations: Iterable[Op], max_steps: int) -> Search[Op, State]:
-    """Look for an order of `operations`, giving up when `max_steps` configurations do not suffice.
+    """Search for a linearization of `operations` under `model`, trying at most `max_steps` configurations.
 
-    No operation's `before` may lie before its `call`.
+    Every operation must satisfy `call <= before`.
     """
     return _Searcher(model, operations).run(max_steps)
 
 
 class _Searcher(Generic[Op, State]):
-    """One depth-first search. Operations are numbered: those that returned by call, then the optional ones."""
+    """One depth-first search. Operations that returned are numbered first, in call order, and then optional ones."""
 
     def __init__(self, model: Model[Op, State], operations: Iterable[Op]) -> None:
         self._model = model
@@ -78,8 +79,8 @@ class _Searcher(Generic[Op, State]):
         returned = [op for op in self._operations if op.before < math.inf]
         self._returned = len(returned)
         self._timeline = Timeline([op.call for op in returned], [op.before for op in returned])
-        self._placed = 0  # a bit for each operation that returned
-        self._taken = 0  # a bit for each optional one
+        self._placed = 0  # One bit for each operation that returned.
+        self._taken = 0  # One bit for each optional operation.
         self._path: list[tuple[int, State, Iterator[tuple[int, State]]]] = []
         self._furthest = (-math.inf, -1, -1)
         self._furthest_path: list[int] = []
@@ -112,7 +113,7 @@ class _Searcher(Generic[Op, State]):
         return Search(len(seen), False, None, order, state)
 
     def _choices(self, state: State) -> Iterator[tuple[int, State]]:
-        """What may be placed next, with the state after it; first what must be placed soonest."""
+        """Yield each operation that can be placed next with the resulting state, earliest deadline first."""
         step, operations = self._model.step, self._operations
         window, first_to_return = self._timeline.window()
         possible = []
@@ -121,7 +122,7 @@ class _Searcher(Generic[Op, State]):
             if after is None:
                 continue
             if after == state and self._reads[operation]:
-                # Wherever an order has this read, it may as well come now: nothing else need be tried.
+                # Any valid order stays valid if this read is moved here, so no alternative needs to be tried.
                 yield operation, after
                 return
             possible.append((operation, after))
@@ -130,7 +131,7 @@ class _Searcher(Generic[Op, State]):
         yield from self._optional(state, operations[first_to_return].before)
 
     def _optional(self, state: State, deadline: float) -> Iterator[tuple[int, State]]:
-        """The optional operations called by then, one for each different state that they lead to."""
+        """Yield the optional operations called by `deadline`, one for each distinct resulting state."""
         reached = {state}
         for number, operation in enumerate(self._operations[self._returned :]):
             if operation.call > deadline:
@@ -155,12 +156,16 @@ class _Searcher(Generic[Op, State]):
             self._taken ^= 1 << (operation - self._returned)
 
     def _so_far(self) -> tuple[int, int, int]:
-        """What is placed, as small as can be: everything before this operation, these after it, these optional ones."""
+        """Return the set of placed operations in compact form.
+
+        It consists of the first unplaced operation, a bit mask of the operations from there on, and a bit mask of the
+        optional operations.
+        """
         first = self._timeline.first()
         return first, self._placed >> first, self._taken
 
     def _note_dead_end(self, state: State) -> None:
-        """Remember how far in time this path got, and the longest that got as far."""
+        """Remember this path if it got furthest in time, or equally far with more operations."""
         _, culprit = self._timeline.window()
         reached = (self._operations[culprit].before, culprit, len(self._path))
         if reached > self._furthest:

@@ -27,7 +27,7 @@ def test_an_anomaly_reads_like_this() -> None:
         """\
         G-single (1 found in 3 transactions)
         G-single, forbidden by snapshot isolation
-          T1 rw T2: T1 read the beginning of 'x'; T2 wrote the next version
+          T1 rw T2: T1 read the initial state of 'x'; T2 wrote the next version
           T2 wr T1: T1 read 1 of 'y', which T2 wrote
              T1 p2 ok: read 'x' -> [], read 'y' -> [1]  |--|
              T2 p1 ok: append 'x' 1, append 'y' 1       |--|"""
@@ -62,4 +62,4 @@ def test_a_register_read_without_its_revision_is_refused() -> None:
 def test_a_result_shows_some_of_many_anomalies() -> None:
     result = check_lists([ok(1, 0, 1, read("x", *range(100)))])
     assert len(result.anomalies) == 100
-    assert str(result).count("nobody wrote it") == 8
+    assert str(result).count("which no transaction wrote") == 8

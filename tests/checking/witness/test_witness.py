@@ -74,38 +74,44 @@ GOOD: dict[str, Run] = {
 
 BAD: dict[str, tuple[Run, str]] = {
     "a lost write": (run(put(0, 1, ONE, 2), order=""), "acknowledged but is not in the decided order"),
-    "a failed write that took effect": (run(failed(0, 1, ONE)), "surely was not done"),
-    "a write that took effect twice": (run(put(0, 1, ONE, 2), order="00"), "took effect twice, at 1 and at 2"),
+    "a failed write that took effect": (run(failed(0, 1, ONE)), "was reported as failed"),
+    "a write that took effect twice": (run(put(0, 1, ONE, 2), order="00"), "took effect twice, at positions 1 and 2"),
     "an unknown write that took effect twice": (run(unknown(0, ONE), order="00"), "took effect twice"),
-    "another request than was asked": (Run([put(0, 1, ONE, 2)], [Decided(TWO, 0)]), "is Put(key=b'k', value=b'2'"),
-    "a wrong answer": (run(put(0, 1, ONE, 3)), "otherwise than the model at its place, 1: Changed(revision=2"),
+    "another request than was asked": (
+        Run([put(0, 1, ONE, 2)], [Decided(TWO, 0)]),
+        "appears as Put(key=b'k', value=b'2'",
+    ),
+    "a wrong answer": (
+        run(put(0, 1, ONE, 3)),
+        "differs from the model, which returns Changed(revision=2, prev=None) at position 1",
+    ),
     "writes in an order against real time": (
         run(put(0, 1, ONE, 3), put(2, 3, TWO, 2), order="10"),
-        "has place 1 in the decided order, but 2 was shown before its call",
+        "is at position 1 in the decided order, but state 2 was observed before the call started",
     ),
     "a write decided before it was called": (
         run(ok(0, 1, READ, FIRST), put(2, 3, ONE, 2)),
-        "has place 1 in the decided order, but 1 was shown before its call",
+        "is at position 1 in the decided order, but state 1 was observed before the call started",
     ),
-    "a stale read that must not be": (run(put(0, 1, ONE, 2), ok(2, 3, READ, None)), "state 1 answers Row("),
-    "a read of what never was": (run(ok(0, 1, READ, FIRST)), "state 0 answers None"),
+    "a stale read that must not be": (run(put(0, 1, ONE, 2), ok(2, 3, READ, None)), "state 1 returns Row("),
+    "a read of what never was": (run(ok(0, 1, READ, FIRST)), "state 0 returns None"),
     "reads that go back": (
         run(put(0, 9, ONE, 2), ok(1, 2, READ, FIRST), ok(3, 4, READ, None)),
-        "state 0 was the last to answer so",
+        "state 0 was the last to return this result",
     ),
     "a stale read from the future": (
         run(ok(0, 1, READ, SECOND, stale=True), put(2, 3, ONE, 2), put(4, 5, TWO, 3)),
-        "has place 1 in the decided order, but 2 was shown before its call",
+        "is at position 1 in the decided order, but state 2 was observed before the call started",
     ),
     "a read told from a state too low": (
         run(put(0, 1, ONE, 2), ok(2, 3, READ, None, at=0)),
-        "(from state 0, it was told): state 0 answers None, state 1 was shown before its call",
+        "(reportedly served from state 0): state 0 returns None, state 1 was observed before the read started",
     ),
     "a read told from a state that answers otherwise": (
         run(put(0, 5, ONE, 2), ok(1, 2, READ, FIRST, at=0)),
-        "(from state 0, it was told): state 0 answers None",
+        "(reportedly served from state 0): state 0 returns None",
     ),
-    "a read told from a state that never was": (run(ok(0, 1, READ, None, at=7)), "(from state 7, it was told)"),
+    "a read told from a state that never was": (run(ok(0, 1, READ, None, at=7)), "(reportedly served from state 7)"),
 }
 
 
@@ -130,7 +136,7 @@ def test_a_violation_reads_like_this() -> None:
     assert str(found) == textwrap.dedent(
         """\
         p1 Get(key=b'k') -> Row(key=b'k', value=b'1', create_revision=2, mod_revision=2, version=1)
-          cannot have been answered: state 2 answers Row(key=b'k', value=b'2', create_revision=2, mod_revision=3, version=2), state 1 was the last to answer so
+          returned an impossible result: state 2 returns Row(key=b'k', value=b'2', create_revision=2, mod_revision=3, version=2), state 1 was the last to return this result
              p1 Put(key=b'k', value=b'2', prev=False) -> Changed(revision=3, prev=None)                   |--|
           -> p1 Get(key=b'k') -> Row(key=b'k', value=b'1', create_revision=2, mod_revision=2, version=1)        |--|"""  # noqa: E501
     )

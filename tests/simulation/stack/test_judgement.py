@@ -29,7 +29,7 @@ def test_what_the_order_explains_the_search_explains() -> None:
 
 def test_a_stale_answer_is_told_by_both() -> None:
     seen = [put(b"1", 0, 2), put(b"2", 2, 3), get(b"1", 4, 2)]
-    with pytest.raises(Violation, match="cannot have been answered"):
+    with pytest.raises(Violation, match="returned an impossible result"):
         judgement.explain(seen, [Put(KEY, b"1"), Put(KEY, b"2")])
     with pytest.raises(Violation, match="not linearizable"):
         judgement.search(seen)

@@ -1,7 +1,9 @@
-"""Are transactions serialisable? Finds the anomalies by which the literature tells isolation levels apart.
+"""Checks whether transactions are serializable, and names the isolation anomalies that it finds.
 
-result = check_lists([Transaction(process, call, returned, Outcome.OK, (Append(b"x", 1), ReadList(b"y", (2, 3)))), ...])
-assert result.ok, str(result)
+Example:
+    steps = (Append(b"x", 1), ReadList(b"y", (2, 3)))
+    result = check_lists([Transaction(process, call, returned, Outcome.OK, steps), ...])
+    assert result.ok, str(result)
 """
 
 from __future__ import annotations

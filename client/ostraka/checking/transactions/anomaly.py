@@ -1,7 +1,8 @@
-"""What can be wrong with transactions, by the names of the literature.
+"""Isolation anomalies, under their names in the literature.
 
-Adya's phenomena (1999) as Elle told them from histories (Kingsbury and Alvaro, 2020): G0 to G2 are cycles of
-dependencies, told apart by what they are made of. The rest shows in few reads, without any cycle.
+These are Adya's phenomena (1999), detected from histories as in Elle (Kingsbury and Alvaro, 2020). G0, G1c and the
+variants of G2 are dependency cycles, classified by the kinds of their edges. The other anomalies are visible in a few
+reads, without a cycle.
 """
 
 from __future__ import annotations
@@ -13,22 +14,23 @@ from ..picture import picture
 from .transaction import Transaction
 
 ROW_CHARACTERS = 120
-"""Longer transactions are cut."""
+"""The length at which a transaction is truncated in a report."""
 
 
 class Order(Enum):
-    """Which order, beside that of the data, a store promises to keep."""
+    """The order that a store promises to respect in addition to data dependencies."""
 
     DATA = ""
-    """None: serializable."""
+    """No additional order. This checks serializability."""
     PROCESS = "-process"
-    """That of each process: strong session serializable."""
+    """The order of each process's own transactions. This checks strong session serializability."""
     REALTIME = "-realtime"
-    """What had returned before another was called comes first: strict serializable."""
+    """A transaction that returned before another started comes first. This checks strict serializability."""
 
 
 class Phenomenon(Enum):
-    """An anomaly's name, and the weakest usual level of isolation that forbids it."""
+    """A kind of anomaly. `title` is its name, and `forbidden_by` is the weakest common isolation level that forbids
+    it."""
 
     GARBAGE_READ = "garbage read", "every level"
     DUPLICATES = "duplicates", "every level"
@@ -55,18 +57,18 @@ _STRONG = {Order.DATA: "", Order.PROCESS: "strong session ", Order.REALTIME: "st
 
 @dataclass(frozen=True, slots=True)
 class Anomaly:
-    """One thing that is wrong, with the transactions that show it."""
+    """One anomaly, with the transactions that exhibit it. `str(anomaly)` is a readable report."""
 
     phenomenon: Phenomenon
     transactions: tuple[Transaction, ...]
-    """In the order in which the reasons name them: T1, T2, ..."""
+    """The transactions involved. `reasons` refers to them as T1, T2 and so on, in this order."""
     reasons: tuple[str, ...]
     order: Order = Order.DATA
-    """Of a cycle: which order it needs beside that of the data."""
+    """For a cycle, the order that is needed in addition to data dependencies to close it."""
 
     @property
     def name(self) -> str:
-        """Such as `G-single-realtime`."""
+        """The name of the phenomenon with the suffix of the order, such as `G-single-realtime`."""
         return self.phenomenon.title + self.order.value
 
     def __str__(self) -> str:

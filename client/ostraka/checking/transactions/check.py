@@ -1,4 +1,4 @@
-"""Is there a serial order of all transactions that explains what they read, and agrees with the order promised?"""
+"""Checks whether a serial order of all transactions explains their reads and respects the promised order."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from .transaction import Transaction
 from .versions import Versions
 
 SHOWN = 8
-"""At most so many anomalies stand in a result's text."""
+"""The maximum number of anomalies in the text of a result."""
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """What a check came to; as text, one line or the explained anomalies."""
+    """The result of a check. `str(result)` is a one-line summary, followed by reports of the anomalies."""
 
     transactions: int
     anomalies: tuple[Anomaly, ...]
-    """Of each phenomenon that is a cycle one example, of the others all that were seen."""
+    """One example of each phenomenon that is a cycle, and every occurrence of the other phenomena."""
 
     @property
     def ok(self) -> bool:
-        """Whether nothing was found: no order is contradicted by what was seen."""
+        """Whether no anomaly was found."""
         return not self.anomalies
 
     def __str__(self) -> str:
@@ -40,18 +40,34 @@ class Result:
 
 
 def check_lists(transactions: Sequence[Transaction], order: Order = Order.REALTIME) -> Result:
-    """Check transactions of `Append` and `ReadList`; by default for strict serialisability.
+    """Check transactions that consist of `Append` and `ReadList` steps.
 
-    Raises ValueError if a value was appended twice to one key.
+    Args:
+        transactions: All recorded transactions, including those that failed or have an unknown outcome.
+        order: The order that the store promises to respect. The default checks strict serializability.
+
+    Returns:
+        The result, with the anomalies that were found.
+
+    Raises:
+        ValueError: A value was appended to the same key twice.
     """
     versions, anomalies = list_versions(transactions)
     return Result(len(transactions), (*anomalies, *_cyclic(versions, order)))
 
 
 def check_registers(transactions: Sequence[Transaction], order: Order = Order.REALTIME) -> Result:
-    """Check transactions of `Write` and `ReadValue`, nothing ever deleted; by default for strict serialisability.
+    """Check transactions that consist of `Write` and `ReadValue` steps. Keys must never be deleted.
 
-    Raises ValueError if a value was written twice to one key, or was read without its revision.
+    Args:
+        transactions: All recorded transactions, including those that failed or have an unknown outcome.
+        order: The order that the store promises to respect. The default checks strict serializability.
+
+    Returns:
+        The result, with the anomalies that were found.
+
+    Raises:
+        ValueError: A value was written to the same key twice, or a read of a value has no revision.
     """
     versions, anomalies = register_versions(transactions)
     return Result(len(transactions), (*anomalies, *_cyclic(versions, order)))

@@ -1,4 +1,4 @@
-"""The shortest cycle of each kind, and which phenomenon it is by what it is made of."""
+"""Finds the shortest dependency cycle of each kind, and classifies it by its edges."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from .graph import DATA, ONWARD, PROCESS, REALTIME, RW, WR, WW, Graph
 from .knots import components, knots
 
 STATES_MAX = 300_000
-"""When so many nodes of a knot were visited for one pattern, what was found so far has to do: bounds time. A cycle is
-then perhaps not the shortest, or is told by another pattern."""
+"""The maximum number of search states visited for one pattern in one component, which bounds the running time. If the
+limit is reached, the reported cycle may not be the shortest, or may be found by a later pattern."""
 
 
 class Edge(NamedTuple):
-    """One step of a cycle. Source and target are transactions."""
+    """One edge of a cycle. `source` and `target` are transaction numbers."""
 
     source: int
     kind: int
@@ -24,7 +24,7 @@ class Edge(NamedTuple):
 
 
 class Cycle(NamedTuple):
-    """Edges that lead from a transaction back to itself."""
+    """A sequence of edges that leads from a transaction back to itself, with its classification."""
 
     phenomenon: Phenomenon
     order: Order
@@ -32,12 +32,12 @@ class Cycle(NamedTuple):
 
 
 class _Pattern(NamedTuple):
-    """A cycle begins with an edge of one kind and leads back by edges of others."""
+    """The shape of a cycle: the kind of its first edge, and the kinds of edges that may lead back."""
 
     begins: int
     back: int
     rw_apart: bool = False
-    """Whether no rw may follow another."""
+    """Whether consecutive rw edges are forbidden."""
 
 
 _PATTERNS = (
@@ -47,15 +47,15 @@ _PATTERNS = (
     _Pattern(RW, WW | WR | RW, rw_apart=True),
     _Pattern(RW, WW | WR | RW),
 )
-"""Of G0, G1c, G-single, G-nonadjacent and G2-item: the worst first."""
+"""The patterns of G0, G1c, G-single, G-nonadjacent and G2-item, in order of decreasing severity."""
 _EXTRA = {Order.DATA: 0, Order.PROCESS: PROCESS, Order.REALTIME: PROCESS | REALTIME}
 
 
 def find_cycles(graph: Graph, order: Order) -> list[Cycle]:
-    """Of each phenomenon one cycle, the shortest found, preferring those that need no order beside the data's.
+    """Return the shortest cycle found for each phenomenon, preferring cycles that use only data dependencies.
 
-    Of cycles that hang together only the worst phenomenon counts: the others often come of it. None is found only if
-    there is no cycle.
+    Only the most severe phenomenon of each strongly connected component is reported, because the others are often its
+    consequences. The result is empty only if `graph` has no cycle that contradicts `order`.
     """
     orders = list(Order)
     everything = range(len(graph.out))
@@ -72,21 +72,21 @@ def find_cycles(graph: Graph, order: Order) -> list[Cycle]:
 
 
 def _followed(order: Order) -> int:
-    """The kinds of edges of all cycles that contradict the order."""
+    """Return the bit mask of the edge kinds that can occur in a cycle that contradicts `order`."""
     return DATA | ONWARD | _EXTRA[order]
 
 
 def _worst(graph: Graph, knot: list[int], order: Order) -> Cycle:
-    """The shortest cycle of the first pattern that there is."""
+    """Return the shortest cycle of the most severe pattern that occurs in the component `knot`."""
     for pattern in _PATTERNS:
         edges = _Search(graph, knot, pattern, pattern.back | _EXTRA[order]).shortest()
         if edges:
             return _named(edges)
-    raise AssertionError("a knot without a cycle")
+    raise AssertionError("found no cycle in a strongly connected component")
 
 
 def _named(edges: tuple[Edge, ...]) -> Cycle:
-    """The cycle by what it is made of."""
+    """Classify a cycle by the kinds of its edges."""
     kinds = [edge.kind for edge in edges]
     order = Order.REALTIME if REALTIME in kinds else Order.PROCESS if PROCESS in kinds else Order.DATA
     rw_after_rw = any(kinds[at - 1] == kinds[at] == RW for at in range(len(kinds)))
@@ -100,15 +100,15 @@ def _named(edges: tuple[Edge, ...]) -> Cycle:
 
 
 class _State(NamedTuple):
-    """Where a way has come."""
+    """The end of a path in the search."""
 
     node: int
     after_rw: bool
-    """Whether its last edge was a rw that no other may follow."""
+    """Whether the last edge was an rw edge that no other rw edge may follow."""
 
 
 class _Search:
-    """Looks in one knot for cycles of one pattern."""
+    """Searches one strongly connected component for cycles of one pattern."""
 
     def __init__(self, graph: Graph, knot: list[int], pattern: _Pattern, back: int) -> None:
         self._graph = graph
@@ -117,11 +117,11 @@ class _Search:
         self._rank = {
             node: rank for rank, component in enumerate(components(graph, knot, back | ONWARD)) for node in component
         }
-        """Of the nodes of the knot. No edge that leads back leads to a higher rank."""
+        """The rank of each node in the component. No edge that may lead back leads to a higher rank."""
         self._left = STATES_MAX
 
     def shortest(self) -> tuple[Edge, ...]:
-        """The cycle of the fewest transactions; empty if there is none."""
+        """Return the cycle with the fewest transactions, or an empty tuple if there is none."""
         best: tuple[Edge, ...] = ()
         for first in self._firsts():
             if len(best) == 2 or self._left <= 0:
@@ -130,7 +130,7 @@ class _Search:
         return best
 
     def _firsts(self) -> Iterator[Edge]:
-        """The edges that a cycle may begin with: those from whose target the source can perhaps be reached."""
+        """Yield the edges that can start a cycle: those whose source may be reachable from their target."""
         begins = self._pattern.begins
         for source in sorted(self._rank):
             for target, kinds in self._graph.out[source].items():
@@ -138,9 +138,9 @@ class _Search:
                     yield Edge(source, begins, target)
 
     def _through(self, first: Edge, longest: int) -> tuple[Edge, ...]:
-        """The shortest cycle that begins with this edge; empty if there is none of at most `longest` edges.
+        """Return the shortest cycle that starts with `first`, or an empty tuple if none has at most `longest` edges.
 
-        Breadth first. Steps to auxiliary nodes count nothing.
+        The search is breadth-first. Edges to auxiliary nodes have length 0.
         """
         begin = _State(first.target, self._pattern.rw_apart)
         goal = _State(first.source, False)
@@ -160,14 +160,15 @@ class _Search:
         return ()
 
     def _steps(self, state: _State, lowest: int) -> Iterator[tuple[Edge, _State]]:
-        """Where to go on, to nodes of no lower rank than that."""
+        """Yield the permitted edges from `state` to nodes whose rank is at least `lowest`, with the resulting
+        states."""
         allowed = self._back | ONWARD
         if state.after_rw:
             allowed &= ~RW
         for target, kinds in self._graph.out[state.node].items():
             kind = kinds & allowed
             if kind and self._rank.get(target, -1) >= lowest:
-                kind &= -kind  # the simplest to explain
+                kind &= -kind  # Keep the lowest bit, which is the kind that is simplest to explain.
                 after_rw = state.after_rw if kind == ONWARD else self._pattern.rw_apart and kind == RW
                 yield Edge(state.node, kind, target), _State(target, after_rw)
 
@@ -175,7 +176,10 @@ class _Search:
         return 1 if node < self._graph.transactions else 0
 
     def _collapsed(self, came_by: dict[_State, tuple[Edge, _State]], state: _State, begin: _State) -> tuple[Edge, ...]:
-        """The edges that led here, those over auxiliary nodes as one each. Empty if a transaction comes twice."""
+        """Return the path from `begin` to `state`, merging each passage through auxiliary nodes into one edge.
+
+        The result is empty if the path visits a transaction twice.
+        """
         way = [came_by[state][0]]
         while state != begin:
             state = came_by[state][1]

@@ -1,4 +1,4 @@
-"""The edges: what the data says of who comes before whom, what processes say, and what real time says."""
+"""Builds the edges of the dependency graph from data dependencies, process order and real-time order."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from .transaction import Key
 from .versions import NOBODY, Versions
 
 UNREAD = -2
-"""Stands for all the writers whose versions of a key nobody read: they come after what was read."""
+"""A placeholder for all writers whose versions of a key were never read. They follow the versions that were read."""
 
 
 class Dependency(NamedTuple):
-    """What one key says of two transactions."""
+    """A dependency between two transactions that arises from one key."""
 
     source: int
     target: int
-    """A transaction, or UNREAD."""
+    """A transaction number, or UNREAD."""
     kind: int
     key: Key
     position: int
-    """Of the version that the source wrote or read."""
+    """The position of the version that the source wrote or read."""
 
 
 def dependencies(versions: Versions) -> Iterator[Dependency]:
-    """What all keys say, of transactions that took effect."""
+    """Yield the data dependencies of all keys between transactions that took effect."""
     following = {key: _following(versions, key) for key in versions.orders.keys() | versions.unread.keys()}
     for key, order in versions.orders.items():
         placed = [(at, each.writer) for at, each in enumerate(order, start=1) if _took_effect(versions, each.writer)]
@@ -50,7 +50,7 @@ def dependencies(versions: Versions) -> Iterator[Dependency]:
 
 
 def dependency_graph(versions: Versions, order: Order) -> Graph:
-    """The graph of what the data says and of what `order` adds."""
+    """Return the graph of the data dependencies and of the edges that `order` adds."""
     graph = Graph(len(versions.transactions))
     unread = {key: graph.auxiliary() for key in versions.unread}
     for key, writers in versions.unread.items():
@@ -61,7 +61,7 @@ def dependency_graph(versions: Versions, order: Order) -> Graph:
             graph.add(source, target, kind)
         elif source not in versions.unread[key]:
             graph.add(source, unread[key], kind)
-        else:  # through the auxiliary node it would lead back to itself
+        else:  # An edge to the auxiliary node would lead back to the source.
             for writer in versions.unread[key]:
                 graph.add(source, writer, kind)
     happened = [number for number, did in enumerate(versions.happened) if did]
@@ -77,7 +77,10 @@ def dependency_graph(versions: Versions, order: Order) -> Graph:
 
 
 def _following(versions: Versions, key: Key) -> list[int]:
-    """Of each position: who wrote the next version that took effect; UNREAD, NOBODY if none is known."""
+    """Return, for each position of `key`, the writer of the next version that took effect.
+
+    The element is UNREAD if only unread versions follow, and NOBODY if no later version is known.
+    """
     after = UNREAD if key in versions.unread else NOBODY
     following = [after]
     for version in reversed(versions.orders.get(key, [])):
@@ -93,14 +96,15 @@ def _took_effect(versions: Versions, writer: int) -> bool:
 
 
 def _add_returns(graph: Graph, versions: Versions, numbers: Iterable[int], kind: int) -> None:
-    """From each of these transactions to all of them that were called after its return, in O(n) edges.
+    """Connect each transaction in `numbers` to all of those that started after it returned, using O(n) edges.
 
-    Each return has an auxiliary node, which leads to the next return's and to what is called in between.
+    Each return gets an auxiliary node. It leads to the node of the next return and to the transactions that started in
+    between.
     """
     events = []
     for number in numbers:
         transaction = versions.transactions[number]
-        events.append((transaction.call, False, number))  # at equal times calls come first: they overlap
+        events.append((transaction.call, False, number))  # At equal times, calls sort first and so overlap.
         if transaction.returned is not None:
             events.append((transaction.returned, True, number))
     returned: int | None = None

@@ -1,4 +1,4 @@
-"""Where the cycles are: strongly connected components, by Tarjan's algorithm (1972) without recursion."""
+"""Finds strongly connected components with an iterative form of Tarjan's algorithm (1972)."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from .graph import Graph
 
 
 def knots(graph: Graph, nodes: Iterable[int], kinds: int) -> Iterator[list[int]]:
-    """The components that hold cycles: those of two or more nodes."""
+    """Yield the components that contain a cycle, which are those with at least two nodes."""
     return (component for component in components(graph, nodes, kinds) if len(component) > 1)
 
 
 def components(graph: Graph, nodes: Iterable[int], kinds: int) -> Iterator[list[int]]:
-    """All components by edges of these kinds among these nodes. O(nodes + edges).
+    """Yield the strongly connected components of the subgraph of `nodes` and edges of `kinds`, in O(nodes + edges).
 
-    Edges between components lead to earlier ones.
+    An edge between two components always leads to the one that was yielded earlier.
     """
     nodes = list(nodes)
     tarjan = _Tarjan(graph, nodes, kinds)
@@ -25,7 +25,7 @@ def components(graph: Graph, nodes: Iterable[int], kinds: int) -> Iterator[list[
 
 
 _DONE: Final = 1 << 62
-"""Beyond every number of a node; also stands for nodes that are not asked about."""
+"""A value above every discovery index. It marks finished nodes and nodes outside the subgraph."""
 
 
 class _Tarjan:
@@ -34,13 +34,13 @@ class _Tarjan:
         self._kinds = kinds
         self._found = 0
         self._order = dict.fromkeys(nodes, 0)
-        """When each node was found, from 1 on; _DONE once its component is complete."""
+        """Each node's discovery index, from 1. It is 0 before discovery and _DONE once the component is complete."""
         self._lowest: dict[int, int] = {}
-        """When the first was found, of those not complete, that each node is known to lead to."""
+        """Each node's low-link: the lowest discovery index among the unfinished nodes that it is known to reach."""
         self._stack: list[int] = []
 
     def from_root(self, root: int) -> Iterator[list[int]]:
-        """The components that can be reached from here and were not yet given."""
+        """Yield the components that are reachable from `root` and have not been yielded yet."""
         order, lowest, kinds = self._order, self._lowest, self._kinds
         if order[root]:
             return

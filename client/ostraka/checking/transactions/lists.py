@@ -1,4 +1,7 @@
-"""Lists that grow: a read tells every version that came before, so the longest one tells the key's whole order."""
+"""Infers the version order of append-only lists.
+
+A read of a list reveals all earlier versions, so the longest read of a key gives the key's whole order.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from .versions import NOBODY, Read, Version, Versions, Writes, lost_updates
 
 
 class _Seen(NamedTuple):
-    """What a transaction saw of a key as others had left it."""
+    """An external read: the part of a list that a transaction read and that other transactions had written."""
 
     reader: int
     key: Key
@@ -22,9 +25,9 @@ class _Seen(NamedTuple):
 
 
 def list_versions(transactions: Sequence[Transaction]) -> tuple[Versions, list[Anomaly]]:
-    """The versions of all keys, and the anomalies that show without looking for cycles.
+    """Return the versions of all keys, and the anomalies that can be detected without searching for cycles.
 
-    Raises ValueError if a value was appended twice to one key.
+    Raises ValueError if a value was appended to the same key twice.
     """
     return _Lists(transactions).analysed()
 
@@ -51,7 +54,10 @@ class _Lists:
         return self._versions, self._anomalies
 
     def _gather(self) -> None:
-        """All that was seen by transactions that took effect; what they saw took effect too, whoever was told."""
+        """Collect the reads of all transactions that took effect.
+
+        A transaction with an unknown outcome took effect if one of them read its writes, so this runs to a fixed point.
+        """
         happened = self._versions.happened
         new = [number for number, did in enumerate(happened) if did]
         while new:
@@ -70,7 +76,8 @@ class _Lists:
                 happened[number] = True
 
     def _external(self, number: int) -> Iterator[_Seen]:
-        """What others had left, key by key; checks on the way that the transaction agrees with itself."""
+        """Yield a transaction's external read of each key, and check that its reads agree with its own earlier
+        steps."""
         transaction = self._transactions[number]
         known: dict[Key, tuple[Value, ...]] = {}
         appended: defaultdict[Key, tuple[Value, ...]] = defaultdict(tuple)
@@ -82,23 +89,25 @@ class _Lists:
                 others = max(0, len(step.values) - len(own))
                 before = step.values[:others]
                 if step.values[others:] != own or known.setdefault(step.key, before) != before:
-                    reason = f"T1 read {shortened(step.values)} of {step.key!r} against its own earlier steps"
+                    reason = f"T1 read {shortened(step.values)} of {step.key!r}, contradicting its earlier steps"
                     self._wrong(Phenomenon.INTERNAL, [number], reason)
                 elif before and self._writes.writer(step.key, before[-1]) == number:
-                    reason = f"T1 read {before[-1]!r} of {step.key!r} before it appended that itself"
+                    reason = f"T1 read {before[-1]!r} of {step.key!r} before appending that value itself"
                     self._wrong(Phenomenon.FUTURE_READ, [number], reason)
         for key, before in known.items():
             yield _Seen(number, key, before)
 
     def _wrong_values(self, seen: _Seen, writers: Sequence[int]) -> Iterator[Anomaly]:
-        """What can be wrong with the longest list of a key."""
+        """Yield the anomalies in the values of one list, which is normally the longest read of its key."""
         reader, key, values = seen
         if len(set(values)) < len(values):
             twice = next(value for at, value in enumerate(values) if value in values[:at])
             yield self._anomaly(Phenomenon.DUPLICATES, [reader], f"T1 read {twice!r} twice in {key!r}")
         for value, writer in zip(values, writers, strict=True):
             if writer == NOBODY:
-                yield self._anomaly(Phenomenon.GARBAGE_READ, [reader], f"T1 read {value!r} of {key!r}: nobody wrote it")
+                yield self._anomaly(
+                    Phenomenon.GARBAGE_READ, [reader], f"T1 read {value!r} of {key!r}, which no transaction wrote"
+                )
             elif self._failed(writer):
                 reason = f"T1 read {value!r} of {key!r}, appended by T2, which had failed"
                 yield self._anomaly(Phenomenon.G1A, [reader, writer], reason)
@@ -109,7 +118,7 @@ class _Lists:
                 yield self._anomaly(Phenomenon.DIRTY_UPDATE, [writer, follower], reason)
 
     def _wrong_steps(self, seen: _Seen, writers: Sequence[int]) -> Iterator[Anomaly]:
-        """Values of one transaction that stand in another order than it appended them, or with some left out."""
+        """Yield an anomaly if one transaction's appends appear out of order or with some of them skipped."""
         reader, key, values = seen
         counts: Counter[int] = Counter()
         for value, writer in zip(values, writers, strict=True):
@@ -121,11 +130,11 @@ class _Lists:
             counts[writer] += 1
 
     def _place(self, seen: _Seen) -> None:
-        """Give the read its position in the key's order, if it has one."""
+        """Assign the read its position in the key's version order, or report that it does not fit that order."""
         reader, key, values = seen
         longest = self._longest[key]
         if values != longest.values[: len(values)]:
-            reason = f"T1 read {shortened(values)} of {key!r}, T2 {shortened(longest.values)}: no order has both"
+            reason = f"T1 read {shortened(values)} of {key!r}, T2 {shortened(longest.values)}: the orders conflict"
             self._wrong(Phenomenon.INCOMPATIBLE_ORDER, [reader, longest.reader], reason)
             writers = [self._writes.writer(key, value) for value in values]
             self._anomalies += self._wrong_values(seen, writers)
@@ -134,11 +143,11 @@ class _Lists:
         if values:
             writer = self._writes.writer(key, values[-1])
             if writer not in (NOBODY, reader) and self._writes.values(writer, key)[-1] != values[-1]:
-                reason = f"T1 read {values[-1]!r} as the end of {key!r}, to which T2 appended more"
+                reason = f"T1 read {values[-1]!r} as the last element of {key!r}, but T2 appended more after it"
                 self._wrong(Phenomenon.G1B, [reader, writer], reason)
 
     def _gather_unread(self) -> None:
-        """Appends that took effect and are in no list come after all that was read."""
+        """Collect the appends that took effect but were never read. They follow all versions that were read."""
         placed = {(key, version.value) for key, order in self._versions.orders.items() for version in order}
         unread: defaultdict[Key, dict[int, None]] = defaultdict(dict)
         for key, value, writer in self._writes:

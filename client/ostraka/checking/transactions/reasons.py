@@ -1,4 +1,4 @@
-"""Why each edge of a cycle is there, for people."""
+"""Explains each edge of a dependency cycle in words."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from .versions import Versions
 
 
 class Reasons:
-    """Finds again what the edges of these cycles came from: kept for every edge, it would take more than the graph."""
+    """Recomputes the dependencies behind the edges of the given cycles.
+
+    Storing this information for every edge would take more memory than the graph itself.
+    """
 
     def __init__(self, versions: Versions, cycles: Iterable[Cycle]) -> None:
         self._versions = versions
@@ -24,7 +27,7 @@ class Reasons:
                 self._said[dependency.source].append(dependency)
 
     def of(self, cycle: Cycle) -> Iterator[str]:
-        """A line for each edge. Its transactions are T1, T2, ... in order."""
+        """Yield one line for each edge of `cycle`. Its transactions are named T1, T2 and so on, in cycle order."""
         names = {edge.source: f"T{number}" for number, edge in enumerate(cycle.edges, start=1)}
         for edge in cycle.edges:
             source, target = names[edge.source], names[edge.target]
@@ -42,7 +45,7 @@ class Reasons:
             return f"{target} read {version} of {said.key!r}, which {source} wrote"
         did = "read" if edge.kind == RW else "wrote"
         if said.target == UNREAD:
-            return f"{source} {did} {version} of {said.key!r}; {target} wrote a later version, which nobody read"
+            return f"{source} {did} {version} of {said.key!r}; {target} wrote a later version, which was never read"
         return f"{source} {did} {version} of {said.key!r}; {target} wrote the next version"
 
     def _leads(self, dependency: Dependency, edge: Edge) -> bool:
@@ -53,4 +56,4 @@ class Reasons:
         return dependency.target == edge.target
 
     def _version(self, key: Key, position: int) -> str:
-        return repr(self._versions.orders[key][position - 1].value) if position else "the beginning"
+        return repr(self._versions.orders[key][position - 1].value) if position else "the initial state"

@@ -1,4 +1,4 @@
-"""Registers whose versions carry revisions: these give the order, which reads of single values would not tell."""
+"""Infers the version order of registers from their revisions. The values alone would not reveal that order."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .versions import NOBODY, Read, Version, Versions, Writes, lost_updates
 
 
 class _Seen(NamedTuple):
-    """What a transaction saw of a key as another had left it."""
+    """An external read: a transaction's first read of a key that it had not written before."""
 
     reader: int
     key: Key
@@ -23,9 +23,9 @@ class _Seen(NamedTuple):
 
 
 def register_versions(transactions: Sequence[Transaction]) -> tuple[Versions, list[Anomaly]]:
-    """The versions of all keys, and the anomalies that show without looking for cycles.
+    """Return the versions of all keys, and the anomalies that can be detected without searching for cycles.
 
-    Raises ValueError if a value was written twice to one key, or was read without its revision.
+    Raises ValueError if a value was written to the same key twice, or if a read of a value has no revision.
     """
     return _Registers(transactions).analysed()
 
@@ -49,7 +49,10 @@ class _Registers:
         return self._versions, self._anomalies
 
     def _gather(self) -> None:
-        """All that was seen by transactions that took effect; what they saw took effect too, whoever was told."""
+        """Collect the reads of all transactions that took effect.
+
+        A transaction with an unknown outcome took effect if one of them read its writes, so this runs to a fixed point.
+        """
         happened = self._versions.happened
         new = [number for number, did in enumerate(happened) if did]
         while new:
@@ -65,7 +68,8 @@ class _Registers:
                     new.append(writer)
 
     def _external(self, number: int) -> Iterator[_Seen]:
-        """What others had left, key by key; checks on the way that the transaction agrees with itself."""
+        """Yield a transaction's external read of each key, and check that its reads agree with its own earlier
+        steps."""
         held: dict[Key, tuple[Value | None, int | None]] = {}
         for step in self._transactions[number].steps:
             if isinstance(step, Write):
@@ -76,20 +80,20 @@ class _Registers:
                     held[step.key] = step.value, step.revision
                 value, revision = held[step.key]
                 if step.value != value or (step.revision is not None and step.revision != revision):
-                    reason = f"T1: {step}, against its own earlier steps"
+                    reason = f"T1: {step}, contradicting its earlier steps"
                     self._wrong(Phenomenon.INTERNAL, [number], reason)
 
     def _check(self, seen: _Seen, value: Value) -> int:
-        """What can be wrong with one read. Gives the number of the writer, or NOBODY."""
+        """Record the anomalies of one read. Return the number of the transaction that wrote the value, or NOBODY."""
         reader, key, _, revision = seen
         if revision is None:
-            raise ValueError(f"{value!r} of {key!r} was read without its revision")
+            raise ValueError(f"{value!r} of {key!r} was read without its revision: set revision in the ReadValue")
         self._learn(reader, key, value, revision)
         writer = self._writes.writer(key, value)
         if writer == NOBODY:
-            self._wrong(Phenomenon.GARBAGE_READ, [reader], f"T1 read {value!r} of {key!r}: nobody wrote it")
+            self._wrong(Phenomenon.GARBAGE_READ, [reader], f"T1 read {value!r} of {key!r}, which no transaction wrote")
         elif writer == reader:
-            reason = f"T1 read {value!r} of {key!r} before it wrote that itself"
+            reason = f"T1 read {value!r} of {key!r} before writing that value itself"
             self._wrong(Phenomenon.FUTURE_READ, [reader], reason)
         elif self._transactions[writer].outcome is Outcome.FAILED:
             reason = f"T1 read {value!r} of {key!r}, written by T2, which had failed"
@@ -100,14 +104,14 @@ class _Registers:
         return writer
 
     def _learn(self, number: int, key: Key, value: Value, revision: int) -> None:
-        """The transaction says that this version has this revision."""
+        """Record that transaction `number` reported `revision` for this version, and detect conflicting reports."""
         known = self._revisions.setdefault((key, value), revision)
         if known != revision:
-            reason = f"T1 knows {value!r} of {key!r} at revision {revision}, others at {known}"
+            reason = f"T1 reported revision {revision} for {value!r} of {key!r}, but {known} was also reported"
             self._wrong(Phenomenon.INCOMPATIBLE_ORDER, [number], reason)
 
     def _order(self) -> dict[tuple[Key, Value], int]:
-        """Puts the versions of each key in order. Gives the position of each."""
+        """Sort the versions of each key by revision, and return the position of each version."""
         by_key: defaultdict[Key, list[tuple[int, Version]]] = defaultdict(list)
         for (key, value), revision in self._revisions.items():
             by_key[key].append((revision, Version(value, self._writes.writer(key, value))))

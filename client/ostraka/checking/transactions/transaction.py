@@ -1,4 +1,4 @@
-"""What callers saw of transactions: the steps of each, in order, its reads with their answers."""
+"""Recorded transactions. Each is a sequence of steps, and each read step includes its result."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Value: TypeAlias = Hashable
 
 @dataclass(frozen=True, slots=True)
 class Append:
-    """Adds a value to the end of the key's list. No value is ever added twice to one key, by whomever."""
+    """A step that appends `value` to the list at `key`. A value must be appended to a key only once in a history."""
 
     key: Key
     value: Value
@@ -25,7 +25,7 @@ class Append:
 
 @dataclass(frozen=True, slots=True)
 class ReadList:
-    """Read the whole list. A key begins with an empty one."""
+    """A step that read the whole list at `key` and got `values`. Every key starts as an empty list."""
 
     key: Key
     values: tuple[Value, ...]
@@ -36,13 +36,13 @@ class ReadList:
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """Sets a register. No value is ever written twice to one key."""
+    """A step that sets the register `key` to `value`. A value must be written to a key only once in a history."""
 
     key: Key
     value: Value
     revision: int | None = None
-    """The revision that the store gave this version of the key; None if the transaction writes the key again, or
-    nobody told."""
+    """The revision that the store assigned to this version. It is None if the transaction writes the key again, or if
+    the store did not report it."""
 
     def __str__(self) -> str:
         return f"write {self.key!r} {self.value!r}" + ("" if self.revision is None else f" at {self.revision}")
@@ -50,12 +50,12 @@ class Write:
 
 @dataclass(frozen=True, slots=True)
 class ReadValue:
-    """Read a register: its value and that version's revision, both None while nothing was written."""
+    """A step that read the register `key`. `value` and `revision` are both None if the key had never been written."""
 
     key: Key
     value: Value | None
     revision: int | None = None
-    """May be None where the transaction wrote or read the key before."""
+    """The revision of the version that was read. It may be None if the transaction wrote or read the key earlier."""
 
     def __str__(self) -> str:
         return f"read {self.key!r} -> {self.value!r}" + ("" if self.revision is None else f" at {self.revision}")
@@ -66,7 +66,10 @@ Step: TypeAlias = Append | ReadList | Write | ReadValue
 
 @dataclass(frozen=True, slots=True)
 class Transaction(Recorded):
-    """One transaction. Reads that were not answered are left out."""
+    """One recorded transaction with its `steps` in execution order. Omit reads that returned no result.
+
+    See `Recorded` for the process, the times and the outcome.
+    """
 
     steps: tuple[Step, ...]
 
@@ -75,6 +78,6 @@ class Transaction(Recorded):
 
 
 def shortened(values: tuple[Value, ...]) -> str:
-    """A list as text: only the end of a long one, where lists differ."""
+    """Format a list for a report. Only the last 8 values are shown, because lists differ at their ends."""
     shown = ", ".join(map(repr, values[-8:]))
     return f"[{shown}]" if len(values) <= 8 else f"[...{len(values) - 8} more, {shown}]"

@@ -1,4 +1,4 @@
-"""What the reads tell: the order of each key's versions, who wrote them and who read them."""
+"""The facts inferred from reads: the order of each key's versions, and their writers and readers."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from .anomaly import Anomaly, Phenomenon
 from .transaction import Append, Key, Transaction, Value, Write
 
 NOBODY = -1
-"""Stands for the writer of a value that nobody wrote."""
+"""A placeholder for the writer of a value that no transaction wrote."""
 
 
 class Version(NamedTuple):
-    """A version of a key, written by a transaction given by its number."""
+    """One version of a key, with the number of the transaction that wrote it."""
 
     value: Value
     writer: int
 
 
 class Read(NamedTuple):
-    """A transaction saw the version at this position of the key's order, counted from 1. 0: the key was untouched."""
+    """A transaction's read of the version at `position` in the key's order. Position 0 is the initial state."""
 
     reader: int
     key: Key
@@ -31,21 +31,25 @@ class Read(NamedTuple):
 
 @dataclass(slots=True)
 class Versions:
-    """The transactions that took effect, and what they read and wrote."""
+    """The transactions of a history, with the versions that they read and wrote."""
 
     transactions: Sequence[Transaction]
     happened: list[bool]
-    """Whether it took effect: it was acknowledged, or somebody read what it wrote."""
+    """For each transaction, whether it took effect: it was acknowledged, or one of its writes was read."""
     orders: dict[Key, list[Version]] = field(default_factory=dict)
-    """Each key's versions that have a place in its order."""
+    """For each key, the versions whose order is known, in that order."""
     unread: dict[Key, list[int]] = field(default_factory=dict)
-    """Writers of versions that come after those, in an order that nobody saw."""
+    """For each key, the writers of the versions that follow those in `orders`, in an unknown order."""
     reads: list[Read] = field(default_factory=list)
-    """Of versions that the reader did not write itself."""
+    """The external reads, which are reads of versions that the reader did not write itself."""
 
 
 class Writes:
-    """Who wrote what. Raises ValueError if a value was written to a key twice: then nobody can tell who read whom."""
+    """An index of the writes of all transactions.
+
+    Raises ValueError if a value was written to the same key twice, because a read could then not be attributed to one
+    writer.
+    """
 
     def __init__(self, transactions: Sequence[Transaction]) -> None:
         self._writers: dict[tuple[Key, Value], int] = {}
@@ -54,29 +58,32 @@ class Writes:
             for step in transaction.steps:
                 if isinstance(step, Append | Write):
                     if (step.key, step.value) in self._writers:
-                        raise ValueError(f"{step.value!r} was written twice to {step.key!r}")
+                        raise ValueError(f"{step.value!r} was written twice to {step.key!r}: use unique values")
                     self._writers[step.key, step.value] = number
                     self._values.setdefault((number, step.key), []).append(step.value)
 
     def writer(self, key: Key, value: Value) -> int:
-        """The number of the transaction that wrote the value, or NOBODY."""
+        """Return the number of the transaction that wrote `value` to `key`, or NOBODY."""
         return self._writers.get((key, value), NOBODY)
 
     def writes(self, number: int, key: Key) -> bool:
-        """Whether the transaction writes the key."""
+        """Return whether transaction `number` writes `key`."""
         return (number, key) in self._values
 
     def values(self, number: int, key: Key) -> Sequence[Value]:
-        """What the transaction wrote to the key, step by step."""
+        """Return the values that transaction `number` wrote to `key`, in step order."""
         return self._values.get((number, key), ())
 
     def __iter__(self) -> Iterator[tuple[Key, Value, int]]:
-        """Every write, in the order of transactions and steps."""
+        """Yield (key, value, writer) for every write, in the order of transactions and steps."""
         return ((key, value, writer) for (key, value), writer in self._writers.items())
 
 
 def lost_updates(versions: Versions, writes: Writes) -> Iterator[Anomaly]:
-    """Transactions that read the same version of a key and all wrote the key: all but one have overwritten unseen."""
+    """Yield an anomaly for each set of transactions that read the same version of a key and then all wrote the key.
+
+    All of them except one overwrote a version that they had not seen.
+    """
     updaters: defaultdict[tuple[Key, int], list[int]] = defaultdict(list)
     for reader, key, position in versions.reads:
         if writes.writes(reader, key):

@@ -1,11 +1,13 @@
-"""The decided order as a witness: replayed through a model, it must explain everything that callers saw.
+"""Checks a history against the order in which the store applied its commands.
 
-seen: Observations[Request, Answer] = Observations(clock.now)
-with seen.begin(process, Put(key, value)) as call:
-    call.ok(Changed((await client.put(key, value)).revision))
-...
-violation = check_witness(Keyspace(), seen.all(), [Decided(Put(key, value), 0), ...])
-assert violation is None, str(violation)
+That order is the witness: replaying it through a model must explain every result that the callers observed.
+
+    seen: Observations[Request, Answer] = Observations(clock.now)
+    with seen.begin(process, Put(key, value)) as call:
+        call.ok(Changed((await client.put(key, value)).revision))
+    ...
+    violation = check_witness(Keyspace(), seen.all(), [Decided(Put(key, value), 0), ...])
+    assert violation is None, str(violation)
 """
 
 from __future__ import annotations

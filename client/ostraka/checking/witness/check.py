@@ -1,13 +1,14 @@
-"""Does the order in which a store says it applied its commands explain everything that callers saw?
+"""Verifies that the order in which a store applied its commands explains every result that callers observed.
 
-The order is proposed, not searched for, so any history is checked in O(n log n), however many callers share a key.
-Witness order: the commands, numbered from 1; state i is the one after i commands. Rules:
+The order is an input and needs no search, so the check takes O(n log n) time regardless of how many callers share a
+key. Commands have positions counted from 1, and state i is the state after i commands. The rules are:
 
-1. Every command that a caller asked for is in the order as asked: an acknowledged one once, one of unknown outcome at
-   most once, one that surely was not done never.
-2. Every acknowledged command answered what the model does at its place.
-3. A command's place is above every place and state that a call which had returned before its call has shown.
-4. A read is answered by one state, which is no lower than those, unless it may be stale.
+1. A command appears in the order exactly as it was requested. It appears once if it was acknowledged, at most once if
+   its outcome is unknown, and never if it definitely failed.
+2. An acknowledged command returned the same result as the model does at its position.
+3. A command's position is above every position and state observed by a call that returned before the command started.
+4. A read returns the result of a single state. Unless the read may be stale, that state is not below any position or
+   state observed by a call that returned before the read started.
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ Answer = TypeVar("Answer")
 
 
 class Decided(NamedTuple, Generic[Request]):
-    """A command of the decided order. Those that were refused when applied had no effect and are left out."""
+    """One command of the decided order. Omit commands that were rejected when applied, because they had no effect."""
 
     request: Request
     observation: int | None = None
-    """Which of the observations asked for it; None if none did."""
+    """The index of the observation that requested this command, or None if no recorded call requested it."""
 
 
 def check_witness(
@@ -37,7 +38,16 @@ def check_witness(
     observations: Sequence[Observation[Request, Answer]],
     decided: Sequence[Decided[Request]],
 ) -> WitnessViolation | None:
-    """The first violation of the rules above, or None. `model` is in its initial state and is used up."""
+    """Check recorded calls against the decided order, using the four rules in this module's documentation.
+
+    Args:
+        model: A model in its initial state, such as a new `Keyspace`. The check modifies it, so it cannot be reused.
+        observations: The recorded calls, as returned by `Observations.all`.
+        decided: The commands in the order in which the store applied them.
+
+    Returns:
+        The first violation, or None if the order explains every call.
+    """
     return next(_Check(model, observations, decided).violations(), None)
 
 
@@ -52,10 +62,10 @@ class _Check(Generic[Request, Answer]):
         self._seen = observations
         self._decided = decided
         self._places: dict[int, int] = {}
-        """Of observations: the place of a command, the state that answered a read."""
+        """For each observation, the position of its command or the state that served its read."""
 
     def violations(self) -> Iterator[WitnessViolation]:
-        """At least one if there are any; after the first the others may be its consequences."""
+        """Yield at least one violation if any exists. Later violations may be consequences of the first."""
         for place, command in enumerate(self._decided, start=1):
             answer = self._model.apply(command.request)
             if command.observation is not None:
@@ -66,23 +76,26 @@ class _Check(Generic[Request, Answer]):
         yield from self._real_time()
 
     def _applied(self, place: int, number: int, request: Request, answer: Answer) -> Iterator[WitnessViolation]:
-        """Rules 1 and 2 for the command at this place."""
+        """Check rules 1 and 2 for the command at position `place`."""
         seen = self._seen[number]
         first = self._places.setdefault(number, place)
         if request != seen.request:
-            yield self._violation(1, f"is {brief(request)} in the decided order, at {place}", number)
+            yield self._violation(1, f"appears as {brief(request)} in the decided order, at position {place}", number)
         if first != place:
-            yield self._violation(1, f"took effect twice, at {first} and at {place}", number)
+            yield self._violation(1, f"took effect twice, at positions {first} and {place}", number)
         if seen.outcome is Outcome.FAILED:
-            yield self._violation(1, f"surely was not done, but it is in the decided order, at {place}", number)
+            yield self._violation(1, f"was reported as failed but is in the decided order, at position {place}", number)
         if seen.outcome is Outcome.OK and seen.answer != answer:
             yield self._violation(
-                2, f"answered otherwise than the model at its place, {place}: {brief(answer)}", number
+                2, f"differs from the model, which returns {brief(answer)} at position {place}", number
             )
 
     def _real_time(self) -> Iterator[WitnessViolation]:
-        """Rules 3 and 4, event by event. Each read gets the first state that can be: a later one would allow less."""
-        floor, shown_by = 0, None  # the highest place or state that was shown, and by which observation
+        """Check rules 3 and 4 in event order.
+
+        Each read is assigned the earliest possible state, because a later state would only restrict subsequent calls.
+        """
+        floor, shown_by = 0, None  # The highest position or state observed so far, and its observer.
         for number, is_return in self._events():
             if is_return:
                 if self._places[number] > floor:
@@ -97,7 +110,10 @@ class _Check(Generic[Request, Answer]):
                 self._places[number] = state
 
     def _events(self) -> list[tuple[int, bool]]:
-        """Calls and returns, by observation's number, of what was placed and of reads; at equal times calls first."""
+        """Return (observation index, is_return) for applied commands and successful reads, in time order.
+
+        Calls sort before returns at equal times.
+        """
         events = []
         for number, seen in enumerate(self._seen):
             read = self._model.is_read(seen.request)
@@ -108,7 +124,7 @@ class _Check(Generic[Request, Answer]):
         return [(number, is_return) for _, is_return, number in sorted(events)]
 
     def _state(self, seen: Observation[Request, Answer], floor: int) -> int | None:
-        """The first state that gives the read's answer and is not too low."""
+        """Return the earliest permitted state that produces the read's result, or None if there is none."""
         lowest = 0 if seen.stale else floor
         highest = len(self._decided)
         if seen.at is not None:
@@ -117,24 +133,27 @@ class _Check(Generic[Request, Answer]):
         return next((state for state in candidates if self._model.read(seen.request, state) == seen.answer), None)
 
     def _too_low(self, number: int, floor: int, shown_by: int) -> WitnessViolation:
-        reason = f"has place {self._places[number]} in the decided order, but {floor} was shown before its call"
+        reason = (
+            f"is at position {self._places[number]} in the decided order, "
+            f"but state {floor} was observed before the call started"
+        )
         return self._violation(3, reason, number, shown_by)
 
     def _unexplained(self, number: int, floor: int, shown_by: int | None) -> WitnessViolation:
-        """A read that no state explains: says what the state that it should have seen answers, and since when."""
+        """Report a read that no state explains, with the expected result and the last state that matches the read."""
         seen = self._seen[number]
         state = floor if seen.at is None else min(seen.at, len(self._decided))
-        answers = [f"state {state} answers {brief(self._model.read(seen.request, state))}"]
+        answers = [f"state {state} returns {brief(self._model.read(seen.request, state))}"]
         if state < floor:
-            answers.append(f"state {floor} was shown before its call")
+            answers.append(f"state {floor} was observed before the read started")
         older = (state for state in range(floor - 1, -1, -1) if self._model.read(seen.request, state) == seen.answer)
         involved = [] if shown_by is None else [shown_by]
         if (last := next(older, None)) is not None:
-            answers.append(f"state {last} was the last to answer so")
+            answers.append(f"state {last} was the last to return this result")
             changed_by = self._decided[last].observation
             involved += [] if changed_by is None else [changed_by]
-        told = "" if seen.at is None else f" (from state {seen.at}, it was told)"
-        return self._violation(4, f"cannot have been answered{told}: {', '.join(answers)}", number, *involved)
+        told = "" if seen.at is None else f" (reportedly served from state {seen.at})"
+        return self._violation(4, f"returned an impossible result{told}: {', '.join(answers)}", number, *involved)
 
     def _violation(self, rule: int, reason: str, number: int, *others: int) -> WitnessViolation:
         involved = sorted({number, *others})

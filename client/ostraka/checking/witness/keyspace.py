@@ -1,4 +1,4 @@
-"""The model of one shard: keys, revisions, ranges and transactions, as `ostraka.v1.KV` promises them."""
+"""The model of one shard: keys, revisions, ranges and transactions, as `ostraka.v1.KV` specifies them."""
 
 from __future__ import annotations
 
@@ -17,36 +17,36 @@ _HOLDS: Final[dict[Operator, Callable[[Any, Any], bool]]] = {
 
 
 class Keyspace:
-    """Every state of a shard that began empty, at revision 1."""
+    """A `Model` of a shard that starts empty at revision 1. It keeps all past states readable."""
 
     def __init__(self) -> None:
         self._length = 0
         self._revision = 1
-        self._raised = False  # by the command under way
-        self._keys: list[bytes] = []  # all that ever existed, in order
-        self._changes: dict[bytes, list[tuple[int, Row | None]]] = {}  # of each key: from which state on which row
-        self._states = {1: 0}  # of each revision: the first state that has it
+        self._raised = False  # Whether the current command has incremented the revision.
+        self._keys: list[bytes] = []  # Every key that ever existed, sorted.
+        self._changes: dict[bytes, list[tuple[int, Row | None]]] = {}  # For each key, (first state, row) pairs.
+        self._states = {1: 0}  # For each revision, the first state that has it.
 
     @property
     def revision(self) -> int:
-        """Of the last state."""
+        """The revision of the latest state."""
         return self._revision
 
     def is_read(self, request: Request) -> bool:
-        """As `Model.is_read`."""
+        """Return whether `request` is read-only. A transaction is read-only if both of its branches are."""
         if isinstance(request, Txn):
             return all(map(self.is_read, (*request.then, *request.otherwise)))
         return isinstance(request, Get | Range | Count)
 
     def apply(self, command: Request) -> Answer:
-        """Execute the next command."""
-        assert not self.is_read(command), f"{command} is no write"
+        """Execute `command`, which must not be read-only, as the next command and return its result."""
+        assert not self.is_read(command), f"{command} is not a write"
         self._length += 1
         self._raised = False
         return self._execute(command)
 
     def _execute(self, request: Request) -> Answer:
-        """A command, or a part of one."""
+        """Execute a command or one operation of a transaction."""
         if isinstance(request, Put):
             return self._put(request)
         if isinstance(request, Delete):
@@ -57,14 +57,14 @@ class Keyspace:
         return self.read(request, self._length)
 
     def read(self, request: Request, index: int) -> Answer:
-        """What state `index` answers."""
+        """Return the result of the read-only `request` in the state after `index` commands."""
         if isinstance(request, Txn):
             succeeded = self._hold(request.compares, index)
             done = request.then if succeeded else request.otherwise
             return Done(succeeded, tuple(self.read(each, index) for each in done))
         if isinstance(request, Get):
             return self._row(request.key, index)
-        assert isinstance(request, Range | Count), f"{request} is no read"
+        assert isinstance(request, Range | Count), f"{request} is not a read"
         rows = self._rows(request.start, request.end, index)
         if isinstance(request, Count):
             return sum(1 for _ in rows)
@@ -72,7 +72,10 @@ class Keyspace:
         return tuple(replace(row, value=b"") if request.keys_only else row for row in found)
 
     def since(self, request: Request, answer: Answer) -> int:
-        """The state that the newest revision in the answer made; past the last one if no command made it."""
+        """Return the first state that has the newest revision in `answer`, which is the result of `request`.
+
+        If no command created that revision, the returned index is beyond the last state.
+        """
         return self._states.get(_newest(answer), self._length + 1)
 
     def _put(self, put: Put) -> Changed:
@@ -95,7 +98,7 @@ class Keyspace:
         return len(doomed)
 
     def _raise_revision(self) -> None:
-        """Once a command, however much it changes."""
+        """Increment the revision, at most once per command regardless of how many keys the command changes."""
         if not self._raised:
             self._raised = True
             self._revision += 1
@@ -124,7 +127,7 @@ class Keyspace:
 
 
 def _newest(answer: Answer) -> int:
-    """The newest revision that an answer to a read tells of; 1 if of none."""
+    """Return the highest revision in the result of a read, or 1 if it contains none."""
     if isinstance(answer, Row):
         return answer.mod_revision
     if isinstance(answer, tuple):

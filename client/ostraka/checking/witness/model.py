@@ -1,4 +1,4 @@
-"""What a model must tell so that the decided order can be replayed through it."""
+"""The interface of a model through which `check_witness` replays the decided order."""
 
 from __future__ import annotations
 
@@ -9,16 +9,19 @@ Answer = TypeVar("Answer")
 
 
 class Model(Protocol[Request, Answer]):
-    """A store that keeps every state it was in: state i is the one after i commands."""
+    """A sequential model of a store that keeps all past states. State i is the state after i commands."""
 
     def is_read(self, request: Request, /) -> bool:
-        """Whether the request changes nothing, and so has no place in the decided order."""
+        """Return whether `request` is read-only. Such requests do not appear in the decided order."""
 
     def apply(self, command: Request, /) -> Answer:
-        """Execute the next command."""
+        """Execute `command` as the next command and return its result."""
 
     def read(self, request: Request, index: int, /) -> Answer:
-        """What state `index` answers."""
+        """Return the result of the read-only `request` in state `index`."""
 
     def since(self, request: Request, answer: Answer | None, /) -> int:
-        """A state before which surely none gives this answer, so that the search for one can begin there."""
+        """Return a lower bound on the states in which `request` returns `answer`.
+
+        The search for a matching state starts there. Returning 0 is always correct, but slower.
+        """

@@ -1,4 +1,4 @@
-"""What a caller asked, of any kind, and what was answered; and a recorder for it."""
+"""Recorded calls with arbitrary request and result types, and their recorder."""
 
 from __future__ import annotations
 
@@ -12,51 +12,72 @@ Request = TypeVar("Request")
 Answer = TypeVar("Answer")
 
 
-@dataclass(frozen=True)  # with slots, Python 3.11 cannot make an `Observation[Request, Answer](...)`
+@dataclass(frozen=True)  # With slots, `Observation[Request, Answer](...)` fails on Python 3.11.
 class Observation(Recorded, Generic[Request, Answer]):
-    """One call. Requests and answers are the model's own types and compare by value."""
+    """One recorded call. Requests and results use the model's own types and are compared by value.
+
+    See `Recorded` for the process, the times and the outcome.
+    """
 
     request: Request
     answer: Answer | None = None
-    """What was answered; nothing is known of it unless the outcome is OK."""
+    """The result. It is meaningful only if the outcome is OK."""
     stale: bool = False
-    """A read that may be answered from any state there ever was."""
+    """Whether this is a read that may be served from any past state."""
     at: int | None = None
-    """A read: how many commands the state that answered had applied. None if nobody told."""
+    """For a read, the number of commands that the serving state had applied, or None if that is unknown."""
 
 
 class OpenObservation(OpenCall[Observation[Request, Answer]]):
-    """A call under way."""
+    """A call in flight. Use it as a context manager, and end the body with `ok`, `failed` or `unknown`."""
 
     def ok(self, answer: Answer, *, at: int | None = None) -> None:
-        """It took effect and answered this, a read from the state after `at` commands."""
+        """Report that the call succeeded.
+
+        Args:
+            answer: The result of the call.
+            at: For a read, the number of commands that the serving state had applied, if it is known.
+
+        Raises:
+            RuntimeError: An outcome was already reported.
+        """
         self._tell(replace(self._record, returned=self._now(), outcome=Outcome.OK, answer=answer, at=at))
 
 
 class Observations(Generic[Request, Answer]):
-    """Records the calls of any number of tasks of one event loop (not of several threads).
+    """Records the calls of any number of tasks on one event loop. It is not thread-safe.
 
-    seen: Observations[Request, Answer] = Observations(clock.now)
-    with seen.begin(process, Get(key)) as call:
-        call.ok(row_of(await client.get(key)))
+    Example:
+        seen: Observations[Request, Answer] = Observations(clock.now)
+        with seen.begin(process, Get(key)) as call:
+            call.ok(row_of(await client.get(key)))
     """
 
     def __init__(self, now: Callable[[], float]) -> None:
-        """`now` gives seconds."""
+        """Create an empty recorder. `now` returns the current time in seconds."""
         self._stamp = Stamps(now)
         self._calls: list[OpenObservation[Request, Answer]] = []
 
     def begin(self, process: int, request: Request, *, stale: bool = False) -> OpenObservation[Request, Answer]:
-        """Begin a call; its number is how many were begun before."""
+        """Start recording a call. Calls are indexed from 0 in the order in which they start.
+
+        Args:
+            process: The number of the logical caller, which must have at most one call in flight.
+            request: The request, in the model's own type.
+            stale: Whether this is a read that may be served from any past state.
+
+        Returns:
+            A context manager whose body makes the call and reports its outcome.
+        """
         begun = Observation[Request, Answer](process, self._stamp(), None, Outcome.UNKNOWN, request, stale=stale)
         call: OpenObservation[Request, Answer] = OpenObservation(begun, self._stamp)
         self._calls.append(call)
         return call
 
     def __len__(self) -> int:
-        """How many were begun: the number of the next."""
+        """Return the number of calls started so far, which is the index of the next call."""
         return len(self._calls)
 
     def all(self) -> list[Observation[Request, Answer]]:
-        """Everything so far, in order of call; calls still under way are of unknown outcome."""
+        """Return all calls so far, in call order. Calls that are still in flight have an unknown outcome."""
         return [call.record for call in self._calls]

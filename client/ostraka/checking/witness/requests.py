@@ -1,4 +1,4 @@
-"""What a shard is asked, and what it answers, as `ostraka.v1.KV` has it."""
+"""The requests and results of the `Keyspace` model. They mirror `ostraka.v1.KV`."""
 
 from __future__ import annotations
 
@@ -11,27 +11,29 @@ Operator: TypeAlias = Literal["==", "!=", ">", "<"]
 
 @dataclass(frozen=True, slots=True)
 class Get:
-    """Answers the key's row, or None."""
+    """Reads `key`. The result is its `Row`, or None if the key is absent."""
 
     key: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Range:
-    """Answers the rows of [start, end) in order, at most `limit`. A page that ended early because it grew too large is
-    recorded as the range up to its last key."""
+    """Reads the keys in [start, end). The result is a tuple of at most `limit` rows, in key order.
+
+    If the server cut a page short because of its size, record it as a range that ends just after the page's last key.
+    """
 
     start: bytes
     end: bytes | None
-    """None: every key from `start` on."""
+    """The exclusive end of the range, or None if the range is unbounded."""
     limit: int | None = None
     keys_only: bool = False
-    """Rows come with empty values."""
+    """Whether the rows are returned with empty values."""
 
 
 @dataclass(frozen=True, slots=True)
 class Count:
-    """Answers how many keys there are in [start, end)."""
+    """Counts the keys in [start, end). The result is an int. An `end` of None means that the range is unbounded."""
 
     start: bytes
     end: bytes | None
@@ -39,17 +41,20 @@ class Count:
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """Answers `Changed`."""
+    """Sets `key` to `value`. The result is a `Changed`."""
 
     key: bytes
     value: bytes
     prev: bool = False
-    """Whether to answer what was there before."""
+    """Whether the result includes the key's previous row."""
 
 
 @dataclass(frozen=True, slots=True)
 class Delete:
-    """Answers how many keys of [start, end) there were. One key is the range that ends at `just_after` it."""
+    """Deletes the keys in [start, end). The result is the number of deleted keys.
+
+    To delete a single key, use `Delete(key, just_after(key))`. An `end` of None means that the range is unbounded.
+    """
 
     start: bytes
     end: bytes | None
@@ -57,7 +62,7 @@ class Delete:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A key as it stands: the revisions of the put that created it and of the last, and how many puts since."""
+    """An existing key with its value, the revisions of its first and latest put, and its number of puts."""
 
     key: bytes
     value: bytes
@@ -68,7 +73,7 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class Changed:
-    """The shard's revision that a put made, and the row before where it was asked for."""
+    """The result of a `Put`: the shard revision that it created, and the previous row if that was requested."""
 
     revision: int
     prev: Row | None = None
@@ -76,8 +81,10 @@ class Changed:
 
 @dataclass(frozen=True, slots=True)
 class Compare:
-    """Whether the key's `field` compares so with the operand. An absent key has version and revisions 0; of its
-    value nothing holds."""
+    """A transaction's condition, which holds if `field` of `key` compares with `operand` as `operator` says.
+
+    An absent key has version 0 and revisions 0. Every comparison of an absent key's value is false.
+    """
 
     key: bytes
     field: Field
@@ -87,8 +94,10 @@ class Compare:
 
 @dataclass(frozen=True, slots=True)
 class Txn:
-    """Answers `Done`. All of a list is done at once, under one revision if it changes anything; reads see the writes
-    before them."""
+    """Executes `then` if all `compares` hold, and `otherwise` if not. The result is a `Done`.
+
+    The branch executes atomically, and all its changes share one revision. Its reads see its earlier writes.
+    """
 
     compares: tuple[Compare, ...]
     then: tuple[Get | Range | Count | Put | Delete, ...]
@@ -97,7 +106,7 @@ class Txn:
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """Whether all compares held, and the answers of the list that was done for that."""
+    """The result of a `Txn`: whether all compares held, and the results of the branch that was executed."""
 
     succeeded: bool
     answers: tuple[Answer, ...]
@@ -108,5 +117,5 @@ Answer: TypeAlias = Row | tuple[Row, ...] | int | Changed | Done | None
 
 
 def just_after(key: bytes) -> bytes:
-    """The least key above this one."""
+    """Return the smallest key that is greater than `key`."""
     return key + b"\0"

@@ -1,6 +1,6 @@
-"""The same calls as operations on single keys, so that the search, which needs no decided order, can check them too.
+"""Converts observations to single-key operations, so that `check_linearizable` can check them without a decided order.
 
-What one instant does to several keys it does to each of them; that it is the same instant is lost.
+An operation on several keys becomes one operation per key, so its atomicity is not checked.
 """
 
 from __future__ import annotations
@@ -17,9 +17,10 @@ Seen = Observation[Request, Answer]
 
 
 def single_key_operations(observations: Iterable[Seen]) -> list[Operation]:
-    """An operation for each call and key that it concerns. Left out: what may be stale, counts, and transactions.
+    """Return one `Operation` for each call in `observations` and each key that the call affects.
 
-    Every put that there was must be among the calls; so transactions must write other keys than these read.
+    Stale reads, counts and transactions are omitted. Every put to the remaining keys must be among the observations, so
+    transactions must not write any key that the converted calls read.
     """
     calls = [seen for seen in observations if not seen.stale and not isinstance(seen.request, Count | Txn)]
     keys = sorted({seen.request.key for seen in calls if isinstance(seen.request, Put)})
@@ -27,7 +28,7 @@ def single_key_operations(observations: Iterable[Seen]) -> list[Operation]:
 
 
 def _operations(seen: Seen, keys: Sequence[bytes]) -> Iterator[Operation]:
-    """`keys` are all that were ever put, in order."""
+    """Yield the operations of one call. `keys` is the sorted list of all keys that were ever put."""
     request, answer = seen.request, seen.answer
     if isinstance(request, Put):
         revision = answer.revision if isinstance(answer, Changed) else None

@@ -1,4 +1,4 @@
-"""Why a decided order does not explain a history, for people."""
+"""The report of a call that the decided order does not explain."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from ..picture import picture
 from .observation import Observation
 
 TEXT_CHARACTERS = 90
-"""Longer requests and answers are cut."""
+"""The length at which a request or result is truncated in a report."""
 
 
 @dataclass(frozen=True, slots=True)
 class WitnessViolation:
-    """A call that the decided order cannot explain."""
+    """A call, `culprit`, that the decided order cannot explain. `str(violation)` is a readable report."""
 
     culprit: Observation[Any, Any]
     reason: str
     involved: tuple[Observation[Any, Any], ...]
-    """The culprit and the calls that the reason speaks of, in order of call."""
+    """The culprit and the other calls that `reason` refers to, in call order."""
     rule: int
-    """That is broken, of those of the check."""
+    """The number of the violated rule, as listed in `ostraka.checking.witness.check`."""
 
     def __str__(self) -> str:
         rows = picture(((describe(each), each) for each in self.involved), self.culprit)
@@ -30,13 +30,13 @@ class WitnessViolation:
 
 
 def describe(observation: Observation[Any, Any]) -> str:
-    """A call in a few words."""
+    """Return a one-line summary of `observation`."""
     ended = brief(observation.answer) if observation.outcome is Outcome.OK else observation.outcome.value
     stale = " (may be stale)" if observation.stale else ""
     return f"p{observation.process} {brief(observation.request)}{stale} -> {ended}"
 
 
 def brief(value: object) -> str:
-    """A request or answer as text of bounded length."""
+    """Return `repr(value)`, truncated to `TEXT_CHARACTERS` characters."""
     text = repr(value)
     return text if len(text) <= TEXT_CHARACTERS else text[:TEXT_CHARACTERS] + "..."
