@@ -1,11 +1,11 @@
-"""Feature levels: which requests and records a shard may hold, and so which releases can take part in it.
+"""Feature levels, which determine the requests and records that a shard may hold and the releases that can host it.
 
-1. A level is one number, which continues the number of the entry format. Each has all that the lower ones have.
-2. Every release executes all levels from the first on.
-3. A shard's level is state of its machine. Only an entry of a higher level raises it; nothing lowers it.
-4. What a level added is not proposed below it: `calls/request_levels.py` lists the level of every request field.
+1. A level is a number that continues the numbering of the entry format. Each level includes all lower levels.
+2. Every release executes all levels from the first up to its highest.
+3. A shard's level is part of its machine's state. Only an entry of a higher level raises it, and nothing lowers it.
+4. A feature is never proposed below its level. `calls/request_levels.py` lists the level of every request field.
 
-machine/DESIGN.md, "Feature levels", says how to add one.
+To add a level, see "Feature levels" in machine/DESIGN.md.
 """
 
 from __future__ import annotations
@@ -15,37 +15,38 @@ from typing import Final
 
 
 class Level(IntEnum):
-    """All levels that this release knows, with what each added."""
+    """The levels that this release supports, with the features that each one added."""
 
     FIRST = 4
-    """What every release can do. A shard of this level is on disk as if there were no levels."""
+    """The features of every release. On disk, a shard at this level looks as it did before levels were introduced."""
 
     RECORDED = 5
-    """The store says which level the shard has, so that a release that does not know it refuses the directory."""
+    """The store records the shard's level, so that a release that does not support the level rejects the directory."""
 
     LEASES = 6
-    """Leases, locks and fenced writes. Entries tell the group's time."""
+    """Leases, locks and fenced writes. Entries carry the group's time."""
 
     SHARDS = 7
     """Shards can be split."""
 
     TRANSACTIONS = 8
-    """Transactions may be over several shards."""
+    """Cross-shard transactions."""
 
     CLAIMED_LEASES = 9
-    """A lease lasts for the puts that are staged with it, and ends even where these have filled it beyond its limit."""
+    """A lease stays alive for the staged puts that use it, and can end even if those puts took it past its limit."""
 
 
 HIGHEST: Final = max(Level)
 
 REMEDY: Final = (
-    f"this release knows feature levels {Level.FIRST} to {HIGHEST}: install one that knows it. The data is untouched"
+    f"this release knows feature levels {Level.FIRST} to {HIGHEST}: install a release that supports the data's level. "
+    "The data is untouched"
 )
-"""To be said after what has another level, or none that can be read."""
+"""The end of every error message about a feature level that is unsupported or unreadable."""
 
 
 class UnknownLevel(Exception):
-    """Something has a feature level that this release does not know: the node must not go on."""
+    """Data has a feature level that this release does not support. The node must stop."""
 
     def __init__(self, what: str) -> None:
         super().__init__(f"{what}; {REMEDY}")

@@ -1,6 +1,6 @@
-"""Structured logs on standard error: an event's name and its fields, a JSON object a line or a line for people.
+"""Structured logging to standard error. Each event is one line with a message and fields, as JSON or as readable text.
 
-What is logged are names, addresses, numbers and reasons; never a key, a value or a secret.
+Logs contain names, addresses, numbers and reasons. They never contain a key, a value or a secret.
 """
 
 from __future__ import annotations
@@ -15,24 +15,24 @@ from typing import Literal, TextIO
 from ostraka.clock import Clock
 
 Field = str | int | float | bool | None
-"""Not bytes: those belong to the users."""
+"""The types that a log field may have. `bytes` is excluded, because keys and values are user data."""
 
 _HEAD = ("time", "level", "logger", "event", "exception")
 AGAIN_S = 60.0
 TOLD_MAX = 1000
 
 _FOREIGN_LEVEL = logging.WARNING
-"""For what other packages log."""
+"""The log level of third-party packages."""
 
 
 def fields(**values: Field) -> Mapping[str, object]:
-    """For `extra`: `log.info("leader changed", extra=fields(group=1, leader="n2"))`."""
-    assert not values.keys() & set(_HEAD), "taken by what every line has"
+    """Return the `extra` argument of a log call: `log.info("leader changed", extra=fields(group=1, leader="n2"))`."""
+    assert not values.keys() & set(_HEAD), "the field name is taken by a standard field of every log line"
     return {"fields": values}
 
 
 def configure(level: str, format: Literal["console", "json"], stream: TextIO | None = None) -> None:
-    """Log to `stream` (standard error) from now on, in place of what was configured before."""
+    """Send logs to `stream`, which defaults to standard error. This replaces any earlier logging configuration."""
     handler = logging.StreamHandler(stream or sys.stderr)
     handler.setFormatter(JsonFormatter() if format == "json" else ConsoleFormatter())
     logging.basicConfig(level=_FOREIGN_LEVEL, handlers=[handler], force=True)
@@ -40,14 +40,17 @@ def configure(level: str, format: Literal["console", "json"], stream: TextIO | N
 
 
 class Told:
-    """What was logged lately, so that what happens again and again is said once in a while."""
+    """Rate-limits log messages, so that a recurring event is logged once every `AGAIN_S` seconds."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._last: dict[tuple[str, ...], float] = {}
 
     def is_due(self, *what: str) -> bool:
-        """Whether to log it. What it is made of should be few words: they are kept."""
+        """Return whether the event identified by `what` should be logged now, and if so, record that it was.
+
+        The strings are kept in memory, so they should be short.
+        """
         now = self._clock.now()
         if now < self._last.get(what, -AGAIN_S) + AGAIN_S:
             return False
@@ -58,7 +61,10 @@ class Told:
 
 
 class JsonFormatter(logging.Formatter):
-    """`{"time": ..., "level": ..., "logger": ..., "event": ..., fields...}`; times in UTC, milliseconds."""
+    """Formats a record as `{"time": ..., "level": ..., "logger": ..., "event": ...}` followed by its fields.
+
+    Times are in UTC, with millisecond precision.
+    """
 
     def format(self, record: logging.LogRecord) -> str:
         line: dict[str, object] = {
@@ -74,7 +80,10 @@ class JsonFormatter(logging.Formatter):
 
 
 class ConsoleFormatter(logging.Formatter):
-    """`12:00:00.000 info    ostraka.node: serving client=127.0.0.1:7401`; a traceback follows on lines of its own."""
+    """Formats a record as `12:00:00.000 info    ostraka.node: serving client=127.0.0.1:7401`.
+
+    A traceback, if any, follows on separate lines.
+    """
 
     def format(self, record: logging.LogRecord) -> str:
         time_of_day = f"{_time(record).astimezone():%H:%M:%S.%f}"[:-3]
@@ -96,6 +105,6 @@ def _fields(record: logging.LogRecord) -> Mapping[str, object]:
 
 
 def _word(value: object) -> str:
-    """As it is, where that is one printable word; else quoted, so that a line stays a line."""
+    """Format a field's value. Anything but a single printable word is quoted, so that each event stays on one line."""
     text = "-" if value is None else str(value)
     return text if text.isprintable() and text and not set(text) & set(' "=') else json.dumps(text)

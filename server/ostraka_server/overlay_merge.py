@@ -1,7 +1,8 @@
-"""Rows over rows: what lies above hides what has the same key below. Pure.
+"""Merges two sorted sequences of rows, where a row of the upper layer hides the lower row with the same key.
 
-Rows are tuples that begin with their key. Those below come in batches, none of them empty, as they are read and checked
-many at a time. What lies above is nearly always sparse: a batch that it does not touch passes as it is.
+Rows are tuples whose first element is the key. The lower layer arrives in non-empty batches, because its rows are read
+and verified in bulk. The upper layer is almost always sparse, so a batch that it does not affect is passed on
+unchanged. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -17,8 +18,11 @@ Row = TypeVar("Row", bound=tuple[Any, ...])
 def merge_overlay(
     above: Iterator[tuple[bytes, Row | None]], below: Iterable[Sequence[Row]], *, descending: bool = False
 ) -> Iterator[Sequence[Row]]:
-    """Both in ascending order of keys, or in `descending`; where both have a key, only what is above, and there None
-    stands for no row. Of either, no more is read than has to be."""
+    """Yield batches of the rows of `below`, with the changes in `above` applied.
+
+    Both inputs must be sorted by key, in descending order if `descending` is set. An element of `above` replaces the
+    row with the same key, or deletes it if the element's row is None. Both inputs are consumed lazily.
+    """
     comes_first = gt if descending else lt
     change = next(above, None)
     for batch in below:

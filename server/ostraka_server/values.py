@@ -1,7 +1,8 @@
-"""The values that packages hand to one another. Validated where they enter the process, trusted inside.
+"""The value types that the server's packages exchange. They are validated on entering the process and trusted
+afterwards.
 
-Consensus and its log speak of ballots and entries; the machine and its store of rows, the state beside them, and what a
-flush writes of both.
+Consensus and the log use ballots and entries. The state machine and the store use rows, the machine's state, and the
+deltas that a flush writes.
 """
 
 from __future__ import annotations
@@ -13,14 +14,15 @@ from typing import Any, Final, NamedTuple
 from ostraka_server.levels import Level
 
 ReplicaId = int
-"""Minted at random (63 bits, never 0) when a directory is formatted; never reused."""
+"""A random, nonzero 63-bit number that is generated when a data directory is formatted. It is never reused."""
 
 
 class Ballot(NamedTuple):
-    """A numbered attempt at leading a group. Ordered by epoch, then round, then replica.
+    """A numbered attempt to lead a group. Ballots are ordered by epoch, then round, then replica.
 
-    1. No two replicas ever use the same ballot, since it ends in the replica's own id.
-    2. A replica never uses a ballot twice, also across restarts: it records its promise before it asks for others.
+    1. Two replicas never use the same ballot, because a ballot includes the id of its replica.
+    2. A replica never uses a ballot twice, even across restarts, because it persists its own promise before it requests
+       promises from others.
     """
 
     epoch: int
@@ -29,15 +31,15 @@ class Ballot(NamedTuple):
 
 
 NO_BALLOT = Ballot(0, 0, 0)
-"""Below every ballot that anyone can use."""
+"""A ballot that is lower than every ballot that a replica can use."""
 
 
 class Entry(NamedTuple):
-    """What a replica accepted for a slot.
+    """The payload that a replica accepted for a slot, with the ballot in which it was accepted.
 
-    1. Slots count from 1.
-    2. For one (slot, ballot) there is only one payload.
-    3. An empty payload is a no-op: it fills a hole or is a barrier.
+    1. Slots are numbered from 1.
+    2. There is only one payload for each (slot, ballot).
+    3. An empty payload is a no-op, which fills a gap or serves as a barrier.
     """
 
     slot: int
@@ -46,7 +48,7 @@ class Entry(NamedTuple):
 
 
 class Faulty(NamedTuple):
-    """A slot for which a replica accepted an entry of this ballot, and cannot say any more which."""
+    """A slot for which a replica accepted an entry in this ballot, but can no longer read the payload."""
 
     slot: int
     ballot: Ballot
@@ -56,10 +58,10 @@ NO_OP = b""
 
 
 class Row(NamedTuple):
-    """A key that exists.
+    """An existing key with its value and metadata.
 
-    1. `create_revision <= mod_revision`, both revisions of the shard.
-    2. `version` counts the puts since the key was created, from 1.
+    1. `create_revision <= mod_revision`. Both are revisions of the shard.
+    2. `version` is the number of puts since the key was created, starting at 1.
     """
 
     key: bytes
@@ -70,13 +72,13 @@ class Row(NamedTuple):
 
 
 row_of: Final[Callable[[Iterable[Any]], Row]] = partial(tuple.__new__, Row)
-"""A row of its fields, at half the price of `Row._make`, which counts them."""
+"""Builds a `Row` from its fields. It is about twice as fast as `Row._make`, because it does not check their number."""
 
 
 class PastRow(NamedTuple):
-    """A row as it was from `mod_revision` until `end_revision`, which replaced or deleted it.
+    """An old version of a row. It was current from `mod_revision` until `end_revision` replaced or deleted it.
 
-    `mod_revision < end_revision`; a key's rows never overlap, so `key` and `mod_revision` name one.
+    `mod_revision < end_revision`. The versions of a key never overlap, so `key` and `mod_revision` identify one.
     """
 
     key: bytes
@@ -88,32 +90,33 @@ class PastRow(NamedTuple):
 
 
 PastFields = tuple[bytes, bytes, int, int, int, int]
-"""The fields of a `PastRow`, in its order: each put makes one, so it is a plain tuple."""
+"""The fields of a `PastRow`, in order. This is a plain tuple for speed, because every overwrite creates one."""
 
 
 class MachineState(NamedTuple):
-    """A shard's state but its rows and records."""
+    """The state of a shard, apart from its rows and records."""
 
     applied_slot: int
     revision: int
     digest: bytes
-    """16 bytes; see `machine/state_digest.py`."""
+    """The 16-byte state digest. See `machine/state_digest.py`."""
     level: int = Level.FIRST
     """The shard's feature level."""
 
 
 EMPTY_STATE = MachineState(applied_slot=0, revision=1, digest=bytes(16))
-"""Before the first slot."""
+"""The state before the first slot is applied."""
 
 
 class Delta(NamedTuple):
-    """What turns one checkpoint into the next. To be written as one transaction.
+    """The changes from one checkpoint to the next. They must be written in one transaction.
 
-    1. `changes` maps each touched key to its row, or to None where it was deleted. Nobody changes it any more.
-    2. `past` holds the rows that ended meanwhile, by ascending `end_revision`.
-    3. `records` maps the name of each record that changed to its bytes, or to None where it is gone. Records are all
-       that the machine keeps beside rows: few and small, read as a whole when a machine is made.
-    4. `state` is the state after the last slot whose changes it holds.
+    1. `changes` maps each changed key to its row, or to None if it was deleted. The mapping is no longer modified.
+    2. `past` holds the row versions that were replaced or deleted, in ascending order of `end_revision`.
+    3. `records` maps the name of each changed record to its bytes, or to None if it was deleted. Records hold
+       everything that the machine stores apart from rows. They are few and small, and are all loaded when a machine is
+       created.
+    4. `state` is the state after the last slot that the delta includes.
     """
 
     changes: Mapping[bytes, Row | None]

@@ -37,7 +37,7 @@ CASES = [
     ("group-2.db*", "lost", None),
     ("sightings.json", "lost", None),
     ("identity.json", "lost", "no identity.json"),
-    ("log", "lost", "the acceptor log is gone"),
+    ("log", "lost", "the acceptor log is missing"),
     ("log", "rolled back", "is an old copy"),
 ]
 """The files, what happens to them, and a part of the error message if the node must reject the directory. The old copy

@@ -129,7 +129,7 @@ def test_a_log_that_is_gone(cluster: Cluster, n3: Member, tmp_path: Path) -> Non
     copy = shutil.copytree(n3.node.directory / "data", tmp_path / "copy")
     shutil.rmtree(copy / "log")
     said = _refusal(cluster, _with(n3, tmp_path / "node.toml", data_dir=str(copy)), tmp_path, REFUSED)
-    assert "the acceptor log is gone" in said
+    assert "the acceptor log is missing" in said
 
 
 def test_an_old_copy_of_its_directory(cluster: Cluster, n3: Member, tmp_path: Path) -> None:

@@ -171,7 +171,7 @@ def test_read_checks_what_it_reads() -> None:
     log.flush()
     file = directory.open("0000000001.segment")
     file.flip(file.read(0, 10**6).index(b"precious"), 1)
-    with pytest.raises(EntryDamaged, match=r"group 1, slot 1, ballot 1\.1\.7 .* Start the node again"):
+    with pytest.raises(EntryDamaged, match=r"group 1, slot 1, ballot 1\.1\.7 .* Restart the node"):
         log.read(1, 1, 1, 100)
 
 
@@ -252,7 +252,7 @@ def test_another_format_is_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> N
 
 def test_a_log_that_must_exist_is_not_begun_anew() -> None:
     directory = MemoryDirectory()
-    with pytest.raises(LogRefused, match="must not come back"):
+    with pytest.raises(LogRefused, match="must not rejoin the cluster"):
         AcceptorLog.open(directory, OWNER, SMALL, must_exist=True)
     assert directory.list() == []
     reopen(directory).close()

@@ -133,7 +133,7 @@ def test_a_log_with_an_entry_of_an_unknown_feature_level_ends_the_node_by_name(t
         log.close()
         replicas = replicas_of(storage, clock=BootClock())
         await replicas.open()
-        with pytest.raises(UnknownEntry, match=f"slot 1 .* level {HIGHEST + 1}; .* install one that knows it"):
+        with pytest.raises(UnknownEntry, match=f"slot 1 .* level {HIGHEST + 1}; .* install a release that supports"):
             await replicas.run()
         await replicas.close()
 

@@ -125,7 +125,7 @@ def test_what_a_store_says_of_itself_is_checked(store: Store) -> None:
 def test_a_row_that_changed_while_the_store_was_open_is_not_served(store: Store, change: str) -> None:
     store._writer.execute(change.replace("'other'", "x'00'"))
     assert store.get(b"4") == (b"4", b"value 2", 1, 2, 1)
-    with pytest.raises(DamagedStore, match="b'3' is not as it was written"):
+    with pytest.raises(DamagedStore, match="checksum mismatch in the row of key b'3'"):
         store.get(b"3")
     with pytest.raises(DamagedStore), store.scan(b"", None, values=True) as rows:
         list(rows)
@@ -141,7 +141,7 @@ def test_a_row_that_changed_while_the_store_was_open_is_not_served(store: Store,
 def test_a_row_of_the_past_that_changed_while_the_store_was_open_is_not_served(store: Store, change: str) -> None:
     assert store.get_at(b"3", 1) == (b"3", b"value 2", 1, 1, 1)
     store._writer.execute(f"UPDATE past SET {change}")
-    with pytest.raises(DamagedStore, match="are not as they were written"):
+    with pytest.raises(DamagedStore, match="checksum mismatch in the block of old versions"):
         store.get_at(b"3", 1)
     with pytest.raises(DamagedStore), store.scan_at(b"", None, 1, values=True) as rows:
         list(rows)
@@ -150,7 +150,7 @@ def test_a_row_of_the_past_that_changed_while_the_store_was_open_is_not_served(s
 @pytest.mark.parametrize("change", ["value = x'00'", "crc = 0", "name = x'00'"])
 def test_a_record_that_changed_is_not_served(store: Store, change: str) -> None:
     store._writer.execute(f"UPDATE record SET {change} WHERE name = CAST('one' AS BLOB)")
-    with pytest.raises(DamagedStore, match="is not as it was written"):
+    with pytest.raises(DamagedStore, match="checksum mismatch in the record"):
         store.records()
 
 
@@ -158,7 +158,7 @@ def test_a_record_that_changed_is_not_served(store: Store, change: str) -> None:
 def test_rows_in_the_wrong_place_are_missed_at_the_next_start(store: Store, change: str) -> None:
     """Reads would not look for them there."""
     store._writer.execute(f"UPDATE past SET {change}")
-    with pytest.raises(DamagedStore, match="are not as they were written"):
+    with pytest.raises(DamagedStore, match="checksum mismatch in the block of old versions"):
         opened(store._writer.serialize())
 
 
@@ -175,7 +175,7 @@ def test_a_state_that_changed_is_not_believed(store: Store, column: str) -> None
         lambda: store.write(Delta({}, (), {}, MachineState(3, 3, bytes(16)))),
     )
     for read in reads:
-        with pytest.raises(DamagedStore, match="its state is not as it was written"):
+        with pytest.raises(DamagedStore, match="checksum mismatch in the state table"):
             read()
 
 
@@ -215,7 +215,7 @@ def test_rows_that_vanished_or_came_back_are_missed_at_the_next_start(store: Sto
         store._writer.execute("INSERT OR REPLACE INTO kv VALUES (?, ?, ?, ?, ?, ?, ?)", row)
     else:
         store._writer.execute(change)
-    with pytest.raises(DamagedStore, match="not all of them written last"):
+    with pytest.raises(DamagedStore, match="has missing, extra or outdated rows"):
         opened(store._writer.serialize())
 
 
@@ -255,7 +255,7 @@ def test_damage_does_not_leave_in_a_snapshot(tmp_path: Path) -> None:
     store.write(histories(1).delta(40))
     assert take(factory).slot == 1
     store._writer.execute("UPDATE kv SET value = x'00' WHERE key = (SELECT max(key) FROM kv)")
-    with pytest.raises(DamagedStore, match="is not as it was written") as caught:
+    with pytest.raises(DamagedStore, match="checksum mismatch in the row") as caught:
         take(factory)
     assert str(caught.value).startswith(str(tmp_path / "s.db") + " is damaged")
     assert not (tmp_path / "s.db.copy").exists()
@@ -274,7 +274,7 @@ def test_a_file_is_checked_by_a_program(tmp_path: Path) -> None:
         connection.execute("UPDATE state SET kv_rows = kv_rows + 1")
     connection.close()
     done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stdout, done.stderr) == (2, "", "its state is not as it was written\n")
+    assert (done.returncode, done.stdout, done.stderr) == (2, "", "checksum mismatch in the state table\n")
     with pytest.raises(StoreError, match="unable to open database file"):
         verify_file(tmp_path / "missing.db")
 

@@ -52,13 +52,13 @@ def test_another_owners(path: Path, owner: Owner, says: str) -> None:
 @pytest.mark.parametrize(
     ("change", "says"),
     [
-        ("UPDATE meta SET value = '2' WHERE name = 'format'", "store format 2; .* 4 to 9: install one"),
+        ("UPDATE meta SET value = '2' WHERE name = 'format'", "store format 2; .* 4 to 9: install a release"),
         (
             "UPDATE meta SET value = '99' WHERE name = 'format'",
-            "store format 99; .* install one that knows it. The data",
+            "store format 99; .* install a release that supports the data's level. The data",
         ),
         ("DELETE FROM meta", "store format None"),
-        ("DROP TABLE meta", "no Ostraka store"),
+        ("DROP TABLE meta", "not an Ostraka store"),
     ],
 )
 def test_another_format(path: Path, change: str, says: str) -> None:
@@ -103,6 +103,6 @@ def test_a_sqlite_without_strict_tables_is_refused_by_name(monkeypatch: pytest.M
     """As SQLite before 3.37 answers; to a store it would be damage."""
     check_sqlite()
     monkeypatch.setattr(schema, "_TABLES", ("CREATE TABLE kv (key BLOB) STRICTER",))
-    with pytest.raises(StoreError, match=r"SQLite of this Python is .*3\.37 or later.*STRICTER") as refused:
+    with pytest.raises(StoreError, match=r"this Python uses SQLite .*3\.37 or later.*STRICTER") as refused:
         check_sqlite()
     assert not isinstance(refused.value, DamagedStore)

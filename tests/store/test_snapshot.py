@@ -100,7 +100,7 @@ def test_a_snapshot_of_a_level_that_is_not_known_is_refused_by_name(factories: F
     sender, receiver = factories("sender"), factories("receiver")
     theirs = Store.open(sender, SENDER)
     theirs.write(Delta({}, (), {}, MachineState(5, 6, bytes(16), level=HIGHEST + 1)))
-    with pytest.raises(UnknownStore, match=f"format {HIGHEST + 1}; .*install one that knows it"):
+    with pytest.raises(UnknownStore, match=f"format {HIGHEST + 1}; .*install a release that supports"):
         transfer(sender, receiver)
 
 

@@ -1,4 +1,7 @@
-"""The acceptor log: what every group of a node promised and accepted. Of the server it imports `values` only."""
+"""The acceptor log, which persists the promises and accepted entries of all groups on a node.
+
+From the rest of the server, this package imports only `values`.
+"""
 
 from ostraka_server.log.acceptor import AcceptorLog, RecoveredGroup
 from ostraka_server.log.errors import Damage, EntryDamaged, LogCorrupt, LogError, LogFailed, LogRefused

@@ -1,6 +1,7 @@
-"""The acceptor log: what the groups of a node promised and accepted, durable with one sync for all of them.
+"""The acceptor log. One sync makes the promises and accepted entries of all the node's groups durable.
 
-Blocking and single-threaded: nothing here is called while another call is running, `flush` in an executor included.
+All calls block, and the log is not thread-safe. Unless a method says otherwise, it must not be called while another
+call is running, including a `flush` in an executor.
 """
 
 from __future__ import annotations
@@ -35,22 +36,23 @@ from ostraka_server.log.segment import LogConfig, create_segment
 from ostraka_server.values import Ballot, Entry
 
 RESCUE_SHARE = 8
-"""A truncation moves at most one part in so many of a segment's size."""
+"""A truncation copies at most 1/RESCUE_SHARE of a segment's size in order to free old segments."""
 
 _NO_STATE = GroupState()
 
 _GONE = (
-    "the acceptor log is gone, and with it what this node promised: it must not come back as it is. Put the directory "
-    "`log` back into the node's data directory; or, if it is lost, run `ostraka dump` against the remaining majority "
-    "and `ostraka load` into a new cluster"
+    "the acceptor log is missing. It records this node's votes, so the node must not rejoin the cluster without it. "
+    "Move the directory `log` back into the node's data directory. If it is lost, run `ostraka dump` against the "
+    "remaining majority and `ostraka load` into a new cluster"
 )
 
 
 @dataclass(frozen=True, slots=True)
 class RecoveredGroup:
-    """A group as the log held it when it was opened.
+    """The state of a group when the log was opened.
 
-    `entries` are the readable ones above `decided_through`, by slot; `faulty` are all others above `base`.
+    `entries` are the readable entries above `decided_through`, in slot order. `faulty` are the slots above `base` whose
+    entries are unreadable.
     """
 
     promised: Ballot
@@ -61,15 +63,15 @@ class RecoveredGroup:
 
 
 class AcceptorLog:
-    """One node's log. `promise`, `accept` and `decided` only remember; `flush` makes all of it durable.
+    """The log of one node. `promise`, `accept` and `decided` only buffer changes, and `flush` makes them durable.
 
-    1. What a `flush` that returned has covered is found again by `open`, or `open` raises LogCorrupt and names it.
-    2. What no `flush` that returned has covered may be found or not; nothing else ever is.
-    3. After any error of the disk every call raises LogFailed: what is durable then, only the next `open` can tell.
+    1. Once `flush` has returned, `open` recovers everything that it covered, or reports the damage.
+    2. Changes that no completed `flush` covered may or may not be recovered. Nothing else is ever recovered.
+    3. After any disk error, every call raises LogFailed. Only the next `open` can determine what is durable.
     """
 
     def __init__(self, directory: Directory, owner: bytes, config: LogConfig, found: Recovered) -> None:
-        """Use `open`."""
+        """Wrap a recovered log. Callers use `open` instead."""
         self._directory = directory
         self._owner = owner
         self._config = config
@@ -84,24 +86,26 @@ class AcceptorLog:
         self._has_decided = False
         self._dead: str | None = None
         self.recovered_sequence = found.last.sequence
-        """`sequence` as `open` found it."""
+        """The value of `sequence` when the log was opened."""
         self.recovered: Mapping[int, RecoveredGroup] = {
             group: RecoveredGroup(*state, self.above(group, state.decided_through), self._reader.faulty(group))
             for group, state in self._states.items()
         }
-        """Every group as `open` found it; not kept up to date."""
+        """The state of each group when the log was opened. It is not updated afterwards."""
 
     @classmethod
     def open(
         cls, directory: Directory, owner: bytes, config: LogConfig | None = None, *, must_exist: bool = False
     ) -> AcceptorLog:
-        """Recover the log in `directory`, or begin one where there is none and `must_exist` does not forbid it.
+        """Recover the log in `directory`, or create one if there is none and `must_exist` is false.
 
-        `owner` (up to 255 bytes) names the node and its cluster. Raises LogRefused for another owner's log, another
-        format version or a log that must exist and does not; LogCorrupt for damage; LogFailed when the disk fails.
+        `owner` identifies the node and its cluster in at most 255 bytes.
+
+        Raises LogRefused if the log has another owner or format version, or is missing although it must exist. Raises
+        LogCorrupt if the log is damaged, and LogFailed if the disk fails.
         """
         if len(owner) > OWNER_BYTES_MAX:
-            raise ValueError(f"the owner's name has {len(owner)} bytes, more than {OWNER_BYTES_MAX}")
+            raise ValueError(f"the name of the log's owner must be at most {OWNER_BYTES_MAX} bytes; got {len(owner)}")
         config = config or LogConfig()
         try:
             numbers = segment_numbers(directory.list())
@@ -122,48 +126,54 @@ class AcceptorLog:
 
     @property
     def pending(self) -> bool:
-        """Whether a promise or an accept waits for `flush`."""
+        """Whether a promise or an accepted entry is waiting for `flush`."""
         return self._has_promise or bool(self._records)
 
     @property
     def sequence(self) -> int:
-        """How many batches are durable, since the log began."""
+        """The number of batches that have become durable since the log was created."""
         return self._last.sequence
 
     @property
     def groups(self) -> tuple[int, ...]:
-        """Those that it serves."""
+        """The groups that have state in the log."""
         return tuple(self._states)
 
     @property
     def segments(self) -> int:
-        """How many segment files there are. May be asked at any time, like `held`."""
+        """The number of segment files. Like `held`, this is safe to read during a flush."""
         return self._last.segment - self._oldest + 1
 
     def promise(self, group: int, ballot: Ballot) -> None:
-        """Promise `ballot`, which is not below any that was promised. Raises LogRefused for one group too many."""
+        """Record a promise of `ballot`, which must not be below an earlier promise of the group.
+
+        Raises LogRefused if the group is new and the log already has MAX_GROUPS groups.
+        """
         self._check_alive()
         state = self._state(group)
         assert ballot >= state.promised, f"group {group} promised {state.promised}, now {ballot}"
         self._raise_promise(group, state, ballot)
 
     def accept(self, group: int, slot: int, ballot: Ballot, payload: bytes) -> None:
-        """Accept `payload` for `slot`, in place of what was accepted there; this promises `ballot`, too.
+        """Record `payload` as accepted for `slot`, replacing any earlier entry. This also promises `ballot`.
 
-        Raises ValueError for a payload over `LogConfig.max_payload_bytes`, LogRefused for one group too many. An entry
-        in place of a faulty one that was known decided must be the same: raises LogRefused where it is not.
+        Raises ValueError if the payload exceeds `LogConfig.max_payload_bytes`. Raises LogRefused if the log would
+        exceed MAX_GROUPS groups, or if the slot is faulty and decided and `payload` differs from the lost payload.
         """
         self._check_alive()
         if len(payload) > self._config.max_payload_bytes:
-            raise ValueError(f"payload of {len(payload)} bytes, over {self._config.max_payload_bytes}")
+            raise ValueError(f"payload must be at most {self._config.max_payload_bytes} bytes; got {len(payload)}")
         self._check_repair(group, slot, payload)
         record = Pending(pack_name(group, slot, ballot), payload)
         self._raise_promise(group, state := self._state(group), ballot)
-        if slot > state.base:  # else a snapshot has just covered it
+        if slot > state.base:  # Otherwise a snapshot has just covered the slot.
             self._records.append(record)
 
     def decided(self, group: int, through: int) -> None:
-        """Every slot up to `through` is decided. Goes with the next flush that has other reasons, or with `close`."""
+        """Record that all slots up to `through` are decided.
+
+        This never causes a sync of its own. It is written by the next flush that has other work, or by `close`.
+        """
         self._check_alive()
         state = self._state(group)
         if through > state.decided_through:
@@ -171,9 +181,9 @@ class AcceptorLog:
             self._has_decided = True
 
     def flush(self) -> None:
-        """Return once everything pending is durable: one write of it, one of its mark, one sync.
+        """Make all pending changes durable, with one write for the batch, one for its mark, and one sync.
 
-        More than 256 entries, or more bytes than fit a segment, take several such rounds. Raises LogFailed.
+        More than 256 entries, or more bytes than fit in a segment, need several such rounds. Raises LogFailed.
         """
         self._check_alive()
         if self.pending:
@@ -181,40 +191,48 @@ class AcceptorLog:
                 self._append_all()
 
     def read(self, group: int, first: int, through: int, max_bytes: int) -> list[Entry]:
-        """The durable entries of [first, through] up to the first gap or faulty slot, of `max_bytes` of payload or one
-        entry. `first` is above the base. Raises EntryDamaged where one cannot be read back.
+        """Return the durable entries in [first, through], stopping at the first gap or faulty slot.
+
+        The payloads total at most `max_bytes`, except that the first entry is returned regardless of its size. `first`
+        must be above the base. Raises EntryDamaged if an entry cannot be read back.
         """
         self._check_alive()
         assert first > self.base(group), f"group {group}, slot {first}: truncated through {self.base(group)}"
         return self._reader.read(group, first, through, max_bytes)
 
     def above(self, group: int, slot: int) -> list[Entry]:
-        """Every durable and readable entry above `slot`, by slot. Raises EntryDamaged."""
+        """Return all durable, readable entries above `slot`, in slot order. Raises EntryDamaged."""
         return list(self._reader.above(group, slot))
 
     def base(self, group: int) -> int:
-        """Slots through it have been truncated."""
+        """Return the highest slot of the group that has been truncated."""
         return self._states.get(group, _NO_STATE).base
 
     def held(self, group: int) -> Held:
-        """How much there is of a group above its base. May be asked at any time: while a flush is running it is right
-        as of some moment of it."""
+        """Return the number and size of the group's entries above its base.
+
+        This is safe to call during a flush. The result is then correct for some point in time during that flush.
+        """
         return self._reader.held(group)
 
     def unreadable(self, group: int) -> int:
-        """How many slots above the base have lost their entry to damage and not got it back. May be asked at any time,
-        like `held`; `recovered` says how many they were at first."""
+        """Return the number of faulty slots above the base that have not been repaired yet.
+
+        Like `held`, this is safe to call during a flush. `recovered` lists the slots that were faulty at startup.
+        """
         return self._reader.unreadable(group)
 
     def lacks(self, group: int, through: int) -> int:
-        """The highest slot up to `through` without a readable entry; the base where each above it has one."""
+        """Return the highest slot up to `through` that has no readable entry, or the base if all have one."""
         return self._reader.lacks(group, self.base(group) + 1, through)
 
     def truncate(self, group: int, base: int) -> None:
-        """Let go of a group's entries through `base`, whose effects are durable elsewhere; return once that is durable.
+        """Durably discard the group's entries through `base`. Their effects must already be durable elsewhere.
 
-        Segments that hold nothing any more are deleted. Entries that keep an old segment from it, because their group
-        is idle, are moved. Flushes what is pending, too. Raises LogFailed, and EntryDamaged for what cannot be moved.
+        Segments without live entries are deleted. If a few entries of idle groups keep an old segment alive, they are
+        first copied to the end of the log. Pending changes are flushed as well.
+
+        Raises LogFailed, or EntryDamaged if an entry that must be copied is unreadable.
         """
         self._check_alive()
         state = self._state(group)
@@ -223,15 +241,18 @@ class AcceptorLog:
         with self._alive_or_dead("truncating"):
             self._set(group, state._replace(base=base, decided_through=max(base, state.decided_through)))
             self._reader.drop(group, base)
-            self._records = [*self._rescued(), *self._records]  # of a slot the last record wins
+            self._records = [*self._rescued(), *self._records]  # The last record of a slot wins.
             self._append_all()
-            self._reader.drop(group, base)  # of what was pending
+            self._reader.drop(group, base)  # Also drop the slots that were pending until now.
             oldest = min(self._reader.segments(), default=self._last.segment)
             if oldest > self._oldest:
                 self._delete_before(oldest)
 
     def close(self) -> None:
-        """Write what waits, say that all of it is durable, and let go of the files. Raises LogFailed, then too."""
+        """Flush pending changes, mark the last batch as durable, and close the files.
+
+        Raises LogFailed if writing fails. The files are closed in that case too.
+        """
         try:
             if self._dead is None:
                 with self._alive_or_dead("closing"):
@@ -247,12 +268,12 @@ class AcceptorLog:
         faulty = self._reader.faulty_slot(group, slot)
         if faulty is not None and slot <= self._states[group].decided_through and digest(payload) != faulty.hash:
             raise LogRefused(
-                f"group {group}, slot {slot}: the others repair it with another payload than the one decided here. "
-                "Replicas disagree: stop them all and keep their directories"
+                f"group {group}, slot {slot}: the entry that another replica sent as a repair differs from the entry "
+                "that was decided here. The replicas disagree: stop all nodes and preserve their data directories"
             )
 
     def _rescued(self) -> list[Pending]:
-        """What is needed of the oldest segments, as long as it is little: worth writing again to be rid of them."""
+        """Return the live entries of the oldest segments, if they are few enough to be worth copying."""
         rescued: list[Pending] = []
         room = self._config.segment_bytes // RESCUE_SHARE
         for segment, needed in sorted(self._reader.segments().items()):
@@ -264,13 +285,16 @@ class AcceptorLog:
         return rescued
 
     def _delete_before(self, oldest: int) -> None:
-        """What was moved is durable. Say durably which segments count, then delete the others, oldest first."""
+        """Durably record that the log starts at segment `oldest`, and then delete earlier segments, oldest first.
+
+        The entries that were copied out of those segments must already be durable.
+        """
         former, self._oldest = self._oldest, oldest
         self._append([])
         self._reader.close()
         for number in range(former, oldest):
             self._directory.remove(segment_name(number))
-            self._directory.sync()  # so that what is left after a power loss has no gaps
+            self._directory.sync()  # Sync each removal, so that a power loss leaves no gap between segments.
 
     def _append_all(self) -> None:
         while True:
@@ -281,7 +305,7 @@ class AcceptorLog:
         self._has_promise = self._has_decided = False
 
     def _split(self, records: list[Pending]) -> tuple[list[Pending], list[Pending]]:
-        """As many as one batch takes, and the rest."""
+        """Split `records` into those that fit in one batch and the rest."""
         room = self._config.max_payload_bytes + HEADER_BYTES
         for count, record in enumerate(records):
             room -= record.size
@@ -299,7 +323,10 @@ class AcceptorLog:
         self._reader.note(self._last)
 
     def _states_so_far(self) -> bytes:
-        """Where a batch is yet to follow: what is decided may be in it, and must not count before it is there."""
+        """Return the packed group states for a manifest that precedes some of the pending entries.
+
+        `decided_through` is held back, because it may cover entries that have not been written yet.
+        """
         durable = self._last.groups()
         decided = {group: durable.get(group, _NO_STATE).decided_through for group in self._states}
         return b"".join(
@@ -319,7 +346,7 @@ class AcceptorLog:
         state = self._states.get(group)
         if state is None:
             if len(self._states) == MAX_GROUPS:
-                raise LogRefused(f"group {group} is one too many: a log serves at most {MAX_GROUPS}")
+                raise LogRefused(f"cannot add group {group}: the acceptor log holds at most {MAX_GROUPS} groups")
             state = GroupState()
         return state
 
@@ -338,7 +365,7 @@ class AcceptorLog:
 
     @contextmanager
     def _alive_or_dead(self, doing: str) -> Iterator[None]:
-        """Whatever interrupts a change of the files ends the log: nobody knows what they hold now."""
+        """Mark the log as failed if any exception interrupts the block, because the files' content is then unknown."""
         try:
             yield
         except BaseException as error:
@@ -355,7 +382,7 @@ def _begin(directory: Directory, owner: bytes, config: LogConfig) -> Recovered:
 
 
 def _remove_unfinished(directory: Directory) -> None:
-    """Remove a segment whose creation was interrupted: nothing in it has ever counted."""
+    """Remove segments whose creation was interrupted. They never contain acknowledged data."""
     for name in directory.list():
         if name.endswith(UNFINISHED):
             directory.remove(name)

@@ -1,4 +1,7 @@
-"""A batch: what one sync makes durable. Records, then, from the next sector on, a footer that lists them."""
+"""Encodes and verifies batches. A batch is the unit that one sync makes durable.
+
+It consists of records, followed at the next sector boundary by a footer that lists them.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ from ostraka_server.log.format import (
 
 
 class Pending(NamedTuple):
-    """A record that is yet to be written: its packed name, its payload."""
+    """A record that has not been written yet: its packed name (group, slot and ballot) and its payload."""
 
     name: bytes
     payload: bytes
@@ -37,7 +40,7 @@ class Pending(NamedTuple):
 
 
 class Sealed(NamedTuple):
-    """A batch ready to be written at `manifest.start`, and its mark. `data` is a whole number of sectors."""
+    """An encoded batch, to be written at `manifest.start`, and its mark. `data` is a whole number of sectors."""
 
     data: bytes
     mark: bytes
@@ -45,13 +48,14 @@ class Sealed(NamedTuple):
 
 
 def batch_bytes(pending: Sequence[Pending], groups: int) -> int:
-    """How many bytes `seal` will make of it, in whole sectors."""
+    """Return the size in bytes of the batch that `seal` would produce. It is a whole number of sectors."""
     records = sum(record.size for record in pending)
     return align(records, SECTOR) + align(manifest_bytes(groups, len(pending)), SECTOR)
 
 
 def seal(pending: Sequence[Pending], states: bytes, start: int, last: Manifest, oldest: int) -> Sealed:
-    """The batch that follows `last` in its segment at `start`. `states` is every group's, packed."""
+    """Encode the batch that follows `last`, at offset `start` of the same segment. `states` is all groups' packed
+    state."""
     headers = [pack_header(name, payload) for name, payload in pending]
     listed = b"".join(headers)
     records = _to_sector(
@@ -79,7 +83,8 @@ def _to_sector(data: bytes) -> bytes:
 
 
 class Image:
-    """A whole segment as read from the disk. What the file lacks at its end reads as zeros: never as blank."""
+    """The content of a segment as read from disk. Bytes missing from the end of the file read as zeros, not as
+    blank."""
 
     def __init__(self, data: bytes, size: int, blank: bytes) -> None:
         self.data = data.ljust(size, b"\0")
@@ -87,7 +92,10 @@ class Image:
         self._blank = blank
 
     def next_batch(self, last: Manifest) -> Manifest:
-        """The manifest of the batch after `last`, all of it verified. Raises Unreadable with the piece that fails."""
+        """Verify the whole batch that follows `last`, and return its manifest.
+
+        Raises Unreadable with the extent that failed verification.
+        """
         at = start = align(last.end, BLOCK)
         headers = []
         while self.data[at : at + 1] == bytes((ENTRY,)):
@@ -112,12 +120,12 @@ class Image:
         return manifest
 
     def has_blank(self, piece: Unreadable) -> bool:
-        """Whether a sector that the piece touches was never written."""
+        """Return whether `piece` overlaps a blank sector, which is one that was never written."""
         first = piece.at // SECTOR * SECTOR
         return any(self.data[at : at + SECTOR] == self._blank for at in range(first, piece.at + piece.length, SECTOR))
 
     def footers_from(self, at: int) -> list[Manifest]:
-        """Every readable footer at or after `at`, found without knowing where the batches lie."""
+        """Return all readable footers at or after offset `at`. They are found by their magic number."""
         footers = []
         while (at := self.data.find(MANIFEST_MAGIC, at)) >= 0:
             with suppress(Unreadable):

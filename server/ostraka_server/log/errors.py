@@ -1,4 +1,4 @@
-"""What can go wrong with the log, and what its caller does about it."""
+"""The errors of the acceptor log, and what the caller must do about each."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ DamageKind = Literal["entry", "footer", "batch", "mark", "header", "segment"]
 
 
 class Damage(NamedTuple):
-    """One thing that the log once had and cannot read any more.
+    """A part of the log that was written and can no longer be read.
 
-    `group`, `slot`, `ballot` and the payload's `hash` are given for an "entry" only. "footer", "mark" and "header"
-    are the log's own bookkeeping; "batch" is entries that no readable list names any more; "segment" is a whole file.
+    `group`, `slot`, `ballot` and the payload's `hash` are set only for the kind "entry". The kinds "footer", "mark" and
+    "header" are the log's own metadata. "batch" stands for entries that no readable manifest lists, and "segment" for a
+    whole file.
     """
 
     kind: DamageKind
@@ -33,13 +34,14 @@ class Damage(NamedTuple):
 
 
 class LogError(Exception):
-    """Any refusal of the log. The node stops: it must not answer for what it cannot remember."""
+    """The base class of the log's errors. The node must stop, because it must not acknowledge what it cannot
+    persist."""
 
 
 class LogCorrupt(LogError):
-    """Something that may have been acknowledged is unreadable, and nothing says what it was: the replica is lost.
+    """Data that may have been acknowledged is unreadable and cannot be identified, so the replica is lost.
 
-    `damaged` names what is known of it.
+    `damaged` lists what is known about the damage.
     """
 
     def __init__(self, damaged: Sequence[Damage]) -> None:
@@ -47,24 +49,27 @@ class LogCorrupt(LogError):
         named = "; ".join(map(str, self.damaged[:4]))
         more = f" and {len(self.damaged) - 4} more" if len(self.damaged) > 4 else ""
         super().__init__(
-            f"the acceptor log is damaged: {named}{more}. Keep this directory as it is and do not start from an "
-            "older copy of it. The other replicas hold the data: while a majority of them serves, `ostraka dump` "
-            "it from there and load it into a new cluster."
+            f"the acceptor log is damaged and cannot be repaired: {named}{more}. Leave this data directory unchanged, "
+            "and do not start the node from an older copy of it. The other replicas still hold the data: while a "
+            "majority of the nodes is running, export it with `ostraka dump` and import it into a new cluster with "
+            "`ostraka load`."
         )
 
 
 class EntryDamaged(LogError):
-    """An entry that was readable when the log was opened is not any more. The next `open` reports its slot faulty."""
+    """An entry became unreadable after the log was opened. The next `open` reports its slot as faulty."""
 
     def __init__(self, damage: Damage) -> None:
         super().__init__(
-            f"the acceptor log is damaged: {damage}. Start the node again: it will repair the entry from the others"
+            f"the acceptor log is damaged: {damage}. Restart the node to repair the entry from the other replicas"
         )
 
 
 class LogRefused(LogError):
-    """The directory, or what is asked of the log, is not for this node or this version; nothing was changed."""
+    """The log rejected the directory or the request, for example because of its owner or version. Nothing was
+    changed."""
 
 
 class LogFailed(LogError):
-    """A read, write or sync failed, or the log is closed. The log is dead: nothing is retried, every call raises."""
+    """A read, write or sync failed, or the log is closed. Nothing is retried, and every later call raises this
+    error."""

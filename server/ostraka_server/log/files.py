@@ -1,6 +1,7 @@
-"""The files that the log needs, and nothing more: the seam, and the real ones. `memory.py` has a twin that fails.
+"""The file system interface that the log needs, and its POSIX implementation.
 
-All calls block. Nothing here is called concurrently. Every failure is an OSError.
+`memory.py` has an in-memory implementation that injects faults. All calls block, no calls are concurrent, and every
+failure is an OSError.
 """
 
 from __future__ import annotations
@@ -11,56 +12,56 @@ from typing import Protocol
 
 
 class File(Protocol):
-    """An open file: bytes at offsets. What is written is read back at once, but survives a crash only once synced."""
+    """An open file with random access. A write is readable immediately, but is durable only after a sync."""
 
     def read(self, offset: int, length: int) -> bytes:
-        """The bytes of [offset, offset + length), fewer where the file ends before."""
+        """Return the bytes in [offset, offset + length), or fewer if the file ends earlier."""
 
     def write(self, offset: int, data: bytes) -> None:
-        """Replace [offset, offset + len(data)). Before a sync a crash keeps any subset of the sectors written."""
+        """Write `data` at `offset`. Until the next sync, a crash can preserve any subset of the written sectors."""
 
     def sync(self) -> None:
-        """Return once every earlier write survives a crash (fdatasync).
+        """Make all earlier writes durable (fdatasync).
 
-        When it raises, what was written since the last sync may be lost although it still reads back, and a second
-        sync would return without having saved it.
+        If this raises, the writes since the last sync may be lost even though they can still be read. A second sync
+        would then succeed without saving them.
         """
 
     def close(self) -> None:
-        """Let go of the file. Does not sync."""
+        """Close the file without syncing it."""
 
 
 class Directory(Protocol):
-    """One flat directory. Names appear and vanish durably only once `sync` has returned."""
+    """A directory without subdirectories. Changes to its names are durable only after `sync` has returned."""
 
     def list(self) -> list[str]:
-        """The names of all files, sorted."""
+        """Return the names of all files, sorted."""
 
     def create(self, name: str, size: int) -> File:
-        """A new file of `size` zero bytes whose space is reserved. Raises FileExistsError."""
+        """Create a file of `size` zero bytes and reserve its space. Raises FileExistsError."""
 
     def open(self, name: str) -> File:
-        """An existing file. Raises FileNotFoundError."""
+        """Open an existing file. Raises FileNotFoundError."""
 
     def rename(self, old: str, new: str) -> None:
-        """Give a file another name; a file that had it is gone. A crash leaves one name or the other."""
+        """Rename a file, replacing any file named `new`. After a crash, the file has either the old or the new name."""
 
     def remove(self, name: str) -> None:
         """Delete a file. Raises FileNotFoundError."""
 
     def sync(self) -> None:
-        """Return once every earlier create, rename and remove survives a crash."""
+        """Make all earlier creations, renames and removals durable."""
 
 
 class PosixFile:
-    """A `File` over a descriptor that it owns."""
+    """A `File` that owns a file descriptor."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
 
     def read(self, offset: int, length: int) -> bytes:
         parts = []
-        # Linux reads at most 2 GiB a call, and less when a signal comes: go on until it reads nothing.
+        # Linux reads at most 2 GiB per call, and less if a signal arrives, so loop until the end of the file.
         while length > 0 and (part := os.pread(self._descriptor, length, offset)):
             parts.append(part)
             offset += len(part)
@@ -80,7 +81,7 @@ class PosixFile:
 
 
 class PosixDirectory:
-    """A `Directory` at a path, made when it is missing (its parent must exist)."""
+    """A `Directory` at a path. It is created if it is missing, but its parent must exist."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

@@ -1,11 +1,11 @@
-"""The bytes of the log: where things lie in a segment, its identity, records and manifests ("Format" in DESIGN.md).
+"""The on-disk format of the log: the layout of a segment, and its three structures. See "Format" in DESIGN.md.
 
-- The *identity* is the first sector of a segment: whose it is, in which format, how large. Written once.
-- A *record* is what one group accepted for one slot: a header of fixed size and the payload right behind it. The
-  header's CRC vouches for the header, and the header's hash for the payload: so a length is believed only from an
-  intact header, and the payload is gone over once.
-- A *manifest* tells what a batch holds and what came before it. It stands in the batch's footer and in the mark, so
-  that the name of everything in a batch survives its damage, and every group's promise the loss of any one copy.
+- The *identity* is the first sector of a segment. It holds the owner, format version and size, and is written once.
+- A *record* holds the entry that one group accepted for one slot, as a fixed-size header followed by the payload. A CRC
+  protects the header, and a hash in the header protects the payload. A length is therefore trusted only if its header
+  is intact, and the payload is hashed only once.
+- A *manifest* describes the content of a batch and links it to the previous batch. It is stored both in the batch's
+  footer and in a mark. Damaged entries can therefore still be identified, and promises survive the loss of one copy.
 """
 
 from __future__ import annotations
@@ -22,22 +22,22 @@ from ostraka_server.values import NO_BALLOT, Ballot
 FORMAT_VERSION = 2
 
 SECTOR = 512
-"""What a disk writes whole or not at all."""
+"""The unit that a disk writes atomically."""
 
 BLOCK = 4096
-"""What a disk or the page cache may rewrite as a whole: no two batches share one, nor do marks."""
+"""The unit that a disk or the page cache may rewrite as a whole. Batches and marks never share a block."""
 
 MAX_RECORDS = 256
-"""Of one batch; more are flushed as several batches."""
+"""The maximum number of records in a batch. A larger flush writes several batches."""
 
 MAX_GROUPS = 256
-"""Of one log: every footer and mark carries the state of all of them."""
+"""The maximum number of groups in a log. It is limited because every footer and mark holds the state of all groups."""
 
 MANIFEST_SPACE = 32 * 1024
-"""What a manifest of MAX_RECORDS records and MAX_GROUPS groups fits into."""
+"""The space reserved for a manifest. It is enough for MAX_RECORDS records and MAX_GROUPS groups."""
 
 START_AT = BLOCK
-"""The manifest of the moment when the segment began; before it, in the first sector, the segment's identity."""
+"""The offset of the segment's initial manifest. Only the identity, in the first sector, precedes it."""
 
 MARKS_AT = (START_AT + MANIFEST_SPACE, START_AT + 2 * MANIFEST_SPACE)
 DATA_AT = START_AT + 3 * MANIFEST_SPACE
@@ -45,7 +45,7 @@ DATA_AT = START_AT + 3 * MANIFEST_SPACE
 FIRST_SEGMENT = 1
 _SUFFIX = ".segment"
 UNFINISHED = ".new"
-"""Ends the name of a segment that is being created; nothing in it has ever counted."""
+"""The file name suffix of a segment that is being created. Such a file never contains acknowledged data."""
 
 HASH_BYTES = 16
 
@@ -53,22 +53,22 @@ _CRC = struct.Struct("<I")
 
 
 def align(offset: int, unit: int) -> int:
-    """The first multiple of `unit` at or after `offset`."""
+    """Return the smallest multiple of `unit` that is not below `offset`."""
     return -(-offset // unit) * unit
 
 
 def digest(data: bytes | memoryview) -> bytes:
-    """16 bytes that stand for `data`: what a record and the chain are known by.
+    """Return the 16-byte hash of `data` that is used for payloads and for the chain.
 
-    SHA-256, cut: measured at 40 us for 60 KB where BLAKE2b takes 110, since processors have instructions for it.
+    It is a truncated SHA-256, which is faster than BLAKE2b on CPUs that have SHA instructions.
     """
     return hashlib.sha256(data).digest()[:HASH_BYTES]
 
 
 def blank_sector(chain: bytes) -> bytes:
-    """What never written sectors of the segment that begins at `chain` hold.
+    """Return the pattern that fills the unwritten sectors of the segment whose initial chain is `chain`.
 
-    Nobody outside can know it, so no payload contains it; and no damage produces it.
+    Clients cannot know the pattern, so no payload contains it. Disk corruption does not produce it either.
     """
     return hashlib.shake_128(b"ostraka blank" + chain).digest(SECTOR)
 
@@ -78,13 +78,13 @@ def segment_name(number: int) -> str:
 
 
 def segment_numbers(names: list[str]) -> list[int]:
-    """The numbers of the finished segments among the files' names, ascending."""
+    """Return the numbers of the finished segments among the file names `names`, in ascending order."""
     stems = [name.removesuffix(_SUFFIX) for name in names if name.endswith(_SUFFIX)]
     return sorted(int(stem) for stem in stems if stem.isdecimal())
 
 
 class Unreadable(Exception):
-    """A piece of a segment is not what was written there: [at, at + length)."""
+    """The extent [at, at + length) of a segment failed verification."""
 
     def __init__(self, at: int, length: int) -> None:
         self.at = at
@@ -95,14 +95,14 @@ class Unreadable(Exception):
 # The identity of a segment.
 
 _SEGMENT_MAGIC = b"OSTRAKA\n"
-_FORMAT = struct.Struct(f"<{len(_SEGMENT_MAGIC)}sI")  # this, with its CRC, stays as it is in every version
+_FORMAT = struct.Struct(f"<{len(_SEGMENT_MAGIC)}sI")  # This prefix and its CRC are the same in every version.
 _IDENTITY = struct.Struct("<QQB255s")  # segment number, size, owner's length, owner
 IDENTITY_BYTES = _FORMAT.size + _IDENTITY.size + 2 * _CRC.size
 OWNER_BYTES_MAX = 255
 
 
 class Identity(NamedTuple):
-    """A segment's number and size in bytes, and the node and cluster that it belongs to."""
+    """A segment's number, its size in bytes, and the node and cluster that own it."""
 
     number: int
     size: int
@@ -115,7 +115,8 @@ class Identity(NamedTuple):
 
 
 def unpack_identity(data: bytes) -> Identity:
-    """Raises LogRefused for an intact sector of another format version, Unreadable for anything else."""
+    """Decode an identity. Raises LogRefused if it is intact but has another format version, and otherwise
+    Unreadable."""
     body_at = _FORMAT.size + _CRC.size
     version, body = data[: _FORMAT.size], data[body_at : body_at + _IDENTITY.size]
     _check_identity(version, data[_FORMAT.size : body_at])
@@ -124,8 +125,8 @@ def unpack_identity(data: bytes) -> Identity:
         raise Unreadable(0, IDENTITY_BYTES)
     if number != FORMAT_VERSION:
         raise LogRefused(
-            f"the acceptor log has format version {number}, and this program knows only {FORMAT_VERSION}: "
-            "run the version of ostraka that wrote it"
+            f"the acceptor log has format version {number}, but this release supports only version {FORMAT_VERSION}: "
+            "run the release of Ostraka that wrote it"
         )
     _check_identity(body, data[body_at + _IDENTITY.size : IDENTITY_BYTES])
     segment, size, length, owner = _IDENTITY.unpack(body)
@@ -140,27 +141,27 @@ def _check_identity(data: bytes, stored: bytes) -> None:
 # Records.
 
 ENTRY = 1
-"""The first byte of a record; no other kind exists. Padding begins with 0 and a footer with its magic."""
+"""The first byte of a record. It is the only record kind. Padding starts with 0, and a footer with its magic number."""
 
 _NAME = struct.Struct("<QQQQQ")  # group, slot, ballot: epoch, round, replica
 _UNSIGNED = struct.Struct(f"<BxxxI{_NAME.size}s{HASH_BYTES}s")  # kind, payload length, name, payload hash
-_HEADER = struct.Struct(f"<BxxxIQQQQQ{HASH_BYTES}sI")  # both in one
+_HEADER = struct.Struct(f"<BxxxIQQQQQ{HASH_BYTES}sI")  # _UNSIGNED with the name expanded, and then its CRC
 HEADER_BYTES = _HEADER.size
 
 
 def pack_name(group: int, slot: int, ballot: Ballot) -> bytes:
-    """What identifies a record. Raises struct.error for a number outside [0, 2**64)."""
+    """Encode the name that identifies a record. Raises struct.error if a number is outside [0, 2**64)."""
     return _NAME.pack(group, slot, *ballot)
 
 
 def pack_header(name: bytes, payload: bytes) -> bytes:
-    """The header of a record."""
+    """Encode the header of a record."""
     header = _UNSIGNED.pack(ENTRY, len(payload), name, digest(payload))
     return header + _CRC.pack(zlib.crc32(header))
 
 
 class Record(NamedTuple):
-    """A record's header, read."""
+    """A decoded record header."""
 
     group: int
     slot: int
@@ -170,12 +171,12 @@ class Record(NamedTuple):
 
     @property
     def size(self) -> int:
-        """Bytes of header and payload."""
+        """The total size of header and payload in bytes."""
         return HEADER_BYTES + self.length
 
 
 def unpack_header(data: bytes | memoryview, at: int) -> Record:
-    """The header at `at`. Raises Unreadable."""
+    """Verify and decode the header at offset `at`. Raises Unreadable."""
     header = data[at : at + HEADER_BYTES]
     if len(header) < HEADER_BYTES or _CRC.unpack(header[_UNSIGNED.size :])[0] != zlib.crc32(header[: _UNSIGNED.size]):
         raise Unreadable(at, HEADER_BYTES)
@@ -186,13 +187,13 @@ def unpack_header(data: bytes | memoryview, at: int) -> Record:
 
 
 def unpack_headers(data: bytes | memoryview) -> list[Record]:
-    """Headers that follow each other and are known to be intact."""
+    """Decode consecutive headers that have already been verified."""
     rows = _HEADER.iter_unpack(data)
     return [Record(row[2], row[3], Ballot(*row[4:7]), row[1], row[7]) for row in rows]
 
 
 def payload_at(data: memoryview, at: int, record: Record) -> memoryview:
-    """The payload of the record whose header is at `at`. Raises Unreadable."""
+    """Verify and return the payload of the record whose header is at offset `at`. Raises Unreadable."""
     payload = data[at + HEADER_BYTES : at + record.size]
     if len(payload) != record.length or digest(payload) != record.hash:
         raise Unreadable(at, record.size)
@@ -212,10 +213,10 @@ _BODY_AT = _HEAD_AT + _HEAD.size
 
 
 class GroupState(NamedTuple):
-    """What the log says of a group besides its entries. No field ever decreases.
+    """The persistent state of a group, apart from its entries. No field ever decreases.
 
-    1. `promised` is at least the ballot of every entry accepted for the group.
-    2. Slots through `base`, which are decided, have been truncated: their effects are durable elsewhere.
+    1. `promised` is at least the ballot of every entry that was accepted for the group.
+    2. The slots through `base` are decided and have been truncated. Their effects are durable elsewhere.
     """
 
     promised: Ballot = NO_BALLOT
@@ -224,24 +225,24 @@ class GroupState(NamedTuple):
 
 
 def pack_state(group: int, state: GroupState) -> bytes:
-    """A group's state as manifests carry it. Raises struct.error for a number outside [0, 2**64)."""
+    """Encode a group's state for a manifest. Raises struct.error if a number is outside [0, 2**64)."""
     return _STATE.pack(group, *state.promised, *state[1:])
 
 
 def manifest_bytes(groups: int, records: int) -> int:
-    """The encoded length of a manifest."""
+    """Return the encoded length of a manifest."""
     return _BODY_AT + groups * STATE_BYTES + records * HEADER_BYTES
 
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """A batch as its footer and its mark tell it.
+    """The description of a batch, as stored in its footer and its mark.
 
-    1. `chain` is a hash over `previous`, `states` and `headers`; `previous` is the chain of the batch before.
-    2. When it was written, every batch through `durable` had been synced: a batch is begun only after the sync of the
-       one before has returned, so `durable` is `sequence - 1`, or `sequence` where it was written afterwards.
-    3. The batch lies in [start, end) of its segment, and its footer ends at `end`, a multiple of SECTOR.
-    4. Segments before `oldest` hold nothing that is needed any more; all from it on belong to the log.
+    1. `chain` is a hash of `previous`, `states` and `headers`. `previous` is the chain of the preceding batch.
+    2. All batches through `durable` had been synced when the manifest was written. A batch is started only after the
+       preceding sync has returned, so `durable` is `sequence - 1`, or `sequence` if the manifest was written later.
+    3. The batch occupies [start, end) of its segment. Its footer ends at `end`, which is a multiple of SECTOR.
+    4. Segments before `oldest` are no longer needed. All segments from `oldest` on belong to the log.
     """
 
     segment: int
@@ -265,16 +266,16 @@ class Manifest:
 
     @property
     def footer_at(self) -> int:
-        """Where the batch's footer begins."""
+        """The offset of the batch's footer."""
         return self.end - align(_BODY_AT + len(self.states) + len(self.headers), SECTOR)
 
     def groups(self) -> dict[int, GroupState]:
-        """Every group's state, as of this batch."""
+        """Return the state of every group as of this batch."""
         rows = _STATE.iter_unpack(self.states)
         return {row[0]: GroupState(Ballot(*row[1:4]), row[4], row[5]) for row in rows}
 
     def records(self) -> list[tuple[int, Record]]:
-        """What the batch holds: each record and the offset in the segment where it begins."""
+        """Return (offset in the segment, header) for each record of the batch."""
         listed = []
         at = self.start
         for record in unpack_headers(self.headers):
@@ -284,19 +285,19 @@ class Manifest:
 
 
 def next_chain(previous: bytes, states: bytes, headers: bytes) -> bytes:
-    """The chain through a batch."""
+    """Return the chain hash that includes a batch."""
     return digest(previous + states + headers)
 
 
 def first_manifest(segment: int, oldest: int, sequence: int, chain: bytes, states: bytes) -> Manifest:
-    """What a segment without batches begins from: nothing of its own, and all before it durable."""
+    """Return the initial manifest of a segment. It lists no records and declares all earlier batches durable."""
     return Manifest(segment, oldest, sequence, sequence, DATA_AT, DATA_AT, chain, chain, states, b"")
 
 
 def unpack_manifest(data: bytes | memoryview, at: int) -> Manifest:
-    """The manifest at `at`, where a sector begins. Raises Unreadable with the extent that must be wrong.
+    """Verify and decode the manifest at the sector-aligned offset `at`. Raises Unreadable with the damaged extent.
 
-    Its head fits a sector and has a CRC of its own, so that the length of the rest is never believed wrongly.
+    The manifest's head fits in one sector and has its own CRC, so a corrupted body length is never trusted.
     """
     head = data[at + _HEAD_AT : at + _BODY_AT]
     stored = data[at + len(MANIFEST_MAGIC) : at + _HEAD_AT]

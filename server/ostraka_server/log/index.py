@@ -1,4 +1,4 @@
-"""Where each slot's last record lies: 16 bytes a slot, in chunks, so that gaps cost little."""
+"""The in-memory index from each slot to its latest record. It uses 16 bytes per slot, in chunks, so gaps are cheap."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ _EMPTY = array("Q", bytes(16 * _CHUNK_SLOTS))
 
 
 class Held(NamedTuple):
-    """How much of a group a log holds: entries above its base, and their bytes on the disk."""
+    """The number of a group's entries above its base, and their size on disk."""
 
     entries: int = 0
     bytes: int = 0
 
 
 class Location(NamedTuple):
-    """A record's ballot, the segment and offset of its header, and its payload's length."""
+    """The ballot of a record, the segment and offset of its header, and the length of its payload."""
 
     ballot: Ballot
     segment: int
@@ -34,24 +34,24 @@ class Location(NamedTuple):
 
 
 class SlotIndex:
-    """The slots of one group. The last location noted for a slot wins."""
+    """The index of one group's slots. The location that was noted last for a slot wins."""
 
     def __init__(self) -> None:
-        # A slot has two words: segment and offset (0 where there is no record), then ballot number and length.
+        # Each slot has two words: segment and offset (0 if it has no record), and then ballot number and length.
         self._chunks: dict[int, array[int]] = {}
         self._ballots: list[Ballot] = []
         self._numbers: dict[Ballot, int] = {}
         self._slots = 0
         self.segments: Counter[int] = Counter()
-        """Bytes of each segment's records that are the last ones of their slots."""
+        """For each segment, the total bytes of its live records, which are the latest records of their slots."""
 
     @property
     def held(self) -> Held:
-        """How many slots have a record, and the bytes of those."""
+        """The number of slots that have a record, and the total size of those records."""
         return Held(self._slots, self.segments.total())
 
     def note(self, record: Record, segment: int, at: int) -> None:
-        """`record` lies at offset `at` of `segment`."""
+        """Record that `record` is at offset `at` of `segment`."""
         ballot = record.ballot
         number = self._numbers.get(ballot)
         if number is None:
@@ -68,7 +68,7 @@ class SlotIndex:
         chunk[2 * place + 1] = number << _LENGTH_BITS | record.length
 
     def find(self, slot: int) -> Location | None:
-        """Where the slot's last record lies, None where there is none."""
+        """Return the location of the slot's latest record, or None if it has none."""
         chunk_number, place = divmod(slot, _CHUNK_SLOTS)
         chunk = self._chunks.get(chunk_number)
         if chunk is None or not chunk[2 * place]:
@@ -78,7 +78,7 @@ class SlotIndex:
         return Location(self._ballots[what >> _LENGTH_BITS], segment, at, what & _LENGTH_MASK)
 
     def above(self, slot: int) -> Iterator[tuple[int, Location]]:
-        """Every slot above `slot` that has a record, ascending, with its location."""
+        """Yield (slot, location) for every slot above `slot` that has a record, in ascending order."""
         for number in sorted(self._chunks):
             first = number * _CHUNK_SLOTS
             for found in range(max(first, slot + 1), first + _CHUNK_SLOTS):
@@ -87,7 +87,7 @@ class SlotIndex:
                     yield found, location
 
     def drop(self, through: int) -> None:
-        """Forget every slot up to `through`."""
+        """Remove all slots up to and including `through`."""
         for number in sorted(self._chunks):
             last = through - number * _CHUNK_SLOTS
             if last < 0:

@@ -1,8 +1,11 @@
-"""The files in memory, with everything that a disk may do to them. Deterministic: chance comes in as an argument.
+"""An in-memory file system that injects disk faults. It is deterministic, because its random source is an argument.
 
-The model: a sector (512 bytes) is written whole or not at all. A crash keeps any subset of the sectors written since
-the last sync, and of the directory's changes since its last sync the first few (journaling file systems keep their
-order). A sync that fails loses what it should have saved, while reads go on showing it.
+The fault model is:
+
+- A sector (512 bytes) is written atomically.
+- A crash preserves any subset of the sectors that were written since the last sync.
+- A crash preserves a prefix of the directory's changes since its last sync, as journaling file systems do.
+- A failed sync loses the data that it should have saved, although reads continue to return that data.
 """
 
 from __future__ import annotations
@@ -16,13 +19,13 @@ from ostraka_server.log.files import File
 from ostraka_server.log.format import SECTOR
 
 LOST = 1 << 62
-"""Where a write strays to that reaches no sector at all."""
+"""The displacement that makes a misdirected write reach no sector at all."""
 
 _Names = dict[str, "MemoryFile"]
 
 
 class MemoryFile:
-    """A `File` that knows which of its bytes would survive."""
+    """A `File` that tracks which of its bytes would survive a crash."""
 
     def __init__(self, directory: MemoryDirectory, size: int) -> None:
         self._directory = directory
@@ -57,26 +60,26 @@ class MemoryFile:
         self._unsynced.clear()
 
     def close(self) -> None:
-        """Nothing to let go of: the file stays in its directory."""
+        """Do nothing. An in-memory file has no resources to release and stays in its directory."""
 
     @property
     def size(self) -> int:
-        """As it reads."""
+        """The size of the file as reads see it."""
         return len(self._seen)
 
     def flip(self, offset: int, mask: int) -> None:
-        """Invert the bits of `mask` in one byte, on the disk and in what is read."""
+        """Invert the bits of `mask` in the byte at `offset`, in both the durable and the visible content."""
         self._seen[offset] ^= mask
         self._durable[offset] ^= mask
 
     def cut(self, size: int) -> None:
-        """Make the file end at `size`."""
+        """Truncate the file to `size` bytes."""
         del self._seen[size:]
         del self._durable[size:]
         self._unsynced = [(start, min(end, size)) for start, end in self._unsynced if start < size]
 
     def resize(self, size: int) -> None:
-        """Make the file end at `size`; what is new is zeros, and not yet durable."""
+        """Truncate or extend the file to `size` bytes. Added bytes are zeros and are not yet durable."""
         if size < self.size:
             self.cut(size)
         elif size > self.size:
@@ -104,7 +107,7 @@ def _copy(source: bytearray, target: bytearray, start: int, end: int) -> None:
 
 
 class MemoryDirectory:
-    """A `Directory` that can crash and fail. Files opened before a crash are not to be used after it."""
+    """A `Directory` that can crash and fail. Files that were opened before a crash must not be used after it."""
 
     def __init__(self) -> None:
         self._seen: _Names = {}
@@ -112,13 +115,13 @@ class MemoryDirectory:
         self._unsynced: list[Callable[[_Names], object]] = []
         self._failure: tuple[int, Exception] | None = None
         self.steps = 0
-        """How many changes and syncs, of files and of the directory, were asked for."""
+        """The number of changes and syncs that were requested of the directory and its files."""
         self.on_step: Callable[[str], object] = lambda what: None
-        """Called before each, with what it is. It may raise what `fail` may."""
+        """Called before each step with the step's name. It may raise the same exceptions as `fail` accepts."""
         self.checksum = 0
-        """CRC-32 of all that was written, in order."""
+        """The CRC-32 of all data written, in order."""
         self.room = 1 << 60
-        """Bytes that files still to be created may take: beyond them creation fails as on a full disk."""
+        """The free space in bytes. Creating a larger file fails as it would on a full disk."""
         self._strays: tuple[int, int] | None = None
 
     def list(self) -> list[str]:
@@ -152,12 +155,12 @@ class MemoryDirectory:
         self._unsynced.clear()
 
     def after_power_loss(self, random: Random) -> dict[str, bytes]:
-        """What `crash` might leave now, by name. Nothing is changed."""
+        """Return one possible content of each file after a crash, by name, without changing anything."""
         names = self._names_after_power_loss(random)
         return {name: bytes(names[name]._after_power_loss(random)) for name in sorted(names)}
 
     def crash(self, random: Random) -> None:
-        """Lose power: of all that is not synced only a random part remains."""
+        """Simulate a power loss, which preserves only a random part of the unsynced changes."""
         self._durable = self._names_after_power_loss(random)
         self._unsynced.clear()
         self._seen = dict(self._durable)
@@ -166,28 +169,30 @@ class MemoryDirectory:
         self._failure = None
 
     def fail(self, step: int, error: Exception) -> None:
-        """Raise `error` instead of doing the step-th change or sync from now on, counted from 1.
+        """Raise `error` in place of a future change or sync. `step` selects it, and 1 is the next one.
 
-        An OSError is the disk's answer, and a sync that gives it has lost what it was to save. Any other exception
-        stands for the process ending there: what was written before stays unsynced until `crash`.
+        An OSError simulates a disk error, and a sync that raises it loses the data that it should have saved. Any other
+        exception simulates the death of the process, so earlier writes stay unsynced until `crash` is called.
         """
         self._failure = (self.steps + step, error)
 
     def stray(self, write: int, by: int) -> None:
-        """The write-th write from now on, counted from 1, lands `by` bytes away (or nowhere, for LOST), and nobody is
-        told. It stays within its file."""
+        """Silently misdirect a future write by `by` bytes. `write` selects it, and 1 is the next one.
+
+        The write stays within its file. If `by` is LOST, the write is dropped.
+        """
         self._strays = (write, by)
 
     def stray_no_more(self) -> None:
-        """No write will go astray that has not yet."""
+        """Cancel a misdirected write that has not happened yet."""
         self._strays = None
 
     def heal(self) -> None:
-        """Whatever was to go wrong will not."""
+        """Cancel all scheduled faults."""
         self._failure = self._strays = None
 
     def copy(self) -> MemoryDirectory:
-        """Another disk that holds what would survive a power loss now, if all that is in doubt were lost."""
+        """Return a new directory with the content that would remain if all unsynced changes were lost now."""
         other = MemoryDirectory()
         for name in sorted(self._durable):
             copied = MemoryFile(other, 0)

@@ -1,4 +1,4 @@
-"""Reading entries back: where the records of each group lie, and the one file that was read last, kept open."""
+"""Reads entries back from the segments, using one index per group. The most recently read file stays open."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ostraka_server.values import Ballot, Entry
 
 
 class FaultySlot(NamedTuple):
-    """A slot whose entry was accepted and cannot be read any more: its ballot, and the hash of its payload."""
+    """A slot whose accepted entry is unreadable, with the entry's ballot and the hash of its payload."""
 
     slot: int
     ballot: Ballot
@@ -22,7 +22,7 @@ class FaultySlot(NamedTuple):
 
 
 class Reader:
-    """Knows the records of every batch that it was told of, which must be on the disk."""
+    """Reads the records of the batches that were passed to `note`. Those batches must already be on disk."""
 
     def __init__(self, directory: Directory) -> None:
         self._directory = directory
@@ -31,7 +31,7 @@ class Reader:
         self._opened: tuple[int, File] | None = None
 
     def note(self, batch: Manifest) -> None:
-        """Remember where the batch's records lie. A record that follows on a damaged one takes its place."""
+        """Index the records of `batch`. A new record for a faulty slot repairs that slot."""
         for at, record in batch.records():
             if record.group not in self._indexes:
                 self._indexes[record.group] = SlotIndex()
@@ -40,32 +40,33 @@ class Reader:
                 self._faulty[record.group].pop(record.slot, None)
 
     def note_damage(self, damage: Damage) -> None:
-        """An entry of the batch noted last cannot be read. That matters if it is the last one of its slot."""
+        """Mark an entry of the most recently noted batch as faulty, unless a later record has replaced it."""
         location = self._indexes[damage.group].find(damage.slot)
         if location is not None and (location.segment, location.at) == (damage.segment, damage.offset):
             faulty = FaultySlot(damage.slot, damage.ballot, damage.hash)
             self._faulty.setdefault(damage.group, {})[damage.slot] = faulty
 
     def faulty(self, group: int) -> tuple[FaultySlot, ...]:
-        """The slots whose entries are known to be unreadable, ascending."""
+        """Return the group's slots whose entries are known to be unreadable, in ascending order."""
         return tuple(sorted(self._faulty.get(group, {}).values()))
 
     def faulty_slot(self, group: int, slot: int) -> FaultySlot | None:
-        """The same of one slot."""
+        """Return the description of a faulty slot, or None if the slot is not faulty."""
         return self._faulty.get(group, {}).get(slot)
 
     def unreadable(self, group: int) -> int:
-        """How many slots are faulty now. May be asked while another thread works here."""
+        """Return the number of the group's faulty slots. This is safe to call while another thread uses the reader."""
         return len(self._faulty.get(group, ()))
 
     def held(self, group: int) -> Held:
-        """How much there is of a group."""
+        """Return the number and size of the group's entries."""
         return self._indexes.get(group, _NOTHING).held
 
     def read(self, group: int, first: int, through: int, max_bytes: int) -> list[Entry]:
-        """The entries of [first, through] up to the first gap or faulty slot, of `max_bytes` of payload or one entry.
+        """Return the entries in [first, through], stopping at the first gap or faulty slot.
 
-        Raises EntryDamaged where one cannot be read back.
+        The payloads total at most `max_bytes`, except that the first entry is returned regardless of its size. Raises
+        EntryDamaged if an entry cannot be read back.
         """
         index, faulty = self._indexes.get(group, _NOTHING), self._faulty.get(group, {})
         entries: list[Entry] = []
@@ -81,14 +82,14 @@ class Reader:
         return entries
 
     def above(self, group: int, slot: int) -> Iterator[Entry]:
-        """Every entry of the group above `slot`, by slot, gaps or not, but the faulty ones. Raises EntryDamaged."""
+        """Yield the group's entries above `slot` in slot order, skipping gaps and faulty slots. Raises EntryDamaged."""
         faulty = self._faulty.get(group, {})
         for found, location in self._indexes.get(group, _NOTHING).above(slot):
             if found not in faulty:
                 yield self._entry(group, found, location)
 
     def lacks(self, group: int, first: int, through: int) -> int:
-        """The highest slot of [first, through] that has no readable entry; first - 1 where all have one."""
+        """Return the highest slot in [first, through] that has no readable entry, or first - 1 if all have one."""
         index, faulty = self._indexes.get(group, _NOTHING), self._faulty.get(group, {})
         for slot in range(through, first - 1, -1):
             if index.find(slot) is None or slot in faulty:
@@ -96,7 +97,7 @@ class Reader:
         return first - 1
 
     def drop(self, group: int, through: int) -> None:
-        """Forget a group's slots up to `through`."""
+        """Remove the group's slots up to and including `through` from the index."""
         index = self._indexes.get(group)
         if index is not None:
             index.drop(through)
@@ -106,14 +107,14 @@ class Reader:
         self._faulty[group] = {slot: each for slot, each in faulty.items() if slot > through}
 
     def segments(self) -> Counter[int]:
-        """Bytes of the records that are needed, by segment."""
+        """Return the total bytes of the live records in each segment."""
         needed: Counter[int] = Counter()
         for index in self._indexes.values():
             needed.update(index.segments)
         return needed
 
     def has_faulty(self, segment: int) -> bool:
-        """Whether the segment holds what cannot be copied elsewhere."""
+        """Return whether `segment` holds a faulty entry, which cannot be copied to another segment."""
         for group, slots in self._faulty.items():
             located = (self._indexes[group].find(slot) for slot in slots)
             if any(location is not None and location.segment == segment for location in located):
@@ -121,7 +122,7 @@ class Reader:
         return False
 
     def entries_in(self, segment: int) -> Iterator[tuple[int, Entry]]:
-        """Every entry that is needed of a segment, with its group. Raises EntryDamaged."""
+        """Yield (group, entry) for each live entry in `segment`. Raises EntryDamaged."""
         for group, index in self._indexes.items():
             if segment in index.segments:
                 for slot, location in index.above(0):
@@ -129,7 +130,7 @@ class Reader:
                         yield group, self._entry(group, slot, location)
 
     def close(self) -> None:
-        """Let go of the file; the next read opens it again."""
+        """Close the open file. The next read reopens it."""
         if self._opened:
             self._opened[1].close()
             self._opened = None

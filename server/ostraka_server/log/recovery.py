@@ -1,6 +1,6 @@
-"""What the log does when it is opened: read everything, refuse or end the torn tail, and make sure that it stays so.
+"""Crash recovery: verifies all segments, rejects a damaged log, drops a torn last batch, and makes the result durable.
 
-The rule that tells a torn tail from damage stands in `_is_torn`; DESIGN.md argues it.
+`_is_torn` implements the rule that distinguishes a torn write from damage. DESIGN.md explains why it is correct.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from ostraka_server.log.segment import Segment
 
 @dataclass(slots=True)
 class _Found:
-    """A segment as it lies on the disk. `marks` are its readable ones, by copy."""
+    """An open segment with its decoded metadata. `marks` holds its readable marks, keyed by copy number."""
 
     file: File
     identity: Identity
@@ -44,7 +44,7 @@ class _Found:
 
 @dataclass(slots=True)
 class _Content:
-    """What a segment was found to hold. `named` damage can be repaired, `unnamed` cannot."""
+    """The batches and damage found in a segment. `named` damage can be repaired, and `unnamed` damage cannot."""
 
     image: Image
     last: Manifest
@@ -55,7 +55,7 @@ class _Content:
 
 @dataclass(slots=True)
 class Recovered:
-    """The last segment, open; its last batch, known durable now; and a reader of all entries."""
+    """The result of recovery: the open last segment, its last batch (now durable), and a reader of all entries."""
 
     segment: Segment
     last: Manifest
@@ -63,16 +63,17 @@ class Recovered:
 
 
 def recover(directory: Directory, owner: bytes, numbers: list[int], blank_ahead: int) -> Recovered:
-    """Reads all segments, `numbers` ascending, and makes the last one ready to append to.
+    """Verify the segments `numbers`, given in ascending order, and prepare the last one for appending.
 
-    Raises LogRefused, or LogCorrupt with all unnamed damage that was found, and then has changed nothing; OSError.
+    Raises LogRefused, or LogCorrupt with all irreparable damage that was found. In both cases nothing was changed. Also
+    raises OSError.
     """
     with ExitStack() as opened:
         newest = _look_at(directory, numbers[-1], owner, opened)
         if not newest.marks:
             raise LogCorrupt([Damage("mark", numbers[-1], at) for at in MARKS_AT])
         end = _read(newest, None)
-        oldest = end.last.oldest  # files before it are the rest of an interrupted truncation
+        oldest = end.last.oldest  # Earlier files are left over from an interrupted truncation.
         missing = sorted(set(range(oldest, numbers[-1])) - set(numbers))
         if missing:
             raise LogCorrupt([Damage("segment", number, 0) for number in missing])
@@ -86,7 +87,7 @@ def recover(directory: Directory, owner: bytes, numbers: list[int], blank_ahead:
         restored = sum(_put_footers_back(each.file, content) for each, content in read)
     if restored:
         return recover(directory, owner, numbers, blank_ahead)
-    directory.sync()  # the newest name, too, may be in memory only
+    directory.sync()  # The name of the newest segment may not be durable yet either.
     segment = _settle(directory.open(segment_name(numbers[-1])), newest, end, blank_ahead)
     return Recovered(segment, end.last, _reader(directory, contents))
 
@@ -101,7 +102,8 @@ def _look_at(directory: Directory, number: int, owner: bytes, opened: ExitStack)
         raise LogCorrupt([Damage("header", number, piece.at)]) from None
     if identity.owner != owner:
         raise LogRefused(
-            f"the acceptor log belongs to {identity.owner!r}, not to {owner!r}: start the node it belongs to"
+            f"the acceptor log belongs to {identity.owner!r}, not to {owner!r}: "
+            "point the node at its own data directory"
         )
     if identity.number != number or first.segment != number:
         raise LogCorrupt([Damage("header", number, 0)])
@@ -113,7 +115,7 @@ def _look_at(directory: Directory, number: int, owner: bytes, opened: ExitStack)
 
 
 def _read(segment: _Found, following: Manifest | None) -> _Content:
-    """What a segment holds. `following` is what the next segment began from."""
+    """Return the content of `segment`. `following` is the initial manifest of the next segment, if there is one."""
     size = segment.identity.size
     image = Image(segment.file.read(0, size), size, blank_sector(segment.first.chain))
     content = _Content(image, segment.first)
@@ -132,7 +134,7 @@ def _read(segment: _Found, following: Manifest | None) -> _Content:
 
 
 def _put_footers_back(file: File, content: _Content) -> int:
-    """Write the footers again that only a mark still tells, which will soon tell of other batches. How many."""
+    """Restore damaged footers from the marks, which will soon be overwritten. Return the number restored."""
     damaged = {damage.offset for damage in content.named if damage.kind == "footer"}
     footers = [batch for batch in content.batches if batch.footer_at in damaged]
     for batch in footers:
@@ -143,10 +145,10 @@ def _put_footers_back(file: File, content: _Content) -> int:
 
 
 def _settle(file: File, found: _Found, content: _Content, blank_ahead: int) -> Segment:
-    """Make durable what was read: the last batch perhaps was not yet, and the marks may speak of one that is torn.
+    """Make the recovered state durable. The last batch may be unsynced, and a mark may describe a torn batch.
 
-    The last batch is written anew, since a sync that failed before the restart may have left it in the page cache
-    only, counted there as saved. The newest mark is replaced last, so that a good one is there if the power fails.
+    The last batch is rewritten, because a sync that failed before the restart may have left it only in the page cache,
+    marked as clean. The newest mark is replaced last, so that a valid mark survives another power loss.
     """
     last = content.last
     segment = Segment(file, found.identity.size, found.first.chain, last.end, blank_ahead)
@@ -174,10 +176,10 @@ def _reader(directory: Directory, contents: list[_Content]) -> Reader:
 def _batches_in(
     image: Image, first: Manifest, marks: Sequence[Manifest], through: int | None
 ) -> Iterator[Manifest | Damage]:
-    """Every batch after `first`, in order, as far as the segment's log goes, each followed by the damage found in it.
+    """Yield the segment's batches after `first` in order, each followed by the damage found in it.
 
-    That is through batch `through` where a later segment tells it, else as far as anything follows. A batch that
-    nothing lists is a damage by itself.
+    The scan ends with batch `through` if a later segment supplies that number, and otherwise where no batch follows. An
+    unreadable batch that no manifest lists is yielded as damage of the kind "batch".
     """
     last = first
     while through is None or last.sequence < through:
@@ -206,17 +208,17 @@ def _batches_in(
 
 
 def _is_torn(image: Image, piece: Unreadable, last: Manifest, listed: Sequence[Manifest]) -> bool:
-    """Whether the batch after `last` can be one whose sync never returned, or none at all; else it is damaged.
+    """Return whether the unreadable batch after `last` is torn or absent, as opposed to damaged.
 
-    It cannot when a mark or footer says that it was durable. Otherwise it is torn exactly if a sector of the piece
-    that cannot be read is still blank: a sync that returned leaves no sector unwritten, and no decay makes one blank.
+    It is damaged if a mark or footer says that it was durable. Otherwise it is torn if and only if the unreadable piece
+    overlaps a blank sector. A completed sync leaves no sector blank, and corruption never makes a sector blank.
     """
     durable = max((manifest.durable for manifest in listed if manifest.sequence > last.sequence), default=0)
     return last.sequence >= durable and (piece.at >= len(image.data) or image.has_blank(piece))
 
 
 def _damage(image: Image, batch: Manifest) -> Iterator[Damage]:
-    """What of the batch is unreadable."""
+    """Yield the unreadable entries and footer of `batch`."""
     for at, record in batch.records():
         try:
             intact = unpack_header(image.view, at) == record
@@ -232,7 +234,10 @@ def _damage(image: Image, batch: Manifest) -> Iterator[Damage]:
 
 
 def _before_next_footer(last: Manifest, listed: Sequence[Manifest]) -> Manifest | None:
-    """What to go on from behind a batch that nothing lists: what precedes the nearest footer after it."""
+    """Return a substitute manifest from which the scan can resume after an unlisted batch, or None.
+
+    It is derived from the nearest later footer, and describes the batch before that footer's batch.
+    """
     later = [footer for footer in listed if footer.sequence > last.sequence + 1 and footer.start > last.end]
     if not later:
         return None

@@ -1,4 +1,4 @@
-"""Segments: how large they are, and the one that the log appends to."""
+"""The size settings of segments, and the writer for the segment that the log appends to."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ from ostraka_server.log.format import (
 
 @dataclass(frozen=True, slots=True)
 class LogConfig:
-    """Sizes in bytes, multiples of 4096. They may change from one start to the next."""
+    """The log's sizes in bytes. They must be multiples of 4096, and may change between restarts."""
 
     segment_bytes: int = 64 * 1024 * 1024
-    """Of each new segment file, reserved when it is created."""
+    """The size of each new segment file. The space is reserved when the file is created."""
 
     blank_ahead_bytes: int = 1024 * 1024
-    """How far ahead of the log's end a segment is overwritten, so that a sync changes no metadata and a torn batch
-    shows. A flush of more than half of it may cost a second sync."""
+    """How far beyond the end of the log a segment is filled with the blank pattern. Blanking makes torn batches
+    detectable, and saves syncs from updating metadata. A flush of more than half this size may need a second sync."""
 
     def __post_init__(self) -> None:
         if self.segment_bytes % BLOCK or self.blank_ahead_bytes % BLOCK:
@@ -45,31 +45,32 @@ class LogConfig:
 
     @property
     def max_payload_bytes(self) -> int:
-        """The largest payload that `accept` takes: a batch of it alone fits a segment, whatever else it carries."""
+        """The largest payload that `accept` allows. It fits in an empty segment together with the largest footer."""
         return self.segment_bytes - DATA_AT - MANIFEST_SPACE - HEADER_BYTES - BLOCK
 
 
 class Segment:
-    """An open segment. Before a batch is written, its place and the block behind it are durably blank.
+    """An open segment. Before a batch is written, its space and the following block are durably blank.
 
-    Every OSError goes up: after one, this segment is not to be used again."""
+    Every OSError propagates, and the segment must not be used after one.
+    """
 
     def __init__(self, file: File, size: int, chain: bytes, end: int, blank_ahead: int) -> None:
-        """`chain` is the one that the segment began from, `end` where its log ends; what lies behind counts as junk."""
+        """`chain` is the segment's initial chain. `end` is the end of its last batch, and later bytes are ignored."""
         self.file = file
         self.size = size
         self.start = align(end, BLOCK)
-        """Where the next batch begins."""
+        """The offset of the next batch."""
         self._blank = blank_sector(chain)
         self._blank_ahead = blank_ahead
         self._blanked = self.start
 
     def has_room(self, length: int) -> bool:
-        """Whether a batch of so many bytes fits."""
+        """Return whether a batch of `length` bytes fits in the segment."""
         return self.start + length <= self.size
 
     def append(self, batch: Sealed) -> None:
-        """Write a batch that begins at `start`, and its mark; return when both are durable."""
+        """Write `batch` at `start`, write its mark, and return when both are durable."""
         end = align(batch.manifest.end, BLOCK)
         if self._blanked < min(end + BLOCK, self.size):
             self.blank(end)
@@ -82,21 +83,21 @@ class Segment:
         self.start = end
 
     def confirm(self, last: Manifest, copies: Sequence[int]) -> None:
-        """Tell `last`, which is durable already, as such in these copies of the mark, each synced before the next."""
+        """Record in the given copies of the mark that the batch `last` is durable. Each copy is synced in turn."""
         mark = replace(last, durable=last.sequence).pack()
         for copy in copies:
             self.file.write(MARKS_AT[copy], mark)
             self.file.sync()
 
     def blank(self, end: int) -> None:
-        """Blank what is not yet blank before `end` and a good way behind it. Counts once the next sync returns."""
+        """Extend the blank area to the configured distance beyond `end`. It becomes durable with the next sync."""
         target = min(align(end + max(BLOCK, self._blank_ahead), BLOCK), self.size)
         self.file.write(self._blanked, self._blank * ((target - self._blanked) // SECTOR))
         self._blanked = target
 
 
 def create_segment(directory: Directory, identity: Identity, first: Manifest, blank_ahead: int) -> Segment:
-    """A new segment that begins after `first`, durable in every part before it gets its name."""
+    """Create a segment with the initial manifest `first`. It is fully durable before it gets its final name."""
     name = segment_name(identity.number)
     file = directory.create(name + UNFINISHED, identity.size)
     segment = Segment(file, identity.size, first.chain, DATA_AT, blank_ahead)

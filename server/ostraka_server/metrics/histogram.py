@@ -1,4 +1,4 @@
-"""How often a quantity had which size: what a Prometheus histogram shows, at the price of a binary search."""
+"""A lightweight Prometheus histogram. Recording an observation costs one binary search."""
 
 from __future__ import annotations
 
@@ -7,27 +7,29 @@ from collections.abc import Sequence
 
 
 class Histogram:
-    """Counts by upper bounds, inclusive and rising; what is above the last one is counted as well."""
+    """Counts observations in buckets with increasing, inclusive upper bounds, plus one overflow bucket."""
 
     __slots__ = ("bounds", "counts", "total")
 
     def __init__(self, bounds: Sequence[float]) -> None:
-        assert list(bounds) == sorted(set(bounds)), "bounds rise"
+        assert list(bounds) == sorted(set(bounds)), "bounds must be strictly increasing"
         self.bounds = tuple(bounds)
         self.counts = [0] * (len(bounds) + 1)
-        """Observations up to each bound and above the one before it; last those above all."""
+        """The non-cumulative count of each bucket. The last element counts observations above all bounds."""
         self.total = 0.0
-        """The sum of everything observed."""
+        """The sum of all observations."""
 
     def observe(self, size: float, times: int = 1) -> None:
-        """Count one, or so many of the same size."""
+        """Record `times` observations of the value `size`."""
         self.counts[bisect_left(self.bounds, size)] += times
         self.total += size * times
 
 
 def quantile(bounds: Sequence[float], counts: Sequence[float], share: float) -> float:
-    """The size that this share of the observations does not exceed, as far as their `counts` by bound tell; 0 without
-    any. What is above the last bound counts as it."""
+    """Estimate the quantile `share`, between 0 and 1, by linear interpolation within the buckets.
+
+    The result is 0 if there are no observations. Observations above the last bound are treated as equal to it.
+    """
     wanted, below = share * sum(counts), 0.0
     for index, count in enumerate(counts):
         if count and below + count >= wanted:
@@ -39,12 +41,12 @@ def quantile(bounds: Sequence[float], counts: Sequence[float], share: float) -> 
 
 
 def seconds() -> Histogram:
-    """For durations: from 50 microseconds to 10 seconds."""
+    """Return a histogram for durations, with bounds from 50 microseconds to 10 seconds."""
     return Histogram((5e-5, 1e-4, 2e-4, 5e-4, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10))
 
 
 def quadrupling(first: int, last: int) -> Histogram:
-    """For counts and bytes: `first`, four times that and so on, up to `last` or what first exceeds it."""
+    """Return a histogram for counts or bytes, whose bounds start at `first` and quadruple until they reach `last`."""
     bounds = [first]
     while bounds[-1] < last:
         bounds.append(4 * bounds[-1])

@@ -1,6 +1,7 @@
-"""How a node's metrics are read and shown: from plain counters, when somebody asks.
+"""Exports a node's metrics by reading plain counters at scrape time.
 
-`node/metric_definitions.py` says what there is."""
+The metrics themselves are defined in `node/metric_definitions.py`.
+"""
 
 from __future__ import annotations
 
@@ -20,15 +21,18 @@ from ostraka_server.metrics.histogram import Histogram
 S = TypeVar("S")
 Family = CounterMetricFamily | GaugeMetricFamily | HistogramMetricFamily
 Labels = tuple[str, ...]
-"""Names of labels, or their values."""
+"""A tuple of label names or of label values."""
 Value = float | Histogram
 Labelled = Mapping[Labels, Value]
-"""Values by the values of a metric's own labels."""
+"""The samples of a metric, keyed by the values of the metric's own labels."""
 
 
 @dataclass(frozen=True, slots=True)
 class Metric(Generic[S]):
-    """Something that is read from each S. `labels` are its own, beside those that tell one S from another."""
+    """The definition of a metric that is read from a source of type S.
+
+    `labels` are the metric's own labels. They follow the labels that identify the source.
+    """
 
     family: type[Family]
     name: str
@@ -38,7 +42,7 @@ class Metric(Generic[S]):
 
 
 class Metrics(Collector):
-    """One node's, in a registry of their own: several nodes may share a process."""
+    """The metrics of one node. Each node has its own registry, because several nodes can share a process."""
 
     def __init__(self) -> None:
         self._shown: list[Callable[[], Iterator[Family]]] = []
@@ -49,25 +53,28 @@ class Metrics(Collector):
         GCCollector(registry=self._registry)
 
     def show(self, metrics: Iterable[Metric[S]], source: S) -> None:
-        """Read these from `source` from now on."""
+        """Export `metrics`, reading their values from `source`."""
         self.show_each(metrics, (), lambda: {(): source})
 
     def show_each(self, metrics: Iterable[Metric[S]], labels: Labels, of: Callable[[], Mapping[Labels, S]]) -> None:
-        """Read these from each of what `of` gives at the time, by the values of `labels`."""
+        """Export `metrics` for a changing set of sources.
+
+        `of` is called on each scrape and returns the sources, keyed by their values of `labels`.
+        """
         self._shown += [partial(_families, metric, labels, of) for metric in metrics]
 
     def exposition(self) -> bytes:
-        """All of them now, in Prometheus's text format 0.0.4."""
+        """Return the current values of all metrics in the Prometheus text format 0.0.4."""
         return generate_latest(self._registry)
 
     def collect(self) -> Iterator[Family]:
-        """See `Collector`."""
+        """Yield the current metric families. The registry calls this on each scrape."""
         for families in self._shown:
             yield from families()
 
 
 def _families(metric: Metric[S], labels: Labels, of: Callable[[], Mapping[Labels, S]]) -> Iterator[Family]:
-    """The metric's family; none while it has no samples."""
+    """Yield the metric's family, unless it has no samples."""
     family = metric.family(metric.name, metric.help, labels=(*labels, *metric.labels))
     for values, source in of().items():
         read = metric.read(source)

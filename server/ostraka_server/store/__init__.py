@@ -1,4 +1,4 @@
-"""Checkpoints of a group's state in SQLite. Start at `Store`; DESIGN.md says why it is as it is."""
+"""Stores checkpoints of a group's state in SQLite. `Store` is the entry point, and DESIGN.md explains the design."""
 
 from ostraka_server.store.errors import DamagedStore, ForeignStore, StoreError, UnknownStore
 from ostraka_server.store.factory import ConnectionFactory, Connections, FileFactory, MemoryFactory

@@ -1,4 +1,5 @@
-"""`python -m ostraka_server.store FILE`: check a store that no node uses; prints its applied slot, or what is wrong."""
+"""`python -m ostraka_server.store FILE` verifies a store that is not in use, and prints its applied slot or an
+error."""
 
 from __future__ import annotations
 
@@ -12,8 +13,11 @@ from ostraka_server.store.verification import DAMAGED, FAILED, SOUND, verify
 
 
 def main() -> int:
-    """The command's entry; its exit code."""
-    parser = argparse.ArgumentParser(prog="python -m ostraka_server.store", description="Check a store's file.")
+    """Run the command and return its exit code."""
+    parser = argparse.ArgumentParser(
+        prog="python -m ostraka_server.store",
+        description="Verify the checksums of a store file that no node is using, and print its applied slot.",
+    )
     parser.add_argument("file", type=Path)
     path: Path = parser.parse_args().file
     try:

@@ -1,10 +1,10 @@
-"""Rows that ended, packed: many of them are one row of the table `past`.
+"""Packs old row versions into blocks. Each block is one row of the table `past`.
 
-A flush writes as many rows that ended as there were puts, and hardly any of them is ever read. As rows of a table they
-cost SQLite and Python several times what all else about them does.
+A flush writes one old version for each overwrite, and few of them are ever read. Storing each as its own table row
+would cost several times more CPU in SQLite and Python than all other work on them.
 
-Rule 1: a block's rows lie by key, and those of a key by end revision. The last of them names the block.
-Rule 2: its CRC covers all of it, its name and its run (`past.py`) included.
+Rule 1: The rows of a block are sorted by key and then by end revision. The last row identifies the block.
+Rule 2: The CRC of a block covers its content, its identifying row and its run (see `past.py`).
 """
 
 from __future__ import annotations
@@ -22,13 +22,14 @@ from ostraka_server.store.errors import DamagedStore
 from ostraka_server.values import PastFields
 
 BLOCK_ROWS_MAX: Final = 64
-"""Twice as many were measured to gain nothing at a flush, and a read of one row has to unpack all."""
+"""The maximum number of rows in a block. More would not speed up a flush, and a point read has to decode a whole
+block."""
 
 BLOCK_BYTES_MAX: Final = 16 << 10
 """The size at which a block ends. Its last row may exceed this."""
 
 COLUMNS: Final = "run, key, end_revision, rows, block, crc"
-"""As `sealed` gives them and `Block` wants them."""
+"""The columns of `past`, in the order that `sealed` returns and `Block` expects."""
 
 _NUMBERS: Final = Struct(">qqII").pack
 
@@ -64,17 +65,18 @@ def _filling_bytes(cell_bytes: int, page_bytes: int) -> int:
 
 
 def sealed(run: int, rows: Sequence[PastFields]) -> tuple[Any, ...]:
-    """A block of a run as cells. Raises struct.error, TypeError for what no row can hold."""
+    """Encode `rows` as a block of `run`, and return its column values. Raises struct.error or TypeError for invalid
+    rows."""
     key, *_, end = rows[-1]
     block = _packed(rows)
     return run, key, end, len(rows), block, _crc(run, key, end, len(rows), block)
 
 
 class Block:
-    """A block that was read. Rows are known by their place in it, and made of its bytes when they are asked for."""
+    """A verified block. Its rows are addressed by index and decoded on demand."""
 
     def __init__(self, cells: Sequence[Any], name: str) -> None:
-        """Raises DamagedStore where the cells, of the store `name`, are not as they were written."""
+        """Verify the column values `cells`, read from the store `name`. Raises DamagedStore."""
         check(cells, name)
         rows, block = cells[3:5]
         head = _head(rows)
@@ -83,27 +85,27 @@ class Block:
         self._created, self._modified, self._version, self._ended = (
             numbers[first : first + rows] for first in range(0, 4 * rows, rows)
         )
-        self._ends = list(accumulate(numbers[4 * rows :], initial=head.size))  # of keys and values, in the bytes
+        self._ends = list(accumulate(numbers[4 * rows :], initial=head.size))  # Offsets of keys and values.
         self._places = range(rows)
 
     def rows(self) -> Iterator[PastFields]:
-        """All of them."""
+        """Return an iterator over all rows of the block."""
         return map(self.row, self._places)
 
     def row(self, place: int) -> PastFields:
-        """One of them."""
+        """Return the row at index `place`."""
         numbers = self._created[place], self._modified[place], self._version[place], self._ended[place]
         return self._key(place), self._text(len(self._places) + place), *numbers
 
     def find(self, key: bytes, revision: int) -> PastFields | None:
-        """The row of `key` that was there at a revision, if it is in here."""
+        """Return the version of `key` that was current at `revision`, or None if it is not in this block."""
         place = bisect_right(self._places, (key, revision), key=self._name)
         if place == len(self._places) or self._key(place) != key or self._modified[place] > revision:
             return None
         return self.row(place)
 
     def alive(self, start: bytes, end: bytes | None, revision: int) -> list[int]:
-        """The places of the rows of `[start, end)` that were there at a revision."""
+        """Return the indexes of the rows in `[start, end)` that were current at `revision`."""
         first = bisect_left(self._places, start, key=self._key)
         last = len(self._places) if end is None else bisect_left(self._places, end, key=self._key)
         spans = zip(self._places[first:last], self._modified[first:last], self._ended[first:last], strict=True)
@@ -120,20 +122,20 @@ class Block:
 
 
 def check(cells: Sequence[Any], name: str) -> None:
-    """Raises DamagedStore where a block of the store `name` is not as it was written."""
+    """Verify the CRC of a block from the store `name`. Raises DamagedStore."""
     try:
         if cells[5] == _crc(*cells[:5]):
             return
-    except (TypeError, struct.error):  # damage changes types, too
+    except (TypeError, struct.error):  # Corruption can also change the type of a column value.
         pass
-    raise DamagedStore(name, f"the rows that ended up to key {cells[1]!r:.80} are not as they were written")
+    raise DamagedStore(name, f"checksum mismatch in the block of old versions that ends at key {cells[1]!r:.80}")
 
 
 def _crc(run: int, key: bytes, end_revision: int, rows: int, block: bytes) -> int:
     return crc32(block, crc32(_NUMBERS(run, end_revision, rows, len(key)), crc32(key)))
 
 
-# A block holds its rows by columns: that is what zip and struct are quick at.
+# A block stores its rows by column, because zip and struct process that layout fastest.
 
 
 def _packed(rows: Sequence[PastFields]) -> bytes:
@@ -144,5 +146,8 @@ def _packed(rows: Sequence[PastFields]) -> bytes:
 
 @lru_cache(BLOCK_ROWS_MAX)
 def _head(rows: int) -> Struct:
-    """Create, mod revision, version and end revision of all rows, then the lengths of all keys and of all values."""
+    """Return the format of a block's header.
+
+    It holds all create revisions, mod revisions, versions and end revisions, and then all key and value lengths.
+    """
     return Struct(f">{4 * rows}q{2 * rows}I")

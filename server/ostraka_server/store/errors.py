@@ -1,4 +1,4 @@
-"""What can be wrong with a store. Every message names the store, what is wrong and what to do."""
+"""The errors of a store. Each message names the store and the problem, and gives a remedy if there is one."""
 
 from __future__ import annotations
 
@@ -7,52 +7,54 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 _DAMAGED = {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR}
-"""The last one speaks of the statement, and the statements do not change: so it is the schema that did."""
-_PRIMARY_CODE = 0xFF  # the higher bits tell where it was noticed
+"""The SQLite result codes that indicate damage. SQLITE_ERROR means that a statement is invalid. The statements are
+fixed, so the schema must have changed."""
+_PRIMARY_CODE = 0xFF  # The higher bits hold the extended result code.
 
 
 UNDERLYING = (sqlite3.Error, UnicodeDecodeError)
-"""What SQLite raises where a store cannot be read or written; the second quotes damaged text. `named` translates it."""
+"""The exceptions that sqlite3 raises if a store cannot be read or written. `named` translates them. UnicodeDecodeError
+occurs when SQLite's error message quotes corrupted text."""
 
 
 class StoreError(Exception):
-    """The store cannot be used; the replica must not go on with it."""
+    """The store is unusable, and the replica must stop using it."""
 
 
 class DamagedStore(StoreError):
-    """What is read is not what was written. `detail`: what exactly."""
+    """The data that was read differs from the data that was written. `detail` describes the damage."""
 
     def __init__(self, name: str, detail: str) -> None:
         super().__init__(
-            f"{name} is damaged ({detail}). It only holds what can be had again: the replica takes it for lost and "
-            "rebuilds it from its log or from the other replicas"
+            f"{name} is damaged ({detail}). The file is only a checkpoint: the node discards it and "
+            "rebuilds it from its log or from the other replicas. Check the host's disk and memory"
         )
         self.detail = detail
 
 
 class UnknownStore(StoreError):
-    """A store of another format, or a database that is no store at all."""
+    """The store has an unsupported format, or the database is not a store."""
 
 
 class ForeignStore(StoreError):
-    """A store that belongs to another cluster, node or group."""
+    """The store belongs to another cluster, node or group."""
 
 
 def named(name: str, error: sqlite3.Error | UnicodeDecodeError) -> StoreError:
-    """What SQLite reported about the store `name`, to be raised instead; in words that quote damaged text, perhaps."""
+    """Return the StoreError for an error that SQLite reported on the store `name`. It may quote corrupted text."""
     if isinstance(error, UnicodeDecodeError):
         return DamagedStore(name, str(error))
     code = getattr(error, "sqlite_errorcode", None)
     if code is not None and code & _PRIMARY_CODE in _DAMAGED:
         return DamagedStore(name, str(error))
-    if code is None and isinstance(error, sqlite3.OperationalError):  # Python's own: text that is no UTF-8
+    if code is None and isinstance(error, sqlite3.OperationalError):  # Raised by Python for invalid UTF-8.
         return DamagedStore(name, str(error))
     return StoreError(f"{name} cannot be read or written: {error}")
 
 
 @contextmanager
 def naming(name: str) -> Iterator[None]:
-    """What SQLite reports within is raised by `named`."""
+    """Translate the SQLite errors that the block raises, using `named`."""
     try:
         yield
     except UNDERLYING as error:

@@ -1,4 +1,4 @@
-"""Where a store's connections come from: a file in production, memory in the simulator."""
+"""Opens the connections of a store: to a file in production, and to memory in the simulator."""
 
 from __future__ import annotations
 
@@ -24,9 +24,11 @@ _SYNC_BYTES = 8 << 20
 
 
 class Connections(NamedTuple):
-    """1. `writer` is used by one thread at a time, whichever; writing and WAL checkpoints are its alone.
-    2. `reader` is used by the thread that opened it only, and sees each commit as soon as it is made.
-    3. Both are in autocommit mode: transactions begin where the code says BEGIN.
+    """The two connections of a store.
+
+    1. `writer` may be used by any thread, but by only one at a time. Only it writes and runs WAL checkpoints.
+    2. `reader` may be used only by the thread that opened it. It sees each commit immediately.
+    3. Both are in autocommit mode, so a transaction starts only with an explicit BEGIN.
     """
 
     writer: sqlite3.Connection
@@ -34,14 +36,14 @@ class Connections(NamedTuple):
 
 
 class ConnectionFactory(Protocol):
-    """Opens one store, and keeps images beside it. `name` is what error messages call it."""
+    """Opens one store and manages its temporary images. `name` identifies the store in error messages."""
 
     @property
     def name(self) -> str: ...
 
     @property
     def size(self) -> int:
-        """Bytes that a copy takes at most. Raises OSError."""
+        """An upper bound on the size of a copy, in bytes. Raises OSError."""
 
     @property
     def wal_size(self) -> int:
@@ -52,47 +54,48 @@ class ConnectionFactory(Protocol):
         """The number of unused bytes that are not worth returning to the file system."""
 
     def connect(self) -> Connections:
-        """New connections. Raises sqlite3.Error."""
+        """Open new connections. Raises sqlite3.Error."""
 
     def committed(self, writer: sqlite3.Connection) -> None:
-        """A transaction was written: keep the WAL short. Raises sqlite3.Error."""
+        """Run a WAL checkpoint if the WAL has grown too long. Call this after each commit. Raises sqlite3.Error."""
 
     def save(self, writer: sqlite3.Connection) -> bool:
-        """Have all that was committed survive a power loss, without waiting for readers. False where one is in the way.
-        Raises sqlite3.Error."""
+        """Make all commits durable, without waiting for readers. Return False if a reader prevents it. Raises
+        sqlite3.Error."""
 
     def shrink(self, writer: sqlite3.Connection) -> bool:
         """Copy the WAL into the database file and truncate both, without waiting for readers. Return False if a reader
         prevents it. Raises sqlite3.Error."""
 
     def copy(self) -> Image:
-        """The last checkpoint, in an image of its own, in place of the last copy. Raises sqlite3.Error, OSError."""
+        """Copy the last checkpoint into an image, replacing the previous copy. Raises sqlite3.Error, OSError."""
 
     def copy_into(self, target: sqlite3.Connection) -> None:
-        """The same, page by page, into an empty database: three times as fast. Raises sqlite3.Error."""
+        """Copy the last checkpoint page by page into the empty database `target`. This is about three times as fast as
+        `copy`. Raises sqlite3.Error."""
 
     def clean(self) -> None:
         """Remove the images that an earlier process left behind. Raises OSError."""
 
     def receive(self) -> Image:
-        """An empty image for what another node sends, in place of the last one. Raises OSError."""
+        """Return an empty image for a snapshot from another node, replacing the previous one. Raises OSError."""
 
     def begin(self) -> Image:
-        """The same for what this node makes itself: both may be under way."""
+        """Return an empty image for a copy that this node makes itself. It can coexist with the image of `receive`."""
 
     def set_aside(self) -> None:
-        """Have no store any more, durably, but keep what there was, for whoever wants to see it. All connections are
-        closed. Raises OSError."""
+        """Durably move the store out of the way, keeping its files for inspection. All connections must be closed.
+        Raises OSError."""
 
     def replace(self, image: Image) -> None:
-        """Make an image of `receive` or `begin`, which is synced, the store, durably. All connections are closed.
-        Raises OSError, sqlite3.Error.
+        """Durably replace the store with a synced image from `receive` or `begin`. All connections must be closed.
 
-        Interrupted, it has left the old store or the new one."""
+        An interruption leaves either the old store or the new one. Raises OSError, sqlite3.Error.
+        """
 
 
 class FileFactory:
-    """A file in WAL mode, so that a flush in one thread does not hold up reads in another."""
+    """A store in a file. It uses WAL mode, so that a flush in one thread does not block reads in another."""
 
     slack_allowed = 1 << 20
     """Returning space costs several syncs, which a few small flushes should not cause."""
@@ -120,13 +123,13 @@ class FileFactory:
             raise
 
     def _connect_writer(self) -> sqlite3.Connection:
-        # Each statement of a flush has its own number of rows and is worth keeping only if the next flush has it too.
+        # The statements of a flush depend on its number of rows and are rarely reused, so the cache is small.
         writer = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False, cached_statements=8)
         try:
             _begin(writer, self._page_bytes)
             writer.execute("PRAGMA journal_mode = WAL")
             writer.execute("PRAGMA synchronous = NORMAL")
-            # SQLite passes over an automatic checkpoint that fails, and may then call pages durable that are lost.
+            # SQLite ignores the failure of an automatic checkpoint, and may then report lost pages as durable.
             writer.execute("PRAGMA wal_autocheckpoint = 0")
             # Some builds of SQLite overwrite every freed page, so that deleting data would write its size to the WAL.
             writer.execute("PRAGMA secure_delete = FAST")
@@ -142,10 +145,12 @@ class FileFactory:
             self.save(writer)
 
     def _wal_is_long(self) -> bool:
-        """Whether the WAL has `_WAL_BYTES`. The file is reused as it is: a frame counts while it has the salt of the
-        header (sqlite.org/fileformat2.html, section 4.1).
+        """Return whether the WAL holds at least `_WAL_BYTES`.
 
-        The WAL index would tell at once, but to close it drops SQLite's locks on it; on the WAL there are none."""
+        SQLite reuses the file without truncating it, so a frame counts only if it has the header's salt
+        (sqlite.org/fileformat2.html, section 4.1). The WAL index holds the length directly, but opening and closing
+        that file would release SQLite's POSIX locks on it. The WAL file has no such locks.
+        """
         with open(f"{self._path}-wal", "rb", buffering=0) as wal:
             header = wal.read(32)
             page_bytes = int.from_bytes(header[8:12], "big")
@@ -156,7 +161,7 @@ class FileFactory:
         return len(frame) == 24 and frame[8:16] == header[16:24]
 
     def save(self, writer: sqlite3.Connection) -> bool:
-        # Passive: it copies what no reader still needs, and syncs the file if that was everything.
+        # A passive checkpoint copies the frames that no reader blocks, and syncs the file if it copied all frames.
         busy, frames, copied = writer.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         return not busy and bool(frames == copied)
 
@@ -177,7 +182,7 @@ class FileFactory:
         return FileImage(path)
 
     def copy_into(self, target: sqlite3.Connection) -> None:
-        target.execute("PRAGMA synchronous = OFF")  # whoever has it copied syncs what is left
+        target.execute("PRAGMA synchronous = OFF")  # The caller does the final sync.
         (_, _, path), *_ = target.execute("PRAGMA database_list")
         copied = os.open(path, os.O_RDWR)
         try:
@@ -208,18 +213,20 @@ class FileFactory:
 
     def set_aside(self) -> None:
         damaged = self._beside("damaged")
-        for part in ("-shm", "-wal", ""):  # in this order: a WAL left alone would be replayed into the next store
+        # The database goes last, because an orphaned WAL would be replayed into the next store.
+        for part in ("-shm", "-wal", ""):
             with suppress(FileNotFoundError):
                 os.rename(f"{self._path}{part}", f"{damaged}{part}")
         self._sync_directory()
 
     def replace(self, image: Image) -> None:
         assert isinstance(image, FileImage)
-        for leftover in ("-wal", "-shm"):  # closing copied and removed them, unless it failed
+        for leftover in ("-wal", "-shm"):  # These remain only if closing the store failed.
             Path(f"{self._path}{leftover}").unlink(missing_ok=True)
         image.path.rename(self._path)
         self._sync_directory()
-        self._connect_writer().close()  # a copy has no WAL; giving it one syncs, and the loop opens it next
+        # Switching the copy to WAL mode syncs it, so do that here before the event loop opens the store.
+        self._connect_writer().close()
 
     def _sync_directory(self) -> None:
         directory = os.open(self._path.parent, os.O_RDONLY | os.O_DIRECTORY)
@@ -233,10 +240,10 @@ class FileFactory:
 
 
 class MemoryFactory:
-    """A database in memory, which has neither a WAL nor a second connection: reader and writer are the same.
+    """A store in memory, for use by one thread. It has no WAL, and its reader and writer are the same connection.
 
-    For one thread. `image` is what `serialize` of an earlier factory gave, damaged or not. `saved` is given every image
-    that has to survive a power loss.
+    `image` is the result of an earlier factory's `serialize`, and may be damaged. `saved` is called with each image
+    that must survive a power loss.
     """
 
     page_bytes = 4096
@@ -270,29 +277,29 @@ class MemoryFactory:
         return len(self.serialize())
 
     def serialize(self) -> bytes:
-        """The image of the database, open or about to be opened."""
+        """Return the bytes of the open database, or the initial image if it has not been opened yet."""
         return self._connection.serialize() if self._connection is not None else self._image or b""
 
     def committed(self, writer: sqlite3.Connection) -> None:
-        """There is no WAL."""
+        """Do nothing, because there is no WAL."""
 
     def save(self, writer: sqlite3.Connection) -> bool:
         self._saved(writer.serialize())
         return True
 
     def shrink(self, writer: sqlite3.Connection) -> bool:
-        """There are no files."""
+        """Report success, because there are no files to shrink."""
         return True
 
     def copy(self) -> MemoryImage:
         return MemoryImage(self.serialize(), name=self.name)
 
     def copy_into(self, target: sqlite3.Connection) -> None:
-        assert self._connection is not None, "it is open"
+        assert self._connection is not None, "the store must be open"
         self._connection.backup(target)
 
     def clean(self) -> None:
-        """Images end with their process."""
+        """Do nothing, because images in memory do not outlive their process."""
 
     def receive(self) -> MemoryImage:
         return MemoryImage(name=f"{self.name}, received")

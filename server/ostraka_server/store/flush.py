@@ -1,4 +1,4 @@
-"""What a flush writes of the present: rows and records."""
+"""Writes the current rows and the records of a flush."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from ostraka_server.values import Row
 
 
 def write_rows(connection: sqlite3.Connection, changes: Mapping[bytes, Row | None], before: Total, name: str) -> Total:
-    """Put and delete current rows; what the rows of `kv`, which were `before`, add up to now. Raises DamagedStore.
+    """Apply `changes` to `kv`, whose total was `before`, and return its new total. Raises DamagedStore.
 
-    By ascending key, so that neighbours meet in the same page."""
+    Rows are written in key order, so that adjacent keys are written to their page together.
+    """
     keys = sorted(changes)
     replaced, written = _total_of(connection, "kv", keys, name), Total()
     for part in parts([row for key in keys if (row := changes[key]) is not None]):
@@ -34,8 +35,10 @@ def write_rows(connection: sqlite3.Connection, changes: Mapping[bytes, Row | Non
 
 
 def delete_outside(connection: sqlite3.Connection, start: bytes, end: bytes, rows_max: int, name: str) -> bool:
-    """Delete current rows whose keys are not in [start, end), so many at most; an `end` of b"" means no end. Whether
-    there are more. Raises DamagedStore, sqlite3.Error."""
+    """Delete up to `rows_max` current rows whose keys are outside [start, end), and return whether more may remain.
+
+    An `end` of b"" means that the range is unbounded. Raises DamagedStore, sqlite3.Error.
+    """
     rows = 0
     for bound, outside in ((start, "key < :bound"), (end, "key >= :bound")):
         if bound and rows < rows_max:
@@ -44,7 +47,7 @@ def delete_outside(connection: sqlite3.Connection, start: bytes, end: bytes, row
 
 
 def _delete_some(connection: sqlite3.Connection, which: str, bounds: Mapping[str, bytes | int], name: str) -> int:
-    """How many rows."""
+    """Delete a limited number of the rows that match `which` in one transaction, and return how many were deleted."""
     some = f"key IN (SELECT key FROM kv WHERE {which} ORDER BY key LIMIT :rows)"
     with transaction(connection):
         return remove(connection, "kv", "count(*)", some, bounds, name).rows
@@ -53,7 +56,7 @@ def _delete_some(connection: sqlite3.Connection, which: str, bounds: Mapping[str
 def write_records(
     connection: sqlite3.Connection, records: Mapping[bytes, bytes | None], before: Total, name: str
 ) -> Total:
-    """Put and delete records; what all of them, which were `before`, add up to now. Raises DamagedStore."""
+    """Apply `records` to `record`, whose total was `before`, and return its new total. Raises DamagedStore."""
     names = sorted(records)
     replaced, written = _total_of(connection, "record", names, name), Total()
     for part in parts([(each, value) for each in names if (value := records[each]) is not None]):
@@ -68,9 +71,10 @@ _NAMED = {"kv": "key", "record": "name"}
 
 
 def _total_of(connection: sqlite3.Connection, table: str, keys: Sequence[bytes], name: str) -> Total:
-    """Of the rows that exist, by ascending key: about to be written or deleted, they are read in the same order.
+    """Return the total of the existing rows with the sorted `keys`, which are about to be replaced or deleted.
 
-    Raises DamagedStore where the store `name` gives them CRCs that no rows can have; others are not checked."""
+    Raises DamagedStore if the sum of their CRCs is impossible. The CRCs are not otherwise verified.
+    """
     total = Total()
     for part in parts(keys):
         marks = ", ".join("?" * len(part))
@@ -81,7 +85,7 @@ def _total_of(connection: sqlite3.Connection, table: str, keys: Sequence[bytes],
 
 
 def _delete(connection: sqlite3.Connection, table: str, keys: Sequence[bytes]) -> None:
-    """Keys that are not there are no error: they came and went between two flushes."""
+    """Delete the rows with `keys`. A key may be missing if it was created and deleted between two flushes."""
     for part in parts(keys):
         marks = ", ".join("?" * len(part))
         connection.execute(f"DELETE FROM {table} WHERE {_NAMED[table]} IN ({marks})", tuple(part))

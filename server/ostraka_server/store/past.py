@@ -1,13 +1,13 @@
-"""The rows that ended: writing them, reading them, and removing what compaction has given up.
+"""Writes, reads and reclaims old row versions, which are rows that were replaced or deleted.
 
-Rule 1: what a flush adds is a *run*, or a few: rows that ended one after the other, sorted by key and cut into blocks
-(`blocks.py`). A run is known by the end revision of its last row. No revision is in two of them.
-Rule 2: a run is never changed. But small ones are taken into the next, so that there are few to look a key up in: each
-is taken into one that is half as large at least, so a row is written again a few times, the more often the smaller
-flushes are.
-Rule 3: a revision is looked up in every run that ended after it. A key's rows never overlap, so that one of them at
-most was there at the revision.
-Rule 4: a run is removed, block by block, once none of its rows can be read any more.
+Rule 1: A flush adds one or a few *runs*. A run holds versions with consecutive end revisions, sorted by key and divided
+into blocks (see `blocks.py`). It is identified by its highest end revision. An end revision never spans two runs.
+Rule 2: A run is never modified, but a small run is merged into the next one, so that a lookup has few runs to search.
+It is merged only with a run of at least half its size. A version is thus rewritten a few times, more often if flushes
+are small.
+Rule 3: A read at a revision searches every run that ends after that revision. The versions of a key never overlap, so
+at most one of them was current at the revision.
+Rule 4: A run is removed, block by block, once compaction has made all its versions unreadable.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from ostraka_server.store.statements import insert, parts, transaction
 from ostraka_server.values import PastFields, Row, row_of
 
 RUN_ROWS_MAX = 32_768
-"""To sort more of them at once would hold the interpreter's lock for more than 20 ms. A million rows are in some 30 to
-120 places."""
+"""The size at which a run ends. Sorting more rows would hold the GIL for over 20 ms. One million versions occupy about
+30 to 120 runs."""
 
 MERGED_ROWS_MAX = 16_384
 MERGED_BYTES_MAX = 16 << 20
-"""No run is taken into another that would be larger."""
+"""Runs are not merged if the result would exceed this size or MERGED_ROWS_MAX rows."""
 
 PAGES_MAX = 256
 """The number of free pages that one transaction releases. Each may be filled with the last page of the file."""
@@ -43,9 +43,10 @@ _END: Final = itemgetter(5)
 
 
 def append(connection: sqlite3.Connection, rows: Sequence[PastFields], before: Total, name: str) -> Total:
-    """Add rows that ended, by ascending end, after all that are there; what the rows of `past` add up to now.
+    """Append old versions to `past`, whose total was `before`, and return its new total. Raises DamagedStore.
 
-    Raises DamagedStore."""
+    `rows` must be sorted by end revision, and must have ended after all stored versions.
+    """
     if not rows:
         return before
     earlier, gone = _taken(connection, rows, name)
@@ -65,13 +66,13 @@ def _cut(rows: Sequence[PastFields]) -> Iterator[Sequence[PastFields]]:
     first = 0
     while first < len(rows):
         last = min(first + RUN_ROWS_MAX, len(rows)) - 1
-        end = bisect_right(rows, rows[last][5], lo=last, key=_END)  # one revision may end more than fit
+        end = bisect_right(rows, rows[last][5], lo=last, key=_END)  # Never split an end revision across runs.
         yield rows[first:end]
         first = end
 
 
 def _taken(connection: sqlite3.Connection, rows: Sequence[PastFields], name: str) -> tuple[list[PastFields], Total]:
-    """The rows of the last runs, which go into the next one and are removed; and what they added up to."""
+    """Delete the most recent runs that should be merged with `rows`, and return their rows and their total."""
     taken: list[PastFields] = []
     gone = Total()
     size = sum(len(row[1]) for row in rows) if len(rows) < MERGED_ROWS_MAX else MERGED_BYTES_MAX
@@ -100,7 +101,7 @@ _BLOCKS_OF_RUN = f"SELECT {COLUMNS} FROM past WHERE run = ? ORDER BY key, end_re
 
 
 def find(connection: sqlite3.Connection, key: bytes, revision: int, name: str) -> Row | None:
-    """The row of `key` as of `revision`, if it ended since. Raises DamagedStore, sqlite3.Error."""
+    """Return the old version of `key` that was current at `revision`, or None. Raises DamagedStore, sqlite3.Error."""
     with closing(connection.execute(_FIND, {"key": key, "revision": revision})) as found:
         for cells in found:
             row = Block(cells, name).find(key, revision)
@@ -113,14 +114,17 @@ def find(connection: sqlite3.Connection, key: bytes, revision: int, name: str) -
 def scan(
     connection: sqlite3.Connection, start: bytes, end: bytes | None, revision: int, name: str, *, descending: bool
 ) -> Iterator[Iterator[Row]]:
-    """Rows of `[start, end)` as of `revision`, ascending or `descending`. Within a transaction, or what is written
-    meanwhile moves rows to other runs. Raises DamagedStore, sqlite3.Error."""
+    """Provide an iterator over the old versions in `[start, end)` that were current at `revision`, in key order.
+
+    Call this inside a transaction, because a concurrent flush could otherwise move versions to another run. Raises
+    DamagedStore, sqlite3.Error.
+    """
     with _runs(connection, start, end, revision, name, descending=descending) as runs:
         yield merge(*(_rows(run, descending=descending) for run in runs), key=_KEY, reverse=descending)
 
 
 def count(connection: sqlite3.Connection, start: bytes, end: bytes | None, revision: int, name: str) -> int:
-    """How many there are, else like `scan`."""
+    """Return the number of rows that `scan` would produce. The same conditions apply."""
     with _runs(connection, start, end, revision, name, descending=False) as runs:
         return sum(len(alive) for run in runs for _, alive in run)
 
@@ -130,7 +134,7 @@ WITH RECURSIVE runs (run) AS (
     SELECT min(run) FROM past WHERE run > :revision
     UNION ALL SELECT (SELECT min(run) FROM past WHERE run > runs.run) FROM runs WHERE run IS NOT NULL
 )"""
-"""Those with rows that ended after a revision, and NULL."""
+"""Selects the runs that contain versions that ended after a revision, followed by NULL."""
 
 _FIND = f"""{_RUNS}
 SELECT {", ".join(f"past.{column}" for column in COLUMNS.split(", "))} FROM runs CROSS JOIN past
@@ -139,21 +143,21 @@ ON past.run = runs.run AND (past.key, past.end_revision) = (
     WHERE later.run = runs.run AND (later.key, later.end_revision) > (:key, :revision)
     ORDER BY key, end_revision LIMIT 1
 )"""
-"""Of each run the block that has the key's first row that ended after a revision, if there is one."""
+"""Selects from each run the block that would contain the key's first version that ended after a revision."""
 
 _BLOCK_OF_END = """coalesce(
     (SELECT min(key) FROM past WHERE run = :run AND key >= :end), (SELECT max(key) FROM past WHERE run = :run)
 )"""
 
 _Run = Iterator[tuple[Block, list[int]]]
-"""Its blocks, each with the places of those rows that are wanted."""
+"""The blocks of a run, each with the indexes of its matching rows."""
 
 
 @contextmanager
 def _runs(
     connection: sqlite3.Connection, start: bytes, end: bytes | None, revision: int, name: str, *, descending: bool
 ) -> Iterator[Sequence[_Run]]:
-    """Each run as far as it has to do with `[start, end)`."""
+    """Provide, for each run that ends after `revision`, an iterator over its blocks that overlap `[start, end)`."""
     order = "DESC" if descending else "ASC"
     through = "" if end is None else f"AND key <= {_BLOCK_OF_END}"
     query = f"""SELECT {COLUMNS} FROM past WHERE run = :run AND key >= :start {through}

@@ -1,9 +1,9 @@
-"""Tables of a store, and what it says of itself: its format, whose it is, and the state that it holds.
+"""The tables of a store and its metadata: the format, the owner and the machine's state.
 
-Inspect one with `sqlite3 -readonly FILE .schema`.
+To inspect the schema of a store, run `sqlite3 -readonly FILE .schema`.
 
-The tables are the same in all formats. The format is the shard's feature level: a release that does not know the level
-refuses the store, instead of passing over records that it does not know.
+All formats have the same tables. The format number is the shard's feature level, so a release that does not support the
+level rejects the store instead of ignoring unknown records.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from ostraka_server.values import MachineState
 
 _FORMATS = frozenset(str(level) for level in range(Level.FIRST, HIGHEST + 1))
 
-# The value comes last: what reads only keys and revisions never touches the pages that a long value spills into.
+# The value is the last column, so a read of only keys and revisions never touches the overflow pages of a long value.
 _TABLES = (
     """
 CREATE TABLE "meta" (
@@ -77,7 +77,7 @@ CREATE TABLE record (
 
 
 class Owner(NamedTuple):
-    """Whose state a store holds."""
+    """The cluster, node and group whose state a store holds."""
 
     cluster: str
     node: str
@@ -85,15 +85,16 @@ class Owner(NamedTuple):
 
 
 def check_sqlite() -> None:
-    """Whether the SQLite of this Python can hold a store at all. Raises StoreError.
+    """Raise StoreError if this Python's SQLite is too old to hold a store.
 
-    To be asked before any store is opened: an older one reports what it does not know as it reports damage."""
+    Call this before opening any store, because an old SQLite reports unsupported syntax in the same way as damage.
+    """
     connection = sqlite3.connect(":memory:", isolation_level=None)
     try:
         _create(connection, Owner("", "", 0))
     except sqlite3.Error as error:
         raise StoreError(
-            f"the SQLite of this Python is {sqlite3.sqlite_version}, and stores need 3.37 or later ({error}): run the "
+            f"this Python uses SQLite {sqlite3.sqlite_version}, but Ostraka needs 3.37 or later ({error}): run the "
             f"node with a newer Python, such as one that uv or pyenv installs"
         ) from error
     finally:
@@ -101,9 +102,10 @@ def check_sqlite() -> None:
 
 
 def prepare(connection: sqlite3.Connection, name: str, owner: Owner) -> None:
-    """Create the tables of an empty database, or check those that are there.
+    """Create the tables in an empty database, or verify the schema, format and owner of an existing one.
 
-    Raises DamagedStore, UnknownStore, ForeignStore, sqlite3.Error."""
+    Raises DamagedStore, UnknownStore, ForeignStore, sqlite3.Error.
+    """
     tables = {name for (name,) in connection.execute("SELECT name FROM sqlite_schema WHERE type = 'table'")}
     if not tables:
         connection.execute("BEGIN")
@@ -112,13 +114,13 @@ def prepare(connection: sqlite3.Connection, name: str, owner: Owner) -> None:
         return
     if "meta" not in tables:
         raise UnknownStore(
-            f"{name} is a SQLite database but no Ostraka store: point the node at its own data directory"
+            f"{name} is a SQLite database but not an Ostraka store: point the node at its own data directory"
         )
     meta = _meta(connection)
     if meta.get("format") not in _FORMATS:
         raise UnknownStore(f"{name} has store format {meta.get('format')}; {REMEDY}")
     if meta.pop("crc", None) != _crc(connection, meta):
-        raise DamagedStore(name, "its schema, or what it says of itself, is not as it was written")
+        raise DamagedStore(name, "checksum mismatch in the schema or metadata")
     for field, mine in owner._asdict().items():
         if meta.get(field) != str(mine):
             raise ForeignStore(
@@ -128,27 +130,31 @@ def prepare(connection: sqlite3.Connection, name: str, owner: Owner) -> None:
 
 
 def adopt(connection: sqlite3.Connection, name: str, owner: Owner, slot: int, *, group: int | None = None) -> None:
-    """Make a replica's store, the state after `slot`, another replica's: the node's. Both are of the same group, unless
-    it was another `group`'s.
+    """Transfer a copy of another replica's store, which holds the state after `slot`, to `owner`.
 
-    Raises DamagedStore, UnknownStore, ForeignStore, sqlite3.Error."""
+    The copy must come from the owner's group, or from `group` if that is given. Raises DamagedStore, UnknownStore,
+    ForeignStore, sqlite3.Error.
+    """
     sender = owner._replace(node=_meta(connection).get("node", ""), group=owner.group if group is None else group)
     prepare(connection, name, sender)
     _change_meta(connection, installed=slot, **owner._asdict())
 
 
 def installed_slot(connection: sqlite3.Connection) -> int:
-    """Of which slot the store was when it was adopted; 0 where it was not. Raises sqlite3.Error."""
+    """Return the store's applied slot at the time it was adopted, or 0 if it never was. Raises sqlite3.Error."""
     return int(_meta(connection).get("installed", 0))
 
 
 def level_of(connection: sqlite3.Connection) -> int:
-    """The feature level of a prepared store. Raises sqlite3.Error."""
+    """Return the feature level of a prepared store. Raises sqlite3.Error."""
     return int(_meta(connection)["format"])
 
 
 def raise_level(connection: sqlite3.Connection, level: int) -> None:
-    """Within a transaction: from its end on only releases that know `level` open the store. Raises sqlite3.Error."""
+    """Set the store's format inside the current transaction. Raises sqlite3.Error.
+
+    After the commit, only releases that support `level` can open the store.
+    """
     _change_meta(connection, format=level)
 
 
@@ -170,21 +176,21 @@ def _change_meta(connection: sqlite3.Connection, **changes: object) -> None:
 
 
 def _crc(connection: sqlite3.Connection, meta: Mapping[str, str]) -> str:
-    """Over the tables' definitions and the rest of `meta`."""
+    """Return the CRC of the table definitions and of `meta`, which must not include its own CRC."""
     definitions = connection.execute("SELECT type, name, tbl_name, sql FROM sqlite_schema").fetchall()
     return str(crc32("\n".join(sorted(map(repr, (*definitions, *meta.items())))).encode()))
 
 
-# The one row of `state`: the machine's state but its rows and records, and what these must add up to.
+# The single row of `state` holds the MachineState and the expected totals of the other tables.
 
 _STATE_NUMBERS = struct.Struct(">8q")
 
 STATE = "applied_slot, revision, digest, kv_rows, kv_crcs, past_rows, past_crcs, record_rows, record_crcs, crc"
-"""The columns, as `checked_state` wants them."""
+"""The columns of `state`, in the order that `checked_state` expects."""
 
 
 class Totals(NamedTuple):
-    """What the rows of each table add up to."""
+    """The row count and CRC sum of each table."""
 
     kv: Total = Total()
     past: Total = Total()
@@ -192,24 +198,25 @@ class Totals(NamedTuple):
 
 
 def read_state(connection: sqlite3.Connection, name: str) -> tuple[MachineState | None, Totals]:
-    """As the last transaction left it; None, and nothing, before the first. Raises DamagedStore, sqlite3.Error."""
+    """Return the stored state and totals, or None and zero totals before the first flush. Raises DamagedStore,
+    sqlite3.Error."""
     row = connection.execute(f"SELECT {STATE} FROM state").fetchone()
     return (None, Totals()) if row is None else checked_state(row, name)
 
 
 def checked_state(row: Sequence[Any], name: str) -> tuple[MachineState, Totals]:
-    """The row's cells. Raises DamagedStore where they are not those that were written."""
+    """Verify and decode the row of `state`. Raises DamagedStore."""
     state, totals = MachineState(*row[:3]), Totals(Total(*row[3:5]), Total(*row[5:7]), Total(*row[7:9]))
     try:
         if row[9] == _state_crc(state, totals):
             return state, totals
-    except (TypeError, struct.error):  # damage changes types, too
+    except (TypeError, struct.error):  # Corruption can also change the type of a column value.
         pass
-    raise DamagedStore(name, "its state is not as it was written")
+    raise DamagedStore(name, "checksum mismatch in the state table")
 
 
 def write_state(connection: sqlite3.Connection, state: MachineState, totals: Totals) -> None:
-    """In place of the last one. Raises sqlite3.Error."""
+    """Replace the stored state and totals. Raises sqlite3.Error."""
     row = (0, *state[:3], *chain.from_iterable(totals), _state_crc(state, totals))
     connection.execute(f"INSERT OR REPLACE INTO state (id, {STATE}) VALUES ({', '.join('?' * len(row))})", row)
 
@@ -227,14 +234,16 @@ def remove(
     bounds: Mapping[str, Any] | Sequence[Any],
     name: str,
 ) -> Total:
-    """Delete some of a table, and take them out of what the state says that it adds up to; how much that was. `rows`
-    counts them. Within a transaction. Raises DamagedStore, sqlite3.Error."""
+    """Delete the rows of `table` that match `which`, subtract them from the stored totals, and return their total.
+
+    `rows` is the SQL expression that counts them. Call this inside a transaction. Raises DamagedStore, sqlite3.Error.
+    """
     found = connection.execute(f"SELECT {rows}, coalesce(sum(crc), 0) FROM {table} WHERE {which}", bounds)
     gone = credible(found.fetchone(), name)
     if gone.rows:
         connection.execute(f"DELETE FROM {table} WHERE {which}", bounds)
         state, totals = read_state(connection, name)
         if state is None:
-            raise DamagedStore(name, "it has rows and no state")
+            raise DamagedStore(name, "the store contains rows, but its state table is empty")
         write_state(connection, state, totals._replace(**{table: getattr(totals, table).less(gone)}))
     return gone

@@ -1,4 +1,4 @@
-"""Snapshots: a checkpoint copied whole, and another node's copy taken in place of one's own. All of it blocks."""
+"""Creates snapshots, which are complete copies of a checkpoint, and prepares received ones. All functions block."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _PIECE_BYTES = 1 << 20
 
 
 class Image(Protocol):
-    """The bytes of a database, apart from the store. Whoever holds it is its only user. Raises OSError."""
+    """The bytes of a database, separate from the live store. It has a single user. Methods may raise OSError."""
 
     @property
     def name(self) -> str: ...
@@ -28,42 +28,42 @@ class Image(Protocol):
     def size(self) -> int: ...
 
     def read(self, offset: int, length: int) -> bytes:
-        """The bytes of [offset, offset + length), fewer where the image ends before."""
+        """Return the bytes in [offset, offset + length), or fewer if the image ends earlier."""
 
     def write(self, offset: int, data: bytes) -> None:
-        """Replace or append [offset, offset + len(data))."""
+        """Write `data` at `offset`, extending the image if necessary."""
 
     def sync(self) -> None:
-        """Return once the bytes survive a crash."""
+        """Make the image's content durable."""
 
     def open(self) -> sqlite3.Connection:
-        """As a database; what is committed is in the image once the connection is closed by `close`."""
+        """Open the image as a database. Commits are part of the image once `close` has been called."""
 
     def close(self, connection: sqlite3.Connection) -> None:
-        """End the use as a database."""
+        """Close a connection that `open` returned."""
 
     def verify(self) -> int:
-        """Check all of what is in it; the slot that it is the state after. Raises DamagedStore, StoreError."""
+        """Verify the whole image and return its applied slot. Raises DamagedStore, StoreError."""
 
     def remove(self) -> None:
-        """Be gone."""
+        """Delete the image."""
 
 
 class ImageSource(Protocol):
-    """A store's factory, as far as it copies."""
+    """The part of `ConnectionFactory` that copies a store."""
 
     @property
     def name(self) -> str: ...
 
     def copy(self) -> Image:
-        """A copy of the last checkpoint, written beside the store. Raises sqlite3.Error, OSError."""
+        """Copy the last checkpoint into an image next to the store. Raises sqlite3.Error, OSError."""
 
     def copy_into(self, target: sqlite3.Connection) -> None:
-        """The last checkpoint, into an empty database. Raises sqlite3.Error."""
+        """Copy the last checkpoint into the empty database `target`. Raises sqlite3.Error."""
 
 
 class Snapshot(NamedTuple):
-    """A copied checkpoint: the state after `slot`. Its bytes are known by their digest."""
+    """A copy of the checkpoint at `slot`. `digest` is the SHA-256 hash of the image."""
 
     slot: int
     digest: bytes
@@ -71,9 +71,10 @@ class Snapshot(NamedTuple):
 
 
 def take(source: ImageSource) -> Snapshot:
-    """Copy the last checkpoint and check the copy: damage does not spread. Any thread, also during flushes.
+    """Copy the last checkpoint, and verify the copy so that damage cannot spread to other replicas.
 
-    Raises DamagedStore, StoreError, OSError."""
+    This may run in any thread, concurrently with flushes. Raises DamagedStore, StoreError, OSError.
+    """
     try:
         image = source.copy()
     except UNDERLYING as error:
@@ -86,10 +87,11 @@ def take(source: ImageSource) -> Snapshot:
 
 
 def begin_with(source: ImageSource, group: int, image: Image, owner: Owner) -> None:
-    """Copy the last checkpoint of a group, which nobody writes meanwhile, into an empty image of another one's,
-    durably. What is in it is not checked: that is done by whoever reads it.
+    """Durably copy the last checkpoint of `group` into the empty `image` of another group, which `owner` names.
 
-    Raises StoreError, OSError."""
+    The source must not be written during the copy. The rows are not verified here, but when they are read. Raises
+    StoreError, OSError.
+    """
     try:
         connection = image.open()
         try:
@@ -104,7 +106,7 @@ def begin_with(source: ImageSource, group: int, image: Image, owner: Owner) -> N
 
 
 def records_in(image: Image) -> Mapping[bytes, bytes]:
-    """All records of a completed image, by name. Raises StoreError."""
+    """Return all records of a completed image, by name. Raises StoreError."""
     try:
         connection = image.open()
         try:
@@ -117,7 +119,7 @@ def records_in(image: Image) -> Mapping[bytes, bytes]:
 
 
 def digest_of(image: Image) -> bytes:
-    """32 bytes that stand for all of the image."""
+    """Return the 32-byte SHA-256 hash of the whole image."""
     digest = hashlib.sha256()
     for piece in _pieces(image):
         digest.update(piece)
@@ -125,9 +127,9 @@ def digest_of(image: Image) -> bytes:
 
 
 def complete(image: Image, digest: bytes, owner: Owner) -> bool:
-    """Make a received image `owner`'s own, durably. False where its bytes are not what was sent.
+    """Durably transfer a received image to `owner`. Return False, without changing it, if it does not match `digest`.
 
-    Raises ForeignStore for another cluster or group, UnknownStore for another format, StoreError.
+    Raises ForeignStore for another cluster or group, UnknownStore for an unsupported format, and StoreError.
     """
     if digest_of(image) != digest:
         return False
@@ -150,7 +152,7 @@ def _pieces(image: Image) -> Iterator[bytes]:
 
 
 class FileImage:
-    """An `Image` in a file beside the store's, opened for each use only."""
+    """An `Image` in a file next to the store. The file is opened separately for each operation."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -201,7 +203,7 @@ class MemoryImage:
     def __init__(self, data: bytes = b"", *, name: str) -> None:
         self.name = name
         self.durable = b""
-        """What a power loss leaves of it."""
+        """The content that would survive a power loss."""
         self._data = bytearray(data)
 
     @property
@@ -219,7 +221,7 @@ class MemoryImage:
 
     def open(self) -> sqlite3.Connection:
         connection = sqlite3.connect(":memory:", isolation_level=None)
-        if self._data:  # else it is an empty database, as an empty file is one
+        if self._data:  # Like an empty file, an empty image is an empty database.
             connection.deserialize(bytes(self._data))
         return connection
 

@@ -1,8 +1,8 @@
-"""Transactions, and statements that write many rows at a time.
+"""Helpers for transactions and multi-row statements.
 
-These are not for fewer calls but for the interpreter's lock: it is released while a statement runs and wanted back
-after it, and a busy loop thread gives it back after 5 ms only. Next to a busy loop a flush of 10,000 rows takes 15 s at
-a row a statement (`executemany`), so written 0.4 s.
+Multi-row statements reduce contention for the GIL. The flush thread releases the GIL during each statement, and can
+wait 5 ms to get it back from a busy event loop. With one row per statement (`executemany`), a flush on a busy node
+would be more than 30 times slower.
 """
 
 from __future__ import annotations
@@ -19,33 +19,33 @@ from ostraka_server.store.errors import DamagedStore
 T = TypeVar("T")
 
 ROWS_MAX = 1024
-"""Rows a statement: seven parameters each at most, of which SQLite takes 32,766. More were measured to gain nothing."""
+"""The maximum number of rows in a statement. Each has up to 7 parameters, and SQLite allows 32,766 parameters. Larger
+statements are no faster."""
 
 
 def parts(items: Sequence[T]) -> Iterator[Sequence[T]]:
-    """As much as goes into one statement, and the next."""
+    """Split `items` into slices that each fit in one statement."""
     for first in range(0, len(items), ROWS_MAX):
         yield items[first : first + ROWS_MAX]
 
 
 def insert(connection: sqlite3.Connection, head: str, cells: Sequence[tuple[Any, ...]], tail: str = "") -> None:
-    """Rows, at least one, by a statement that begins with `head`."""
+    """Insert one or more rows with the single statement `head VALUES ... tail`."""
     one = f"({', '.join('?' * len(cells[0]))})"
     connection.execute(f"{head} VALUES {', '.join([one] * len(cells))} {tail}", tuple(chain.from_iterable(cells)))
 
 
 def credible(found: tuple[Any, Any], name: str) -> Total:
-    """The number of some rows and the sum of their CRCs, as SQLite tells them. Raises DamagedStore where no rows have
-    such a sum."""
+    """Convert the row count and CRC sum that SQLite returned to a Total. Raises DamagedStore if they are impossible."""
     rows, crcs = found
     if not (isinstance(rows, int) and isinstance(crcs, int) and 0 <= crcs <= rows * 0xFFFFFFFF):
-        raise DamagedStore(name, "the rows to be replaced are not as they were written")
+        raise DamagedStore(name, "the rows to be replaced or deleted have invalid checksums")
     return Total(rows, crcs)
 
 
 @contextmanager
 def transaction(connection: sqlite3.Connection) -> Iterator[sqlite3.Connection]:
-    """All of what is written within is committed or, when this raises, none of it."""
+    """Run the block in a write transaction. It is committed on success and rolled back on any exception."""
     connection.execute("BEGIN IMMEDIATE")
     try:
         yield connection
@@ -57,13 +57,13 @@ def transaction(connection: sqlite3.Connection) -> Iterator[sqlite3.Connection]:
 
 @contextmanager
 def reading(connection: sqlite3.Connection) -> Iterator[None]:
-    """What is read within is of one checkpoint."""
-    if connection.in_transaction:  # of whoever reads around it
+    """Run the block in a read transaction, so that all its reads see the same checkpoint."""
+    if connection.in_transaction:  # An enclosing block already has a transaction.
         yield
         return
     connection.execute("BEGIN")
     try:
         yield
     finally:
-        if connection.in_transaction:  # else an error has ended it
+        if connection.in_transaction:  # An error may already have ended the transaction.
             connection.execute("COMMIT")

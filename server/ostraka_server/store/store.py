@@ -1,4 +1,5 @@
-"""The checkpoint of one group's state machine. The log makes writes durable; this spares redoing it all."""
+"""The checkpoint of one group's state machine. The log makes writes durable, and the store avoids replaying all of
+it."""
 
 from __future__ import annotations
 
@@ -41,19 +42,20 @@ _SIZES = "page_count", "freelist_count", "page_size"
 
 
 class Store:
-    """An open checkpoint: the `machine.Base` that reads come from, and where flushes go.
+    """An open checkpoint. It serves reads as the `machine.Base`, and receives the machine's flushes.
 
     `write`, `reclaim`, `delete_outside`, `trim`, `checkpoint` and `close_writer` may be called from any thread, one
     call at a time. All other methods belong to the thread that opened the store, and can run concurrently with those.
-    Every method raises StoreError, or DamagedStore if the stored bytes are wrong."""
+    Every method raises StoreError, or DamagedStore if the stored bytes are wrong.
+    """
 
     def __init__(self, factory: ConnectionFactory, connections: Connections) -> None:
-        """Use `open`."""
+        """Wrap open connections. Callers use `open` instead."""
         self._factory = factory
         self._name = factory.name
         self._writer, self._reader = connections
         self.rows = self.past_rows = 0
-        """Present ones, and those of the past, in the last checkpoint."""
+        """The numbers of current rows and of old versions in the last checkpoint."""
         self.level = 0
         """The feature level of the last checkpoint."""
         self.has_slack = False
@@ -61,10 +63,9 @@ class Store:
 
     @classmethod
     def open(cls, factory: ConnectionFactory, owner: Owner, *, verified: bool = False) -> Self:
-        """Open the store of `owner`, creating it where there is none. All of it is read and checked, unless it has just
-        been `verified`.
+        """Open the store of `owner`, or create it if it is missing. Verify all its content unless `verified` is set.
 
-        Raises UnknownStore (another format) and ForeignStore (another owner), both naming the store, and StoreError.
+        Raises UnknownStore for an unsupported format, ForeignStore for another owner, and StoreError.
         """
         with naming(factory.name):
             connections = factory.connect()
@@ -83,29 +84,29 @@ class Store:
         return store
 
     def state(self) -> MachineState | None:
-        """As of the last write; None if there was none yet."""
+        """Return the machine's state as of the last write, or None if nothing has been written."""
         with naming(self._name), reading(self._reader):
             state = read_state(self._reader, self._name)[0]
             return None if state is None else state._replace(level=level_of(self._reader))
 
     def installed_slot(self) -> int:
-        """The slot of the snapshot that it began as; 0 where it began empty."""
+        """Return the slot of the snapshot from which the store was created, or 0 if it started empty."""
         with naming(self._name):
             return installed_slot(self._reader)
 
     def records(self) -> Mapping[bytes, bytes]:
-        """All records, by name."""
+        """Return all records, by name."""
         with naming(self._name):
             rows = self._reader.execute(f"SELECT {RECORD} FROM record ORDER BY name").fetchall()
         return dict(checked_record(row, self._name) for row in rows)
 
     def get(self, key: bytes) -> Row | None:
-        """The row of `key`, if it exists."""
+        """Return the current row of `key`, or None if the key does not exist."""
         row = self._one(f"SELECT {COLUMNS} FROM kv WHERE key = :key", {"key": key})
         return None if row is None else checked(row, self._name)
 
     def get_at(self, key: bytes, revision: int) -> Row | None:
-        """The row of `key` as of `revision`, if it existed then."""
+        """Return the row of `key` as of `revision`, or None if the key did not exist then."""
         row = self.get(key)
         if row is not None and row[3] <= revision:
             return row
@@ -116,8 +117,10 @@ class Store:
     def scan(
         self, start: bytes, end: bytes | None, *, values: bool, descending: bool = False
     ) -> Iterator[Iterator[Sequence[Row]]]:
-        """Rows of `[start, end)`, ascending or `descending`, of one checkpoint, in batches. `end` None: no end. Empty
-        values unless `values`."""
+        """Provide an iterator over batches of the rows in `[start, end)`, in key order and all from one checkpoint.
+
+        An `end` of None means that the range is unbounded. If `values` is false, the rows have empty values.
+        """
         where, bounds = _between(start, end)
         with naming(self._name), self._current(where, bounds, values=values, descending=descending) as batches:
             yield batches
@@ -126,7 +129,7 @@ class Store:
     def scan_at(
         self, start: bytes, end: bytes | None, revision: int, *, values: bool, descending: bool = False
     ) -> Iterator[Iterator[Sequence[Row]]]:
-        """Rows of `[start, end)` as of `revision`, else like `scan`."""
+        """Like `scan`, but provide the rows as of `revision`."""
         where, bounds = _between(start, end)
         bounds["revision"] = revision
         at = f"{where} AND mod_revision <= :revision"
@@ -140,20 +143,23 @@ class Store:
             yield merge_overlay(ended_too, current, descending=descending)
 
     def count(self, start: bytes, end: bytes | None) -> tuple[int, int]:
-        """Keys of `[start, end)`, and the applied slot of the checkpoint that was counted (0: nothing written yet)."""
+        """Return the number of keys in `[start, end)`, and the applied slot of the checkpoint that was counted.
+
+        The slot is 0 if nothing has been written.
+        """
         where, bounds = _between(start, end)
         return self._count(f"SELECT count(*) FROM kv WHERE {where}", bounds)
 
     def milestone(self, start: bytes, end: bytes | None, keys: int) -> bytes | None:
-        """The key of `[start, end)` that has so many keys of it before it, at least one; None where there is none."""
+        """Return the key that follows the first `keys` keys of `[start, end)`, or None. `keys` must be at least 1."""
         where, bounds = _between(start, end)
         query = f"SELECT key FROM kv WHERE {where} ORDER BY key LIMIT 1 OFFSET :keys"
         row = self._one(query, {**bounds, "keys": keys})
-        # Damage may have put it anywhere; whoever goes on from it must come nearer to the end.
+        # The key is not verified and may be corrupted. A caller that continues from it must still make progress.
         return row[0] if row is not None and start < row[0] else None
 
     def count_at(self, start: bytes, end: bytes | None, revision: int) -> tuple[int, int]:
-        """Keys of `[start, end)` that existed at `revision`, else like `count`."""
+        """Like `count`, but count the keys that existed at `revision`."""
         where, bounds = _between(start, end)
         query = f"SELECT count(*) FROM kv WHERE {where} AND mod_revision <= :revision"
         with naming(self._name), reading(self._reader):
@@ -161,9 +167,10 @@ class Store:
             return current + past.count(self._reader, start, end, revision, self._name), slot
 
     def write(self, delta: Delta) -> None:
-        """Make `delta` the new checkpoint: all of it or, when this raises, nothing. Not synced: the log redoes it.
+        """Apply `delta` atomically. If the store has already reached the delta's slot, do nothing.
 
-        Nothing is left to do where it is the checkpoint already."""
+        The write is not synced, because the log can replay it after a power loss.
+        """
         after = delta.state
         with naming(self._name), transaction(self._writer) as connection:
             state, before = read_state(connection, self._name)
@@ -224,30 +231,30 @@ class Store:
 
     @property
     def used_bytes(self) -> int:
-        """What the last checkpoint takes, without the free pages of its file."""
+        """The size of the last checkpoint in bytes, excluding the free pages of its file."""
         with naming(self._name):
             sizes = [self._reader.execute(f"PRAGMA {name}").fetchone()[0] for name in _SIZES]
         return int((sizes[0] - sizes[1]) * sizes[2])
 
     def checkpoint(self) -> int | None:
-        """Make all that was written durable; the applied slot that is so now. None where a reader was in the way."""
+        """Make all writes durable and return the durable applied slot, or None if a reader prevented this."""
         with naming(self._name):
             state, _ = read_state(self._writer, self._name)
             durable = self._factory.save(self._writer)
         return (0 if state is None else state.applied_slot) if durable else None
 
     def close(self) -> None:
-        """Not while a write is under way. Copies what is left in the WAL into the file."""
-        self.close_reader()  # first: the last connection to close does the copying, and this one may not write
+        """Close the store and copy the rest of the WAL into the database file. No write may be in progress."""
+        self.close_reader()  # The last connection to close copies the WAL, which a read-only connection cannot do.
         self.close_writer()
 
     def close_reader(self) -> None:
-        """The first half of `close`, which takes no time."""
+        """Perform the first half of `close`, which does not block."""
         if self._reader is not self._writer:
             self._reader.close()
 
     def close_writer(self) -> None:
-        """The second half of `close`, which may."""
+        """Perform the second half of `close`, which may block on disk I/O."""
         self._writer.close()
 
     @contextmanager
@@ -256,7 +263,7 @@ class Store:
     ) -> Iterator[Iterator[Sequence[Row]]]:
         columns, order = COLUMNS if values else KEY_COLUMNS, "DESC" if descending else "ASC"
         query = f"SELECT {columns} FROM kv WHERE {where} ORDER BY key {order}"
-        # An open cursor would hold this connection, and the WAL, at its checkpoint.
+        # A cursor that stayed open would pin this connection and the WAL to the current checkpoint.
         with closing(self._reader.execute(query, bounds)) as cursor:
             yield (all_checked(rows, self._name, with_value=values) for rows in _batches(cursor))
 
@@ -268,7 +275,7 @@ class Store:
         return row[0], state.applied_slot
 
     def _one(self, query: str, parameters: Mapping[str, Any]) -> tuple[Any, ...] | None:
-        try:  # not `naming`, which takes as long as the rest
+        try:  # `naming` is avoided here, because it would double the cost of a point read.
             row: tuple[Any, ...] | None = self._reader.execute(query, parameters).fetchone()
         except UNDERLYING as error:
             raise named(self._name, error) from error
@@ -276,7 +283,8 @@ class Store:
 
 
 def _batches(cursor: sqlite3.Cursor) -> Iterator[list[Any]]:
-    """Ever more rows at a time: who wants a few pays for few, and half of what was read was wanted."""
+    """Yield batches that double in size up to BATCH_ROWS, so a short read fetches at most twice the rows that it
+    uses."""
     size = 1
     while rows := cursor.fetchmany(size):
         yield rows

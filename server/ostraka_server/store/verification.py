@@ -1,4 +1,4 @@
-"""All of a store read and checked: what is there is what was written last, and every row can be found."""
+"""Verifies a whole store: its content is exactly what was last written, and a lookup can find every row."""
 
 from __future__ import annotations
 
@@ -18,11 +18,14 @@ from ostraka_server.store.errors import UNDERLYING, DamagedStore, StoreError, na
 from ostraka_server.store.schema import Totals, read_state
 
 SOUND, FAILED, DAMAGED = 0, 1, 2
-"""How `python -m ostraka_server.store` exits."""
+"""The exit codes of `python -m ostraka_server.store`."""
 
 
 def verify(connection: sqlite3.Connection, name: str) -> int:
-    """Check the store `name`, which nobody writes meanwhile; its applied slot. Raises DamagedStore, StoreError."""
+    """Verify the store `name` and return its applied slot. Raises DamagedStore, StoreError.
+
+    The store must not be written during the verification.
+    """
     try:
         state, totals = read_state(connection, name)
         found = Totals(_current(connection, name), _past(connection, name), _records(connection, name))
@@ -30,15 +33,18 @@ def verify(connection: sqlite3.Connection, name: str) -> int:
         raise named(name, error) from error
     for table, expected, have in zip(Totals._fields, totals, found, strict=True):
         if have != expected:
-            what = f"{table} should have {expected.rows} rows and has {have.rows}, not all of them written last"
+            what = (
+                f"the table {table} has missing, extra or outdated rows: "
+                f"expected {expected.rows} rows with a known checksum, found {have.rows}"
+            )
             raise DamagedStore(name, what)
     return 0 if state is None else state.applied_slot
 
 
 def verify_file(path: Path) -> int:
-    """The same in a process of its own, from any thread. Raises DamagedStore, StoreError, OSError.
+    """Run `verify` on a file in a subprocess. Any thread may call this. Raises DamagedStore, StoreError, OSError.
 
-    A thread next to a busy loop would get Python's lock back after 5 ms, for every row (see `statements.py`).
+    A thread would compete with the event loop for the GIL and wait up to 5 ms for each row (see `statements.py`).
     """
     command = (sys.executable, "-P", "-m", "ostraka_server.store", str(path))
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
@@ -47,7 +53,7 @@ def verify_file(path: Path) -> int:
     said = done.stderr.strip()
     if done.returncode == DAMAGED:
         raise DamagedStore(str(path), said)
-    raise StoreError(f"{path} could not be checked (exit status {done.returncode}): {said}")
+    raise StoreError(f"{path} could not be verified (exit status {done.returncode}): {said}")
 
 
 def _current(connection: sqlite3.Connection, name: str) -> Total:
@@ -80,26 +86,26 @@ def _records(connection: sqlite3.Connection, name: str) -> Total:
 
 
 class _Order:
-    """A tree is searched by the order of its keys: rows that all follow on one another can all be found."""
+    """Checks that keys are strictly increasing. A B-tree lookup can find every row only if they are."""
 
     def __init__(self, name: str) -> None:
         self._name = name
         self._last: tuple[Any, ...] = ()
 
     def follow(self, places: tuple[Any, ...]) -> None:
-        """The next rows'. Raises DamagedStore."""
+        """Check the keys of the next rows. Raises DamagedStore."""
         places = self._last + places
         try:
             if all(map(lt, places, islice(places, 1, None))):
                 self._last = places[-1:]
                 return
-        except TypeError:  # damage changes types, too
+        except TypeError:  # Corruption can also change the type of a column value.
             pass
-        raise DamagedStore(self._name, f"a row is not in its place, after {self._last!r:.80}")
+        raise DamagedStore(self._name, f"rows are out of order after {self._last!r:.80}")
 
 
 def _batches(connection: sqlite3.Connection, query: str) -> Iterator[list[tuple[Any, ...]]]:
-    """Some rows at a time, as the cells of each column."""
+    """Yield the query's rows in batches, each transposed into one tuple per column."""
     with closing(connection.execute(query)) as cursor:
         while rows := cursor.fetchmany(BATCH_ROWS):
             yield list(zip(*rows, strict=True))
