@@ -22,6 +22,7 @@ from ostraka.background import Background
 from ostraka.balancing import Endpoint
 from ostraka.clock import Clock, Timer
 from ostraka.transport.connection import Connection, ConnectionPool, Pending
+from ostraka.v1.common_pb2 import COMPACTED
 
 PATIENCE_S: Final = SILENT_S
 AGAIN_S: Final = 0.1
@@ -136,8 +137,8 @@ class SecondTries:
             other.withdrawn()
             raise
         now = self._clock.now()
-        if reply.WhichOneof("result") in (None, "error"):
-            return other.failed()  # the first node may still answer
+        if reply.WhichOneof("result") in (None, "error") and reply.error.detail.reason != COMPACTED:
+            return other.failed()  # The first node may still succeed. Only a compaction is the same on every node.
         other.answered(now, now - began)
         self._nodes.was_silent(read.node, now)
         if not first.answer.done():

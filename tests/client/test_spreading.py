@@ -12,7 +12,7 @@ from ostraka import errors
 from ostraka.aio import Client
 from ostraka.balancing import Endpoint
 from ostraka.transport.connection import CONNECT_TIMEOUT_S
-from ostraka.v1.common_pb2 import NO_LEADER
+from ostraka.v1.common_pb2 import COMPACTED, NO_LEADER
 from ostraka.v1.exchange_pb2 import Call, Reply
 from tests.client.fake_cluster import FakeCluster, failing, silent
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
@@ -142,6 +142,19 @@ async def test_with_hedge_a_second_node_is_asked_as_soon_as_a_read_takes_longer_
         began = clock.now()
         await read(client, 3)
         assert clock.now() - began < 0.02
+
+
+@virtual_time
+async def test_a_hedged_read_of_a_compacted_revision_does_not_wait_for_a_frozen_node(clock: VirtualClock) -> None:
+    cluster = FakeCluster()
+    async with await known(cluster, clock) as client:
+        for node in cluster.nodes:
+            node.behaviour = silent if node is cluster.named("n2") else failing(errors.Status.OUT_OF_RANGE, COMPACTED)
+        began = clock.now()
+        for _ in range(3):
+            with pytest.raises(errors.Compacted):
+                await client.get("k", revision=1)
+        assert clock.now() - began < 1.5
 
 
 @virtual_time
