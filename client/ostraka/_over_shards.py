@@ -11,6 +11,7 @@ from ostraka.position import Position
 from ostraka.transport import SHARDS, SPLIT
 from ostraka.v1.cluster_pb2 import ShardsRequest, SplitRequest, SplitResponse
 from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.lock_pb2 import TokenFloorRequest
 
 AGAIN_S = 0.1
 """Between two tries to split at a key, or to learn the shards."""
@@ -57,6 +58,19 @@ class OverShards:
                 raise OutcomeUnknown(why) from error
         if len(refused) == len(keys):
             raise refused[0]
+
+    async def raise_token_floor(self, floor: int, timeout: float) -> None:
+        """Raise the token floor of each shard in key order. Each response names the start of the next shard."""
+        deadline, name = self._clock.now() + timeout, SMALLEST_KEY
+        while name:
+            command = Command(token_floor=TokenFloorRequest(name=name, floor=floor))
+            try:
+                name = (await self._writer.write(command, name, deadline - self._clock.now())).token_floor.end
+            except OstrakaError as error:
+                if name == SMALLEST_KEY:
+                    raise
+                why = f"the floor was raised in only some shards, and it is safe to repeat the call: {error.why}"
+                raise OutcomeUnknown(why) from error
 
     async def _first_keys(self, position: Position, deadline: float) -> dict[int, bytes]:
         """By shard, as told by a node that knows of all in the position."""

@@ -241,6 +241,7 @@ class Client(Named):
     lock = _making(aio.Client.lock, Lock)
     election = _making(aio.Client.election, Election)
     locks = _waiting(aio.Client.locks)
+    raise_token_floor = _waiting(aio.Client.raise_token_floor)
     leases = _waiting(aio.Client.leases)
     status = _waiting(aio.Client.status)
     members = _waiting(aio.Client.members)

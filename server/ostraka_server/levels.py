@@ -35,6 +35,9 @@ class Level(IntEnum):
     CLAIMED_LEASES = 9
     """A lease stays alive for the staged puts that use it, and can end even if those puts took it past its limit."""
 
+    TOKEN_BASE = 10
+    """Fencing tokens have a base, which keeps them small in new clusters and can be raised to a floor."""
+
 
 HIGHEST: Final = max(Level)
 

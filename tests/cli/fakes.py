@@ -14,7 +14,7 @@ from ostraka.cli.session import Session
 from ostraka.errors import ConnectionLost, OstrakaError
 from ostraka.position import Position
 from ostraka.txn import Compare, Operation, Txn, TxnResult
-from ostraka.v1 import cluster_pb2
+from ostraka.v1 import cluster_pb2, lock_pb2
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import TxnRequest
 from ostraka.values import DeleteResult, KeyValue, PutResult
@@ -40,6 +40,7 @@ class FakeClient:
     calls: list[tuple[object, ...]] = field(default_factory=list)
     members_response: cluster_pb2.MembersResponse = field(default_factory=cluster_pb2.MembersResponse)
     shards_response: cluster_pb2.ShardsResponse = field(default_factory=cluster_pb2.ShardsResponse)
+    locks_response: list[lock_pb2.LockInfo] = field(default_factory=list)
     machine: Machine = field(default_factory=empty)
     """What transactions work on; nothing else does."""
     statuses: dict[str, cluster_pb2.StatusResponse] = field(default_factory=dict)
@@ -148,6 +149,12 @@ class FakeClient:
     async def split(self, key: bytes | None = None, *, shard: int | None = None) -> cluster_pb2.SplitResponse:
         self._called("split", key, shard)
         return cluster_pb2.SplitResponse(shard=2, key=key or b"m")
+
+    async def locks(self) -> list[lock_pb2.LockInfo]:
+        return self.locks_response
+
+    async def raise_token_floor(self, floor: int) -> None:
+        self._called("raise_token_floor", floor)
 
     async def finish_upgrade(self) -> int:
         self._called("finish_upgrade")

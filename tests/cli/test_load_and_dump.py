@@ -257,3 +257,13 @@ def test_a_load_that_fails_ends_though_its_pipe_stays_open() -> None:
         load.stdin.flush()
         assert load.wait(timeout=60) == 4
         assert load.stderr.read().startswith(b"Error: line 1: ")
+
+
+def test_a_truncated_etcd_export_loads_with_a_warning(ostraka, tmp_path):
+    dump = tmp_path / "etcd.json"
+    page = '{"header":{},"kvs":[{"key":"YQ==","value":"MQ=="}],%s"count":2}\n'
+    truncated, last = page % '"more":true,', page % ""
+    for text, warns in ((truncated, True), (truncated + last, False), (last, False)):
+        dump.write_text(text)
+        loaded = ostraka("load", str(dump))
+        assert (loaded.code, b"export is incomplete" in loaded.err, b"token" in loaded.err) == (0, warns, False)

@@ -95,7 +95,7 @@ def test_two_that_write_one_file_at_once_leave_it_whole(tmp_path: Path) -> None:
 def test_what_a_killed_dump_left_behind_is_used_again(filled: Runner, tmp_path: Path) -> None:
     (tmp_path / "backup.partial").write_bytes(b"half a dump, which is longer than the whole one will be")
     assert filled("dump", str(tmp_path / "backup")).code == 0
-    assert os.listdir(tmp_path) == ["backup"]
+    assert sorted(os.listdir(tmp_path)) == ["backup", "backup.token-floor"]
     assert (tmp_path / "backup").read_bytes() == DUMPED
 
 

@@ -74,6 +74,7 @@ REQUESTS: dict[str, Answer] = {
     "ostraka.v1.Lock.Proclaim": {"name": KEY, "value": VALUE},
     "ostraka.v1.Lock.Write": {"put": PUT},
     "ostraka.v1.Lock.Release": {"name": KEY, "owner": LEASE},
+    "ostraka.v1.Lock.RaiseTokenFloor": {"name": KEY, "floor": "1"},
     "ostraka.v1.Session.Register": {"client": CLIENT},
     "ostraka.v1.Session.Close": {"client": CLIENT},
     "ostraka.v1.Exchange.Exchange": FRAME,

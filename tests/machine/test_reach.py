@@ -80,6 +80,7 @@ ONE_KEY = {
     "leases": Command(leases=LeasesRequest(key=b"k")),
     "acquire": Command(acquire=AcquireRequest(name=b"k", owner=5)),
     "release": Command(release=ReleaseRequest(name=b"k", owner=5)),
+    "token_floor": Command(token_floor={"name": b"k", "floor": 5}),
     "proclaim": Command(proclaim=ProclaimRequest(name=b"k", token=5)),
     "wait": Command(wait=WaitRequest(name=b"k", owner=5)),
     "locks": Command(locks=LocksRequest(name=b"k")),

@@ -13,7 +13,9 @@ NESTING_MAX = 2
 
 KEYS = (b"a", b"b", b"c", b"d")
 ENDS = (b"e", b"\0")
-ALWAYS_SET = frozenset(("key", "name", "lease", "leases", "owner", "ttl_ms", "token", "fences", "commands", "put"))
+ALWAYS_SET = frozenset(
+    ("key", "name", "lease", "leases", "owner", "ttl_ms", "token", "fences", "commands", "put", "client")
+)
 """Fields without which a request is usually malformed."""
 
 
@@ -74,6 +76,8 @@ class Generator:
     def _is_set(self, field, depth):
         if field.full_name == "ostraka.v1.LeasedPutRequest.ttl_ms":  # It is not allowed in a transaction.
             return self._random.random() < 0.3
+        if field.full_name == "ostraka.v1.ReleaseRequest.owner":  # It is not allowed in a release by force.
+            return self._random.random() < 0.6
         if field.name in ALWAYS_SET or field.name in ("keys", "values"):
             return True
         if field.name in ("then", "compares"):
@@ -105,4 +109,6 @@ class Generator:
             return choice(self.tokens[-3:])
         if field.name.endswith(("revision", "since")):
             return max(1, self.revision - self._random.randrange(4))
+        if field.name == "client":
+            return self._random.randint(1, 20)
         return 1 if field.name in ("shard", "group") else self._random.randint(1, 3)

@@ -61,6 +61,7 @@ async def verify(client, contents):
     await client.lease(id=contents["lease"]).revoke()
     assert [await client.get(key) for key in LEASED_KEYS] == [None, None]
 
+    await client.finish_upgrade()
     await client.put("fenced", "", fence=("door", contents["token"]))
     lock = client.lock("door")
     assert not await lock.acquire(blocking=False)

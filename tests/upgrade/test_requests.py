@@ -189,7 +189,7 @@ def generated_log(level, seed, accepts):
     machine, log, executed = empty_machine(), [], set()
     for command in filter(accepts, commands(machine, seed)):
         slot = len(log) + 1
-        entry = Entry(format=level, proposer=1, round=1, number=slot, wall_ms=1_700_000_000_000 + 400 * slot)
+        entry = Entry(format=level, proposer=1, round=1, number=slot, wall_ms=1_800_000_000_000 + 400 * slot)
         entry.group_ms = 5 * slot if level >= Level.LEASES else 0
         entry.commands.append(command.SerializeToString())
         log.append(entry.SerializeToString())

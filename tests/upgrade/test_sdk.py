@@ -153,6 +153,7 @@ OTHER_CALLS = {
     "lock": [with_lock],
     "election": [as_leader],
     "locks": [lambda client: done(client.locks())],
+    "raise_token_floor": [lambda client: client.raise_token_floor(1)],
     "leases": [lambda client: done(client.leases())],
     "members": [lambda client: done(client.members())],
     "shards": [lambda client: done(client.shards())],
@@ -218,4 +219,4 @@ def test_a_call_has_todays_result_or_raises_not_upgraded(release, tmp_path):
         assert all(str(TWO_PARTS) in each or str(OTHER_KEYS) in each for each in rejected_reads)
         assert {"lock", "lease", "split", "transact"} <= set(rejected_others)
     else:
-        assert rejected_reads == rejected_others == []
+        assert (rejected_reads, rejected_others) == ([], ["raise_token_floor"])

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, BinaryIO
 
 import click
 
-from ostraka.cli import paths
+from ostraka.cli import paths, token_floor
 from ostraka.cli.output import harmless_json
-from ostraka.cli.output_file import opened
+from ostraka.cli.output_file import is_stream, opened
 from ostraka.cli.progress import progress
 from ostraka.cli.records import encode_record, records_told
 from ostraka.cli.session import Session, global_options
@@ -41,6 +41,9 @@ def dump(session: Session, file: Path, prefix: str | None) -> None:
     Leases and locks are not exported. A key with a TTL or a lease is exported like any other key, and does not expire
     after it is loaded.
 
+    The token floor is written to FILE.token-floor. Keep that file with the dump: `ostraka load` uses it to keep fencing
+    tokens increasing. If the dump goes to a pipe, the floor is printed on standard error instead.
+
     \b
     Examples:
       ostraka dump backup.jsonl
@@ -49,7 +52,7 @@ def dump(session: Session, file: Path, prefix: str | None) -> None:
     """
     wanted = os.fsencode(prefix) if prefix is not None else None
 
-    async def dumping(client: Client, out: BinaryIO) -> int:
+    async def dumping(client: Client, out: BinaryIO) -> tuple[int, int]:
         # Counting the keys takes time and is needed only for the progress bar.
         total = await client.count(prefix=wanted) if sys.stderr.isatty() else None
         line_of = _shown_record if out.isatty() else encode_record
@@ -59,11 +62,26 @@ def dump(session: Session, file: Path, prefix: str | None) -> None:
                 out.write(line_of(kv.key, kv.value))
                 records += 1
                 advance(1)
-        return records
+        return records, await token_floor.of_cluster(client)
 
     with opened(file) as out:
-        records = session.run(lambda client: dumping(client, out))
+        records, floor = session.run(lambda client: dumping(client, out))
+        # The floor is replaced before the dump. After a crash in between, it is higher than necessary, which is safe.
+        is_stored = not is_stream(file) and _store(floor, token_floor.file_of(file))
+    if floor and not is_stored:
+        click.echo(f"To keep fencing tokens increasing, load this dump with --token-floor {floor}", err=True)
     click.echo(records_told(records), err=True)
+
+
+def _store(floor: int, file: Path) -> bool:
+    """Write the token floor and return True. A failure is only a warning, because the dump itself is usable."""
+    try:
+        with opened(file) as out:
+            out.write(b"%d\n" % floor)
+    except click.ClickException:
+        click.echo(f"warning: cannot write {file}", err=True)
+        return False
+    return True
 
 
 def _shown_record(key: bytes, value: bytes) -> bytes:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
 from typing import BinaryIO, Literal
 
@@ -34,6 +34,8 @@ class Record:
     value: bytes
     end: int
     """The number of bytes of the file that had been read when this record was parsed."""
+    is_native: bool = False
+    """Whether the record is in the format of `ostraka dump`."""
 
     @property
     def size(self) -> int:
@@ -52,12 +54,13 @@ def read_records(file: BinaryIO, format: Format | None, tell: Callable[[str], No
         documents: Iterator[tuple[int, object]] = csv_documents(source.text, tell)
         convert: Callable[[object], tuple[bytes, bytes]] = record_of
     else:
-        documents = _json_documents(JsonReader(source.text.read), format)
+        documents = _json_documents(JsonReader(source.text.read), format, tell)
         convert = {None: _guessed, "json": record_of, "etcd": _of_etcd, "consul": _of_consul}[format]
     line = 1
     try:
         for line, document in documents:
-            yield Record(line, *convert(document), source.bytes_read)
+            is_native = format in (None, "json") and isinstance(document, dict) and not _is_consul(document)
+            yield Record(line, *convert(document), source.bytes_read, is_native)
     except BadRecord as error:
         raise BadFile(line, str(error)) from error
     except UnicodeDecodeError as error:  # UTF-16 cannot represent invalid bytes as surrogates.
@@ -66,30 +69,40 @@ def read_records(file: BinaryIO, format: Format | None, tell: Callable[[str], No
         ) from error
 
 
-def _json_documents(reader: JsonReader, format: Format | None) -> Iterator[tuple[int, object]]:
+def _json_documents(
+    reader: JsonReader, format: Format | None, tell: Callable[[str], None]
+) -> Iterator[tuple[int, object]]:
     """Yield each top-level JSON value, or each element of a top-level array, with its line number."""
+    is_truncated = False  # An export can consist of several pages, of which only the last must be complete.
     while reader.peek():
-        if reader.peek() == "[":
-            for line in reader.elements():
-                yield from _document(reader, line, format)
-        else:
-            yield from _document(reader, reader.line, format)
+        for line in reader.elements() if reader.peek() == "[" else (reader.line,):
+            is_truncated = yield from _document(reader, line, format)
+    if is_truncated:
+        tell(
+            'warning: the etcd export is incomplete ("more": true), so some keys were not loaded: '
+            "export again without --limit"
+        )
 
 
-def _document(reader: JsonReader, line: int, format: Format | None) -> Iterator[tuple[int, object]]:
+def _document(reader: JsonReader, line: int, format: Format | None) -> Generator[tuple[int, object], None, bool]:
+    """Yield a value, or the records of an etcd response. Return whether it is a response that announces more keys."""
     if format not in (None, "etcd") or not reader.begins(_ETCD_ANSWER, 200):
         yield line, reader.value()
-        return
+        return False
+    has_more = False
     for name in reader.members():
         if name == "kvs" and reader.peek() == "[":
             for line in reader.elements():
                 yield line, _OfEtcd(reader.value())
-        elif name in ("header", "count", "more", "kvs"):
+        elif name == "more":
+            has_more = reader.value() is True
+        elif name in ("header", "count", "kvs"):
             reader.value()
         else:
             raise BadFile(
                 reader.line, f"unknown field {name!r}: expected the output of `etcdctl get --prefix '' -w json`"
             )
+    return has_more
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +117,7 @@ def _guessed(document: object) -> tuple[bytes, bytes]:
         return _of_etcd(document)
     if isinstance(document, dict):
         names = list(document)
-        if "flags" in map(str.lower, names):
+        if _is_consul(document):
             return _of_consul(document)
         # A record extracted from an etcd response has the same field names as ours, but its data is in base64. Its
         # value comes after the revisions, or is omitted if it is empty.
@@ -115,6 +128,10 @@ def _guessed(document: object) -> tuple[bytes, bytes]:
                 "--format json"
             )
     return record_of(document)
+
+
+def _is_consul(document: dict[str, object]) -> bool:
+    return "flags" in map(str.lower, document)
 
 
 def _of_etcd(document: object) -> tuple[bytes, bytes]:

@@ -8,11 +8,13 @@ import zlib
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass
+from pathlib import Path
 from threading import Thread
 from typing import TYPE_CHECKING, BinaryIO, TypeVar, get_args
 
 import click
 
+from ostraka.cli import token_floor
 from ostraka.cli.formats import Format, Record, read_records
 from ostraka.cli.output import write, write_json
 from ostraka.cli.paths import File
@@ -47,6 +49,8 @@ class Loaded:
     seconds: float
     problem: str | None = None
     """The location and description of the first malformed record, if any. The records before it were loaded."""
+    is_native: bool = False
+    """Whether the input had records in the format of `ostraka dump`."""
 
 
 @click.command()
@@ -63,9 +67,16 @@ class Loaded:
     type=click.Choice(get_args(Format), case_sensitive=False),
     help="Format of FILE. [default: detected automatically]",
 )
+@click.option(
+    "--token-floor",
+    "floor",
+    type=token_floor.TokenFloor(),
+    help="Make future fencing tokens greater than this number. Use `legacy` for a dump written by a release of feature "
+    "level 9, or 0 to leave tokens unchanged. [default: the contents of FILE.token-floor]",
+)
 @global_options
 @click.pass_obj
-def load(session: Session, file: BinaryIO, callers: int, format: Format | None) -> None:
+def load(session: Session, file: BinaryIO, callers: int, format: Format | None, floor: int | None) -> None:
     """Import keys and values from FILE.
 
     FILE is the output of `ostraka dump`, or has one of the other formats below. If FILE is omitted, standard input is
@@ -94,11 +105,19 @@ def load(session: Session, file: BinaryIO, callers: int, format: Format | None) 
       consul kv export | ostraka load --format consul
     """
 
+    is_explicit = floor is not None
+    if floor is None and isinstance(file.name, str) and os.path.isfile(file.name):
+        floor = token_floor.read(Path(file.name))
+
     async def loading(client: Client) -> Loaded:
+        if floor:
+            await token_floor.apply(client, floor, required=is_explicit)
         with progress("load", os.fstat(file.fileno()).st_size if file.seekable() else None, "bytes") as advance:
             return await load_records(client, file, callers, BootClock(), advance, format)
 
     done = session.run(loading)
+    if floor is None and done.is_native:
+        _tell(token_floor.UNKNOWN)
     rate = round(done.records / done.seconds) if done.seconds else 0
     if session.json:
         summary = {"records": done.records, "repeated": done.repeated, "seconds": round(done.seconds, 3)}
@@ -177,6 +196,7 @@ class _Reader:
     def __init__(self, records: Iterator[Record]) -> None:
         self._records = records
         self.problem: str | None = None
+        self.is_native = False
 
     async def records(self) -> AsyncIterator[Record]:
         """Yield records until the end of the file or the first malformed record, which sets `problem`."""
@@ -191,6 +211,7 @@ class _Reader:
             for record in self._records:
                 batch.append(record)
                 size += record.size
+                self.is_native |= record.is_native
                 if len(batch) == BATCH_RECORDS or size >= BATCH_BYTES:
                     break
         except BadFile as error:
@@ -228,4 +249,4 @@ async def load_records(
         await putter.put_all(reader.records())
     except ExceptionGroup as group:
         raise group.exceptions[0] from None
-    return Loaded(putter.records, putter.repeated, clock.now() - began, reader.problem)
+    return Loaded(putter.records, putter.repeated, clock.now() - began, reader.problem, reader.is_native)

@@ -43,6 +43,11 @@ def opened(file: Path) -> Iterator[BinaryIO]:
         raise click.ClickException(f"cannot write {file}: {error.strerror}{hint}") from error
 
 
+def is_stream(file: Path) -> bool:
+    """Return whether `file` is `-`, a pipe, a device or an open descriptor, and so has no place for related files."""
+    return str(file) == "-" or _is_no_file(file)
+
+
 def _is_no_file(file: Path) -> bool:
     """Return whether `file` is a pipe, a device or an open descriptor. A missing path counts as a regular file."""
     try:

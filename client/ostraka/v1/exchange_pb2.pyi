@@ -126,6 +126,7 @@ class Command(_message.Message):
     RESOLVE_FIELD_NUMBER: _builtins.int
     OUTCOME_FIELD_NUMBER: _builtins.int
     FORGET_FIELD_NUMBER: _builtins.int
+    TOKEN_FLOOR_FIELD_NUMBER: _builtins.int
     client: _builtins.int
     """a registered one, for a write that takes effect once however often it is sent; 0: none"""
     sequence: _builtins.int
@@ -203,6 +204,10 @@ class Command(_message.Message):
     def outcome(self) -> _transaction_pb2.OutcomeRequest: ...
     @_builtins.property
     def forget(self) -> _transaction_pb2.ForgetRequest: ...
+    @_builtins.property
+    def token_floor(self) -> _lock_pb2.TokenFloorRequest:
+        """From feature level 10 on."""
+
     def __init__(
         self,
         *,
@@ -237,12 +242,13 @@ class Command(_message.Message):
         resolve: _transaction_pb2.ResolveRequest | None = ...,
         outcome: _transaction_pb2.OutcomeRequest | None = ...,
         forget: _transaction_pb2.ForgetRequest | None = ...,
+        token_floor: _lock_pb2.TokenFloorRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "request", b"request", "resolve", b"resolve", "revoke", b"revoke", "stage", b"stage", "txn", b"txn", "wait", b"wait"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "request", b"request", "resolve", b"resolve", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "txn", b"txn", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "answered_below", b"answered_below", "attempt", b"attempt", "batch", b"batch", "client", b"client", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "request", b"request", "resolve", b"resolve", "revoke", b"revoke", "sequence", b"sequence", "stage", b"stage", "txn", b"txn", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "answered_below", b"answered_below", "attempt", b"attempt", "batch", b"batch", "client", b"client", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "request", b"request", "resolve", b"resolve", "revoke", b"revoke", "sequence", b"sequence", "stage", b"stage", "token_floor", b"token_floor", "txn", b"txn", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "range", "put", "delete", "txn", "compact", "register", "close", "puts", "gets", "leased_put", "fenced", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "wait", "batch", "stage", "commit", "resolve", "outcome", "forget"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "range", "put", "delete", "txn", "compact", "register", "close", "puts", "gets", "leased_put", "fenced", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "wait", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -361,6 +367,7 @@ class Reply(_message.Message):
     RESOLVE_FIELD_NUMBER: _builtins.int
     OUTCOME_FIELD_NUMBER: _builtins.int
     FORGET_FIELD_NUMBER: _builtins.int
+    TOKEN_FLOOR_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     @_builtins.property
     def error(self) -> Global___Error: ...
@@ -408,6 +415,8 @@ class Reply(_message.Message):
     def outcome(self) -> _transaction_pb2.OutcomeResponse: ...
     @_builtins.property
     def forget(self) -> _transaction_pb2.ForgetResponse: ...
+    @_builtins.property
+    def token_floor(self) -> _lock_pb2.TokenFloorResponse: ...
     def __init__(
         self,
         *,
@@ -435,12 +444,13 @@ class Reply(_message.Message):
         resolve: _transaction_pb2.ResolveResponse | None = ...,
         outcome: _transaction_pb2.OutcomeResponse | None = ...,
         forget: _transaction_pb2.ForgetResponse | None = ...,
+        token_floor: _lock_pb2.TokenFloorResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "error", b"error", "forget", b"forget", "get", b"get", "grant", b"grant", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "resolve", b"resolve", "result", b"result", "revoke", b"revoke", "stage", b"stage", "txn", b"txn"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "error", b"error", "forget", b"forget", "get", b"get", "grant", b"grant", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "resolve", b"resolve", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "txn", b"txn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "error", b"error", "forget", b"forget", "get", b"get", "grant", b"grant", "id", b"id", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "resolve", b"resolve", "result", b"result", "revoke", b"revoke", "stage", b"stage", "txn", b"txn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "error", b"error", "forget", b"forget", "get", b"get", "grant", b"grant", "id", b"id", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "resolve", b"resolve", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "txn", b"txn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["error", "get", "range", "put", "delete", "txn", "compact", "register", "close", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "batch", "stage", "commit", "resolve", "outcome", "forget"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["error", "get", "range", "put", "delete", "txn", "compact", "register", "close", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 

@@ -78,6 +78,11 @@ class LockStub(object):
                 request_serializer=ostraka_dot_v1_dot_lock__pb2.FencedRequest.SerializeToString,
                 response_deserializer=ostraka_dot_v1_dot_lock__pb2.FencedResponse.FromString,
                 _registered_method=True)
+        self.RaiseTokenFloor = channel.unary_unary(
+                '/ostraka.v1.Lock/RaiseTokenFloor',
+                request_serializer=ostraka_dot_v1_dot_lock__pb2.TokenFloorRequest.SerializeToString,
+                response_deserializer=ostraka_dot_v1_dot_lock__pb2.TokenFloorResponse.FromString,
+                _registered_method=True)
 
 
 class LockServicer(object):
@@ -144,6 +149,14 @@ class LockServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RaiseTokenFloor(self, request, context):
+        """Makes the future fencing tokens of one shard greater than a number. Use it when a cluster replaces another one. It
+        is idempotent and never lowers tokens. It needs feature level 10.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_LockServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -186,6 +199,11 @@ def add_LockServicer_to_server(servicer, server):
                     servicer.Write,
                     request_deserializer=ostraka_dot_v1_dot_lock__pb2.FencedRequest.FromString,
                     response_serializer=ostraka_dot_v1_dot_lock__pb2.FencedResponse.SerializeToString,
+            ),
+            'RaiseTokenFloor': grpc.unary_unary_rpc_method_handler(
+                    servicer.RaiseTokenFloor,
+                    request_deserializer=ostraka_dot_v1_dot_lock__pb2.TokenFloorRequest.FromString,
+                    response_serializer=ostraka_dot_v1_dot_lock__pb2.TokenFloorResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -408,6 +426,33 @@ class Lock(object):
             '/ostraka.v1.Lock/Write',
             ostraka_dot_v1_dot_lock__pb2.FencedRequest.SerializeToString,
             ostraka_dot_v1_dot_lock__pb2.FencedResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RaiseTokenFloor(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ostraka.v1.Lock/RaiseTokenFloor',
+            ostraka_dot_v1_dot_lock__pb2.TokenFloorRequest.SerializeToString,
+            ostraka_dot_v1_dot_lock__pb2.TokenFloorResponse.FromString,
             options,
             channel_credentials,
             insecure,

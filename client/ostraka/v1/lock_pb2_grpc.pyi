@@ -55,6 +55,10 @@ class LockStub:
     """Sets the value that observers see for the holder. It fails with FENCED unless the lock is held with the token."""
     Write: _grpc.UnaryUnaryMultiCallable[_lock_pb2.FencedRequest, _lock_pb2.FencedResponse]
     """Executes a write only if the given locks are still held with the given tokens. Otherwise it fails with FENCED."""
+    RaiseTokenFloor: _grpc.UnaryUnaryMultiCallable[_lock_pb2.TokenFloorRequest, _lock_pb2.TokenFloorResponse]
+    """Makes the future fencing tokens of one shard greater than a number. Use it when a cluster replaces another one. It
+    is idempotent and never lowers tokens. It needs feature level 10.
+    """
 
 @_typing.type_check_only
 class LockAsyncStub(LockStub):
@@ -83,6 +87,10 @@ class LockAsyncStub(LockStub):
     """Sets the value that observers see for the holder. It fails with FENCED unless the lock is held with the token."""
     Write: _aio.UnaryUnaryMultiCallable[_lock_pb2.FencedRequest, _lock_pb2.FencedResponse]  # type: ignore[assignment]
     """Executes a write only if the given locks are still held with the given tokens. Otherwise it fails with FENCED."""
+    RaiseTokenFloor: _aio.UnaryUnaryMultiCallable[_lock_pb2.TokenFloorRequest, _lock_pb2.TokenFloorResponse]  # type: ignore[assignment]
+    """Makes the future fencing tokens of one shard greater than a number. Use it when a cluster replaces another one. It
+    is idempotent and never lowers tokens. It needs feature level 10.
+    """
 
 class LockServicer(metaclass=_abc_1.ABCMeta):
     """Provides distributed locks with fencing tokens. A lock has at most one holder, and waiters get it in FIFO order.
@@ -156,5 +164,15 @@ class LockServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_lock_pb2.FencedResponse, _abc.Awaitable[_lock_pb2.FencedResponse]]:
         """Executes a write only if the given locks are still held with the given tokens. Otherwise it fails with FENCED."""
+
+    @_abc_1.abstractmethod
+    def RaiseTokenFloor(
+        self,
+        request: _lock_pb2.TokenFloorRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_lock_pb2.TokenFloorResponse, _abc.Awaitable[_lock_pb2.TokenFloorResponse]]:
+        """Makes the future fencing tokens of one shard greater than a number. Use it when a cluster replaces another one. It
+        is idempotent and never lowers tokens. It needs feature level 10.
+        """
 
 def add_LockServicer_to_server(servicer: LockServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -20,7 +20,7 @@ LEASING_READS = frozenset(("leases", "locks", "wait"))
 MANY = {"puts": "put", "gets": "get"}
 """Maps each batched kind of request to the kind that it batches."""
 
-OF_LOCKS = frozenset(("acquire", "release", "proclaim", "locks", "wait"))
+OF_LOCKS = frozenset(("acquire", "release", "proclaim", "locks", "wait", "token_floor"))
 OF_LEASES = OF_LOCKS | {"grant", "renew", "revoke", "leases", "leased_put", "fenced", "batch"}
 """The kinds of request that need feature level LEASES."""
 

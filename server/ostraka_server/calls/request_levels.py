@@ -57,6 +57,7 @@ GUARDED: Final[Mapping[str, Feature]] = {
     "ostraka.v1.Command.resolve": _CROSS_SHARD,
     "ostraka.v1.Command.outcome": _CROSS_SHARD,
     "ostraka.v1.Command.forget": _CROSS_SHARD,
+    "ostraka.v1.Command.token_floor": Feature(Level.TOKEN_BASE, "a token floor"),
 }
 """Fields and enum values that are rejected below their level, by their full protobuf names."""
 

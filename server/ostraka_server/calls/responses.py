@@ -88,7 +88,7 @@ class Answers:
             return refusals.answer_lost()
         elif isinstance(result, NumbersResult | BatchResult):
             try:
-                header = _fill_by_request(reply, call, result)
+                header = _fill_by_request(reply, call, result, machine)
             except (KeyError, ValueError):
                 return _used_before()
         elif isinstance(result, StagedResult):
@@ -225,11 +225,14 @@ def _used_before() -> Reply:
     )
 
 
-def _fill_by_request(reply: Reply, call: Call, result: NumbersResult | BatchResult) -> ResponseHeader:
+def _fill_by_request(reply: Reply, call: Call, result: NumbersResult | BatchResult, machine: Machine) -> ResponseHeader:
     """Fill in a result that can be interpreted only with its request.
 
     Raises KeyError or ValueError if the result belongs to a different request.
     """
+    if isinstance(result, NumbersResult) and call.kind == "token_floor":
+        reply.token_floor.end = machine.domain.end  # A shard that was split off since has inherited the floor.
+        return reply.token_floor.header
     if isinstance(result, NumbersResult):
         return fill_numbers(reply, call.kind or "", call.request, result.numbers)
     _fill_batch(reply.batch, call, result)

@@ -12,14 +12,14 @@ from typing import Any, Final, NamedTuple
 from ostraka.v1 import common_pb2
 from ostraka.v1.kv_pb2 import LeasedPutRequest, PutRequest
 from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RevokeRequest
-from ostraka.v1.lock_pb2 import AcquireRequest, FencedRequest, ProclaimRequest, ReleaseRequest
+from ostraka.v1.lock_pb2 import AcquireRequest, FencedRequest, ProclaimRequest, ReleaseRequest, TokenFloorRequest
 from ostraka_server.levels import Level
 from ostraka_server.machine.claims import Claims, Span, of_key, of_lease, of_lock
 from ostraka_server.machine.deleting import DELETE_BYTES_MAX
 from ostraka_server.machine.domain import Domain
 from ostraka_server.machine.layers import Layers
 from ostraka_server.machine.leases import LEASES_MAX, Lease, Leases, held_bytes
-from ostraka_server.machine.locks import WAITERS_MAX, Claim, Lock, Locks, generation_at
+from ostraka_server.machine.locks import WAITERS_MAX, Claim, Lock, Locks, generation_at, token_base_at
 from ostraka_server.machine.overdue import Overdue
 from ostraka_server.machine.results import NumbersResult, Refused
 from ostraka_server.machine.state_digest import StateDigest
@@ -50,9 +50,13 @@ class Leasing:
         self._claims = claims
         self._level = level
 
-    def begin(self, wall_ms: int) -> None:
+    def begin(self, wall_ms: int, digest: StateDigest) -> None:
         """Initialize leases and locks when the shard reaches the feature level that supports them."""
-        self.leases.begin(generation_at(wall_ms))
+        if self._level() < Level.TOKEN_BASE:
+            self.leases.begin(generation_at(wall_ms))
+        else:
+            self.locks.token_base = token_base_at(wall_ms)
+            digest.token_base(self.locks.token_base)
 
     def divide(self) -> None:
         """Drop the attachments and locks that belong to the other shard after a split.
@@ -257,6 +261,11 @@ class Leasing:
         digest.lock(lock.name, b"proclaimed", revision, token)
         return NumbersResult(revision, ()), revision
 
+    def _raise_token_floor(self, request: TokenFloorRequest, revision: int, digest: StateDigest) -> Answer:
+        self.locks.raise_token_floor(request.floor, revision)
+        digest.token_base(self.locks.token_base)
+        return NumbersResult(revision, ()), revision
+
     def _end(self, lease: Lease, revision: int, digest: StateDigest, *, lost: bool) -> int:
         """End a lease, delete its keys and pass its lock to the next waiter. Return the new revision."""
         rows = [row for row in map(self._layers.get, self.leases.end(lease)) if row is not None]
@@ -331,4 +340,5 @@ KINDS: Final[Mapping[str, Callable[[Leasing, Any, int, StateDigest], Answer]]] =
     "acquire": Leasing._acquire,
     "release": Leasing._release,
     "proclaim": Leasing._proclaim,
+    "token_floor": Leasing._raise_token_floor,
 }

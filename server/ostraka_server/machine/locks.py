@@ -4,9 +4,11 @@ Rule 1. A lock has at most one holder, which holds it through a lease whose id i
 start with the grant and end together.
 Rule 2. Waiters get the lock in the order in which their requests were applied. A waiter has no lease yet, so nothing
 can expire while it waits.
-Rule 3. Every change of holder increments the shard's revision, and the fencing token contains that revision, so tokens
-always increase. The token's high bits are the generation: the hour in which the shard reached the feature level of
-locks. This keeps tokens increasing in a cluster that is restored from another cluster's backup.
+Rule 3. Every change of holder increments the shard's revision, and a fencing token is
+`(generation << 44) + token_base + revision`. The first two terms never decrease, so tokens always increase. One of them
+counts the time from the start of 2026 until the shard first supported locks, so that a newer cluster has higher tokens.
+Before feature level 10 that was the generation, in hours. Now it is the base, in microseconds, which keeps tokens below
+2^53 for 250 years. A token floor raises the base.
 Rule 4. A free lock and its previous holders are remembered until `FREE_MAX` other locks have been freed.
 
 All limits here are part of the entry format.
@@ -23,7 +25,7 @@ from typing import NamedTuple
 from ostraka_server.machine.leases import Leases
 from ostraka_server.machine.records import MalformedRecord, decoded, named
 from ostraka_server.wire.record_pb2 import Lock as Record
-from ostraka_server.wire.record_pb2 import LockClaim
+from ostraka_server.wire.record_pb2 import LockClaim, TokenBase
 
 WAITERS_MAX = 10_000
 """The maximum number of waiters for one lock."""
@@ -38,6 +40,12 @@ REVISION_BITS = 44
 HOUR_MS = 3_600_000
 FIRST_HOUR = 490_896
 """The start of 2026, in hours since the Unix epoch."""
+
+TOKEN_FLOOR_LIMIT = 1 << 63
+"""A floor must be lower than this, which leaves room for tokens in 64 bits."""
+
+TOKEN_BASE = b"token base"
+"""The name of the record."""
 
 PREFIX = b"lock/"
 """The name prefix of lock records."""
@@ -105,6 +113,8 @@ class Locks:
         """The events since the list was last cleared, in order."""
         self.held = 0
         self.waiting = 0
+        self.token_base = 0
+        self._stored_token_base = 0
         self._leases = leases
         self._table: dict[bytes, Lock] = {}
         self._free: OrderedDict[bytes, None] = OrderedDict()
@@ -112,6 +122,7 @@ class Locks:
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
         """See `Part.load`. The leases must be loaded first."""
+        self.token_base = self._stored_token_base = decoded(TokenBase, records.get(TOKEN_BASE, b"")).base
         for name, data in named(records, PREFIX):
             record, lock = decoded(Record, data), Lock(name)
             lock.revision = record.revision
@@ -132,7 +143,18 @@ class Locks:
         """See `Part.changed`."""
         changed = {PREFIX + name: _encoded(self._table.get(name)) for name in self._touched}
         self._touched.clear()
+        if self.token_base != self._stored_token_base:
+            changed[TOKEN_BASE] = TokenBase(base=self.token_base).SerializeToString()
+            self._stored_token_base = self.token_base
         return changed
+
+    def token_at(self, revision: int) -> int:
+        """Return the fencing token of a grant at `revision`."""
+        return (self._leases.generation << REVISION_BITS) + self.token_base + revision
+
+    def raise_token_floor(self, floor: int, revision: int) -> None:
+        """Make the tokens of all grants after `revision` greater than `floor`."""
+        self.token_base += max(0, floor - self.token_at(revision))
 
     def get(self, name: bytes) -> Lock | None:
         """The lock of this name, if it is held or remembered."""
@@ -227,7 +249,7 @@ class Locks:
 
     def _hold(self, lock: Lock, claim: Claim, revision: int) -> None:
         claim.held_ms = self._leases.time_ms
-        claim.token = self._leases.generation << REVISION_BITS | revision
+        claim.token = self.token_at(revision)
         lock.holder, lock.revision = claim, revision
         self.held += 1
         self._leases.grant(claim.owner, claim.ttl_ms, lock.name)
@@ -241,6 +263,14 @@ class Locks:
 def generation_at(wall_ms: int) -> int:
     """Return the token generation of a shard that reaches the feature level of locks at this wall-clock time."""
     return max(0, wall_ms // HOUR_MS - FIRST_HOUR)
+
+
+def token_base_at(wall_ms: int) -> int:
+    """Return the token base of a shard that first supports locks at this wall-clock time.
+
+    The result is capped, so that a clock that is far ahead cannot make tokens inexact as floating-point numbers.
+    """
+    return min(max(0, wall_ms - FIRST_HOUR * HOUR_MS) * 1000, (1 << 53) - (1 << REVISION_BITS))
 
 
 def _claim(record: LockClaim) -> Claim:

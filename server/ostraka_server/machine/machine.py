@@ -115,10 +115,10 @@ class Machine:
         level, wall_ms, group_ms, commands, split, ballot = opened(slot, payload)
         digest = StateDigest(self._digest, slot)
         if level > self._level:
-            if self._level < Level.LEASES <= level:
-                self.leasing.begin(wall_ms)
-            self._level = level
+            previous, self._level = self._level, level
             digest.raise_level(level)
+            if previous < Level.LEASES <= level:
+                self.leasing.begin(wall_ms, digest)
         before, domain = self._revision, self.domain
         self.leasing.locks.changes.clear()
         if not domain.is_whole and slot == domain.divided_at + 1:
@@ -167,6 +167,8 @@ class Machine:
 
     def _perform(self, command: Command, digest: StateDigest) -> Result:
         kind = command.WhichOneof("request")
+        if kind == "token_floor" and self._level < Level.TOKEN_BASE:
+            return _UNKNOWN
         if not self.domain.is_whole and kind is not None:
             refused = self.domain.refuse(kind, getattr(command, kind))
             if refused is not None:

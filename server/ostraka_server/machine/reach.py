@@ -122,7 +122,7 @@ _REACHES: Final[Mapping[str, Callable[[Any], Reach | None]]] = {
     "batch": _of_batch,
     **dict.fromkeys(("grant", "renew", "revoke"), _of_key),
     "leases": _of_leases,
-    **dict.fromkeys(("acquire", "release", "proclaim", "wait"), _of_name),
+    **dict.fromkeys(("acquire", "release", "proclaim", "wait", "token_floor"), _of_name),
     "locks": _of_locks,
     **dict.fromkeys(("stage", "commit", "resolve"), lambda request: Reach(request.start, request.end or None)),
     "outcome": lambda request: _of_anchor(request.attempt),

@@ -28,6 +28,7 @@ _LEVEL = Struct("<cI")
 _NUMBERED = Struct("<cQQQ")
 _LEASE = Struct("<cQQ")
 _LOCK = Struct("<cI8pQQ")
+_TOKEN_BASE = Struct("<cQ")
 _SPLIT = Struct("<cII")
 _STAGE = Struct("<c8pI")
 
@@ -91,6 +92,10 @@ class StateDigest:
     def lock(self, name: bytes, change: bytes, owner: int, token: int) -> None:
         """Hash an event on a lock."""
         self._hash.update(_LOCK.pack(b"K", len(name), change, owner, token) + name)
+
+    def token_base(self, base: int) -> None:
+        """Record the base of the shard's fencing tokens."""
+        self._hash.update(_TOKEN_BASE.pack(b"B", base))
 
     def split(self, group: int, at: bytes) -> None:
         """Hash a split that moves the keys from `at` on to another shard."""

@@ -29,6 +29,7 @@ from ostraka.v1.lock_pb2 import (
     LocksRequest,
     ProclaimRequest,
     ReleaseRequest,
+    TokenFloorRequest,
     WaitRequest,
 )
 from ostraka.v1.session_pb2 import CloseRequest, RegisterRequest
@@ -41,6 +42,7 @@ from ostraka.v1.transaction_pb2 import (
     StageRequest,
 )
 from ostraka_server.machine.leases import TTL_MS_MAX, TTL_MS_MIN
+from ostraka_server.machine.locks import TOKEN_FLOOR_LIMIT
 from ostraka_server.machine.results import Refused
 from ostraka_server.machine.rows import FROM_KEY_ON
 from ostraka_server.machine.txn_validation import OPERATORS, operations, pieces, problem_of
@@ -72,7 +74,7 @@ Many = PutsRequest | GetsRequest
 OfKeys = GetRequest | RangeRequest | PutRequest | DeleteRequest | Compare
 OfClients = RegisterRequest | CloseRequest
 OfLeases = GrantRequest | RenewRequest | RevokeRequest | LeasesRequest
-OfLocks = AcquireRequest | ReleaseRequest | ProclaimRequest | LocksRequest | WaitRequest
+OfLocks = AcquireRequest | ReleaseRequest | ProclaimRequest | LocksRequest | WaitRequest | TokenFloorRequest
 Wrapped = LeasedPutRequest | FencedRequest
 BetweenNodes = StageRequest | CommitRequest | ResolveRequest | OutcomeRequest | ForgetRequest
 Request = (
@@ -251,7 +253,13 @@ def _refuse_release(request: ReleaseRequest) -> Refused | None:
     return _refuse_nameless(request)
 
 
-def _refuse_nameless(request: AcquireRequest | ReleaseRequest | ProclaimRequest | WaitRequest) -> Refused | None:
+def _refuse_token_floor(request: TokenFloorRequest) -> Refused | None:
+    if request.floor >= TOKEN_FLOOR_LIMIT:
+        return _invalid(f"the token floor must be less than 2^63; got {request.floor}")
+    return _refuse_nameless(request)
+
+
+def _refuse_nameless(request: OfLocks) -> Refused | None:
     return None if request.name else _invalid("the lock name is empty")
 
 
@@ -367,6 +375,7 @@ _SHAPES: Mapping[type, Callable[[Any], Refused | None]] = {
     AcquireRequest: _refuse_acquire,
     ReleaseRequest: _refuse_release,
     ProclaimRequest: _refuse_shown,
+    TokenFloorRequest: _refuse_token_floor,
     WaitRequest: _refuse_nameless,
     LocksRequest: lambda request: None,
 }

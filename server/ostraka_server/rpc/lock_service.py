@@ -18,6 +18,8 @@ from ostraka.v1.lock_pb2 import (
     ProclaimResponse,
     ReleaseRequest,
     ReleaseResponse,
+    TokenFloorRequest,
+    TokenFloorResponse,
     VerifyRequest,
     VerifyResponse,
     WaitRequest,
@@ -89,6 +91,9 @@ class LockService(LockServicer):
 
     async def Proclaim(self, request: ProclaimRequest, context: Any) -> ProclaimResponse:
         return (await self._unary.call(Command(proclaim=request), context)).proclaim
+
+    async def RaiseTokenFloor(self, request: TokenFloorRequest, context: Any) -> TokenFloorResponse:
+        return (await self._unary.call(Command(token_floor=request), context)).token_floor
 
     async def Write(self, request: FencedRequest, context: Any) -> FencedResponse:
         reply = await self._unary.call(Command(fenced=request), context)

@@ -702,6 +702,28 @@ class GroupTime(_message.Message):
 Global___GroupTime: _TypeAlias = GroupTime  # noqa: Y015
 
 @_typing.final
+class TokenBase(_message.Message):
+    """The record `token base`, from feature level 10 on. It is absent while the base is 0."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BASE_FIELD_NUMBER: _builtins.int
+    base: _builtins.int
+    """It is added to every fencing token of the shard."""
+    def __init__(
+        self,
+        *,
+        base: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TokenBase: _TypeAlias = TokenBase  # noqa: Y015
+
+@_typing.final
 class Lease(_message.Message):
     """A lease. The record's name is `lease/` followed by the 8-byte lease id."""
 

@@ -1,0 +1,99 @@
+"""Carries the fencing token floor from `dump` to `load`, so that tokens keep increasing in the new cluster.
+
+The floor is kept in a file next to the dump, because the records of a dump must stay readable by every release.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from ostraka.clock import SystemWallClock
+from ostraka.errors import NotUpgraded
+
+if TYPE_CHECKING:
+    from ostraka.aio import Client
+
+SUFFIX: Final = ".token-floor"
+
+MARGIN: Final = 1 << 40
+"""Covers the tokens that the source issues after the dump. At 50,000 writes/s per shard, it lasts 250 days."""
+
+EXACT_IN_A_DOUBLE: Final = 1 << 53
+FLOOR_LIMIT: Final = 1 << 63
+
+UNKNOWN: Final = (
+    "warning: this input has no token floor. If it comes from a cluster whose fencing tokens are stored elsewhere, "
+    "the tokens of this cluster may be lower. See --token-floor in `ostraka load --help`."
+)
+
+_HOUR_MS: Final = 3_600_000
+_START_OF_2026_MS: Final = 1_767_225_600_000
+_LEGACY_REVISION_BITS: Final = 44
+
+
+class TokenFloor(click.ParamType):
+    """A token floor on the command line: a number, or the word `legacy`."""
+
+    name = "floor"
+
+    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        text = str(value).strip()
+        floor = legacy_floor(SystemWallClock().unix_ms()) if text.lower() == "legacy" else _parsed(text)
+        if floor is None:
+            self.fail(f"expected `legacy` or a whole number from 0 to 2^63 - 1; got {text!r}", param, ctx)
+        return floor
+
+
+def legacy_floor(unix_ms: int) -> int:
+    """Return a floor above all tokens of every cluster that was formed at feature level 9 until this time."""
+    return (max(0, unix_ms - _START_OF_2026_MS) // _HOUR_MS + 1) << _LEGACY_REVISION_BITS
+
+
+async def of_cluster(client: Client) -> int:
+    """Return a floor above the tokens that the cluster has issued, or 0 if it has issued none."""
+    try:
+        locks = await client.locks()
+    except NotUpgraded:  # The cluster has never had locks.
+        return 0
+    highest = max((owner.token for lock in locks for owner in (lock.holder, *lock.past)), default=0)
+    return highest and highest + MARGIN
+
+
+def file_of(dump: Path) -> Path:
+    """Return the path of the file that holds the floor of a dump."""
+    return dump.with_name(dump.name + SUFFIX)
+
+
+def read(dump: Path) -> int | None:
+    """Return the floor that is stored next to a dump, or None if there is none. Raises ClickException."""
+    file = file_of(dump)
+    try:
+        floor = _parsed(file.read_text("utf-8-sig", errors="replace").strip())
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise click.ClickException(f"cannot read {file}: {error.strerror}; pass --token-floor instead") from error
+    if floor is None:
+        raise click.ClickException(f"{file} does not contain a token floor: restore it, or pass --token-floor")
+    return floor
+
+
+async def apply(client: Client, floor: int, *, required: bool) -> None:
+    """Raise the cluster's floor. If it is not `required`, a cluster below feature level 10 only causes a warning."""
+    try:
+        await client.raise_token_floor(floor)
+    except NotUpgraded as error:
+        if required:
+            raise
+        click.echo(f"warning: the token floor {floor} was not applied: {error}", err=True)
+    else:
+        inexact = "; they exceed 2^53, so do not compare them as floating-point numbers" * (floor >= EXACT_IN_A_DOUBLE)
+        click.echo(f"Fencing tokens will be greater than {floor}{inexact}.", err=True)
+
+
+def _parsed(text: str) -> int | None:
+    is_number = text.isascii() and text.isdigit() and len(text) <= 19
+    return int(text) if is_number and int(text) < FLOOR_LIMIT else None
