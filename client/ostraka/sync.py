@@ -153,7 +153,7 @@ class Client(Named):
 
     @property
     def balancer(self) -> Balancing:
-        """How reads are spread over the nodes, to look at: `snapshot()` tells of each."""
+        """A view of how reads are distributed. Its `snapshot()` method returns statistics for each node."""
         return self._client.balancer
 
     def __enter__(self) -> Self:
