@@ -20,8 +20,9 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class ExchangeRequest(_message.Message):
-    """ostraka.v1.ExchangeRequest and ExchangeResponse, byte for byte, but with commands and replies left as bytes: what was
-    serialised once goes to the node, to the log and to the replicas as it is, never decoded and encoded again.
+    """The messages in this file are wire-compatible with ostraka.v1.ExchangeRequest and ExchangeResponse, but leave
+    commands and replies as bytes. A command is therefore serialized only once on its way to the node, the log and the
+    replicas.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

@@ -25,7 +25,7 @@ class StatusRequest(_message.Message):
 
     SAMPLES_FIELD_NUMBER: _builtins.int
     samples: _builtins.bool
-    """also how the node's calls went lately"""
+    """Includes recent statistics of the node's calls in the response."""
     def __init__(
         self,
         *,
@@ -53,24 +53,27 @@ class StatusResponse(_message.Message):
     SAMPLES_FIELD_NUMBER: _builtins.int
     DECLINES_SHARDS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
+    """The version of the node's software."""
     uptime_ms: _builtins.int
     ready: _builtins.bool
-    """every replica here can serve, and the node's links work in both directions; see /readyz"""
+    """True if every replica on the node can serve and the node's links work in both directions, as in /readyz."""
     feature_level: _builtins.int
-    """the highest that the node knows; absent: 4"""
+    """The highest feature level that the node supports. 0 means level 4."""
     declines_shards: _builtins.bool
-    """others hand it none by themselves: its disk is full, or one was lately taken from it by hand"""
+    """True if automatic leader placement skips this node, because its disk is full or because a leadership was recently
+    moved away from it manually.
+    """
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReplicaStatus]: ...
     @_builtins.property
     def transactions(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnfinishedTransaction]:
-        """over several shards, of those that the node leads; the oldest 100"""
+        """The oldest 100 unfinished cross-shard transactions in the shards that this node leads."""
 
     @_builtins.property
     def samples(self) -> _containers.RepeatedCompositeFieldContainer[Global___CallSample]:
-        """the latest last"""
+        """Recent call statistics, oldest first, if the request asked for them."""
 
     def __init__(
         self,
@@ -95,7 +98,7 @@ Global___StatusResponse: _TypeAlias = StatusResponse  # noqa: Y015
 
 @_typing.final
 class CallSample(_message.Message):
-    """The calls that a node answered within some seconds."""
+    """Statistics of the calls that a node completed in an interval of a few seconds."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -106,13 +109,17 @@ class CallSample(_message.Message):
     P99_MS_FIELD_NUMBER: _builtins.int
     CPU_FIELD_NUMBER: _builtins.int
     length_ms: _builtins.int
+    """The length of the interval."""
     answered: _builtins.int
+    """The number of completed calls."""
     failed: _builtins.int
-    """of these: through the cluster's fault, not the caller's"""
+    """The number of those calls that failed because of the cluster, not because of the caller."""
     p50_ms: _builtins.float
+    """The median latency."""
     p99_ms: _builtins.float
+    """The 99th percentile of the latency."""
     cpu: _builtins.float
-    """cores that the node's process used"""
+    """The number of CPU cores that the node's process used."""
     def __init__(
         self,
         *,
@@ -133,6 +140,8 @@ Global___CallSample: _TypeAlias = CallSample  # noqa: Y015
 
 @_typing.final
 class UnfinishedTransaction(_message.Message):
+    """A cross-shard transaction that has not been resolved in every shard."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int
@@ -143,16 +152,16 @@ class UnfinishedTransaction(_message.Message):
     SHARDS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     shard: _builtins.int
-    """that knows of it"""
+    """The shard that reports the transaction."""
     anchor: _builtins.bytes
-    """the lowest key that it names, whose shard decides"""
+    """The lowest key in the transaction. The shard of that key decides the outcome."""
     committed: _builtins.bool
-    """false: the shard has staged its part, and waits for what becomes of it"""
+    """If false, the reporting shard has staged its part and is waiting for the outcome."""
     age_ms: _builtins.int
-    """since the present leader has seen it"""
+    """The time since the current leader first saw the transaction."""
     @_builtins.property
     def shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """of a committed one: those with a part that may not be resolved yet"""
+        """For a committed transaction, the shards whose parts may still be unresolved."""
 
     def __init__(
         self,
@@ -174,6 +183,8 @@ Global___UnfinishedTransaction: _TypeAlias = UnfinishedTransaction  # noqa: Y015
 
 @_typing.final
 class ReplicaStatus(_message.Message):
+    """The state of one replica on the node."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     GROUP_FIELD_NUMBER: _builtins.int
@@ -197,39 +208,45 @@ class ReplicaStatus(_message.Message):
     MISMATCHES_FIELD_NUMBER: _builtins.int
     VERIFIED_SLOT_FIELD_NUMBER: _builtins.int
     group: _builtins.int
+    """The Paxos group that the replica belongs to."""
     shard: _builtins.int
-    """0: the system group"""
+    """The shard that the group serves, or 0 for the system group."""
     replica: _builtins.int
+    """The id of the replica."""
     role: _builtins.str
-    """leader, candidate or follower"""
+    """One of "leader", "candidate" and "follower"."""
     leader_node: _builtins.str
+    """The node that leads the group, or empty if none is known."""
     epoch: _builtins.int
     ballot_round: _builtins.int
     decided_through: _builtins.int
+    """The replica knows that every log slot up to this one is decided."""
     applied_slot: _builtins.int
+    """The last log slot applied to the state machine."""
     checkpoint_slot: _builtins.int
+    """The last log slot contained in the checkpoint on disk."""
     revision: _builtins.int
     state_digest: _builtins.bytes
-    """equal on all replicas at the same applied_slot"""
+    """A hash of all applied changes. It is equal on all replicas with the same `applied_slot`."""
     feature_level: _builtins.int
-    """of the group; absent: 4"""
+    """The group's feature level. 0 means level 4."""
     keys: _builtins.int
-    """at the last checkpoint"""
+    """The number of keys at the last checkpoint."""
     bytes: _builtins.int
-    """of the store, with the history in it"""
+    """The size of the store, including history."""
     writes_per_s: _builtins.int
-    """applied here, on average over some seconds"""
+    """Writes applied by this replica per second, averaged over a few seconds."""
     reads_per_s: _builtins.int
-    """answered here"""
+    """Reads served by this replica per second."""
     verified_slot: _builtins.int
-    """the last slot at which this replica's digest matched a majority; 0: none since the node started"""
+    """The last slot at which this replica's digest matched a majority, or 0 if none has since the node started."""
     @_builtins.property
     def upgrade_waits_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """what keeps the group from the highest level that a node knows, as seen here"""
+        """The reasons, as this node sees them, why the group is not yet at the highest feature level that any node supports."""
 
     @_builtins.property
     def mismatches(self) -> _containers.RepeatedCompositeFieldContainer[Global___DigestMismatch]:
-        """the replicas of this group, on any node, whose state has diverged"""
+        """The replicas of this group, on any node, whose state has diverged."""
 
     def __init__(
         self,
@@ -274,9 +291,9 @@ class DigestMismatch(_message.Message):
     OUTVOTED_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     slot: _builtins.int
-    """the slot at which the difference was detected; it may have arisen earlier"""
+    """The slot at which the difference was detected. It may have arisen earlier."""
     outvoted: _builtins.bool
-    """true: a majority agrees on another digest; false: no digest has a majority"""
+    """True if a majority agrees on another digest. False if no digest has a majority."""
     def __init__(
         self,
         *,
@@ -333,6 +350,8 @@ Global___MembersResponse: _TypeAlias = MembersResponse  # noqa: Y015
 
 @_typing.final
 class Member(_message.Message):
+    """A node of the cluster."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     NODE_FIELD_NUMBER: _builtins.int
@@ -347,9 +366,9 @@ class Member(_message.Message):
     replica_address: _builtins.str
     http_address: _builtins.str
     reachable: _builtins.bool
-    """as seen from the asked node"""
+    """True if the responding node can reach this node."""
     zone: _builtins.str
-    """where it says it is; empty: it does not say"""
+    """The zone in the node's configuration, or empty if it has none."""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberReplica]: ...
     def __init__(
@@ -416,6 +435,7 @@ class ShardsResponse(_message.Message):
     LAYOUT_FIELD_NUMBER: _builtins.int
     SHARDS_FIELD_NUMBER: _builtins.int
     layout: _builtins.int
+    """The version of the shard layout."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -437,6 +457,8 @@ Global___ShardsResponse: _TypeAlias = ShardsResponse  # noqa: Y015
 
 @_typing.final
 class Shard(_message.Message):
+    """A key range and the Paxos group that serves it."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     SHARD_FIELD_NUMBER: _builtins.int
@@ -449,11 +471,13 @@ class Shard(_message.Message):
     shard: _builtins.int
     group: _builtins.int
     start: _builtins.bytes
-    """inclusive"""
+    """The inclusive start of the range. Empty means the start of the key space."""
     end: _builtins.bytes
-    """exclusive; empty: to the end of the key space"""
+    """The exclusive end of the range. Empty means the end of the key space."""
     leader_node: _builtins.str
+    """The node that leads the shard, or empty if none is known."""
     leader_address: _builtins.str
+    """The leader's advertised client address."""
     @_builtins.property
     def replica_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -484,8 +508,9 @@ class TransferLeaderRequest(_message.Message):
     FORWARDED_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     node: _builtins.str
+    """The node that is to become the leader."""
     forwarded: _builtins.bool
-    """set by a gateway: answer NOT_LEADER rather than forward once more"""
+    """Set by a node that forwards the call. The receiver returns NOT_LEADER instead of forwarding it again."""
     def __init__(
         self,
         *,
@@ -529,11 +554,11 @@ class SplitRequest(_message.Message):
     SHARD_FIELD_NUMBER: _builtins.int
     FORWARDED_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
-    """the first one of the new shard"""
+    """The first key of the new shard."""
     shard: _builtins.int
-    """without a key: split this shard in the middle of its keys"""
+    """If `key` is empty, this shard is split in the middle of its keys."""
     forwarded: _builtins.bool
-    """set by a gateway: answer NOT_LEADER rather than forward once more"""
+    """Set by a node that forwards the call. The receiver returns NOT_LEADER instead of forwarding it again."""
     def __init__(
         self,
         *,
@@ -557,8 +582,9 @@ class SplitResponse(_message.Message):
     SHARD_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
-    """the one that begins with `key`"""
+    """The shard that starts at `key`."""
     key: _builtins.bytes
+    """The key at which the shard was split."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     def __init__(
@@ -598,6 +624,7 @@ class FinishUpgradeResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     feature_level: _builtins.int
+    """The feature level that every group now has."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     def __init__(

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class ClusterStub(object):
-    """The cluster as the asked node sees it.
+    """Inspects and administers the cluster. The results reflect the view of the node that receives the call.
     """
 
     def __init__(self, channel):
@@ -68,47 +68,49 @@ class ClusterStub(object):
 
 
 class ClusterServicer(object):
-    """The cluster as the asked node sees it.
+    """Inspects and administers the cluster. The results reflect the view of the node that receives the call.
     """
 
     def Status(self, request, context):
-        """The asked node and the state of each of its replicas.
+        """Returns the status of the node and of each of its replicas.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Members(self, request, context):
-        """The nodes and the replicas that each of them holds.
+        """Returns the nodes and the replicas that each of them holds.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Shards(self, request, context):
-        """The layout: which shard serves which keys, and who leads it.
+        """Returns the shard layout: the key range and the leader of each shard.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TransferLeader(self, request, context):
-        """Hands the leadership of a shard to the named node. Returns once that node leads.
+        """Transfers the leadership of a shard to a node, and returns once that node is the leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Split(self, request, context):
-        """Splits a shard at a key. Returns once the new shard has a leader. Nothing is done where a shard begins there already.
+        """Splits a shard at a key, and returns once the new shard has a leader. It does nothing if a shard already starts at
+        that key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FinishUpgrade(self, request, context):
-        """Raises every group to the highest feature level that a node knows. Returns once that is so: no older release can take
-        part from then on. Refused, with what is missing, unless every node is connected and knows the level.
+        """Raises every group to the highest feature level that any node supports, and returns once that is done. Older
+        releases can no longer join afterwards. Unless every node is connected and supports the level, the call fails with
+        an error that lists what is missing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -156,7 +158,7 @@ def add_ClusterServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Cluster(object):
-    """The cluster as the asked node sees it.
+    """Inspects and administers the cluster. The results reflect the view of the node that receives the call.
     """
 
     @staticmethod

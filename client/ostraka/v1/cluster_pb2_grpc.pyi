@@ -27,49 +27,55 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ClusterStub:
-    """The cluster as the asked node sees it."""
+    """Inspects and administers the cluster. The results reflect the view of the node that receives the call."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ClusterAsyncStub: ...
     Status: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.StatusRequest, _cluster_pb2.StatusResponse]
-    """The asked node and the state of each of its replicas."""
+    """Returns the status of the node and of each of its replicas."""
     Members: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.MembersRequest, _cluster_pb2.MembersResponse]
-    """The nodes and the replicas that each of them holds."""
+    """Returns the nodes and the replicas that each of them holds."""
     Shards: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ShardsRequest, _cluster_pb2.ShardsResponse]
-    """The layout: which shard serves which keys, and who leads it."""
+    """Returns the shard layout: the key range and the leader of each shard."""
     TransferLeader: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.TransferLeaderRequest, _cluster_pb2.TransferLeaderResponse]
-    """Hands the leadership of a shard to the named node. Returns once that node leads."""
+    """Transfers the leadership of a shard to a node, and returns once that node is the leader."""
     Split: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.SplitRequest, _cluster_pb2.SplitResponse]
-    """Splits a shard at a key. Returns once the new shard has a leader. Nothing is done where a shard begins there already."""
+    """Splits a shard at a key, and returns once the new shard has a leader. It does nothing if a shard already starts at
+    that key.
+    """
     FinishUpgrade: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.FinishUpgradeRequest, _cluster_pb2.FinishUpgradeResponse]
-    """Raises every group to the highest feature level that a node knows. Returns once that is so: no older release can take
-    part from then on. Refused, with what is missing, unless every node is connected and knows the level.
+    """Raises every group to the highest feature level that any node supports, and returns once that is done. Older
+    releases can no longer join afterwards. Unless every node is connected and supports the level, the call fails with
+    an error that lists what is missing.
     """
 
 @_typing.type_check_only
 class ClusterAsyncStub(ClusterStub):
-    """The cluster as the asked node sees it."""
+    """Inspects and administers the cluster. The results reflect the view of the node that receives the call."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Status: _aio.UnaryUnaryMultiCallable[_cluster_pb2.StatusRequest, _cluster_pb2.StatusResponse]  # type: ignore[assignment]
-    """The asked node and the state of each of its replicas."""
+    """Returns the status of the node and of each of its replicas."""
     Members: _aio.UnaryUnaryMultiCallable[_cluster_pb2.MembersRequest, _cluster_pb2.MembersResponse]  # type: ignore[assignment]
-    """The nodes and the replicas that each of them holds."""
+    """Returns the nodes and the replicas that each of them holds."""
     Shards: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ShardsRequest, _cluster_pb2.ShardsResponse]  # type: ignore[assignment]
-    """The layout: which shard serves which keys, and who leads it."""
+    """Returns the shard layout: the key range and the leader of each shard."""
     TransferLeader: _aio.UnaryUnaryMultiCallable[_cluster_pb2.TransferLeaderRequest, _cluster_pb2.TransferLeaderResponse]  # type: ignore[assignment]
-    """Hands the leadership of a shard to the named node. Returns once that node leads."""
+    """Transfers the leadership of a shard to a node, and returns once that node is the leader."""
     Split: _aio.UnaryUnaryMultiCallable[_cluster_pb2.SplitRequest, _cluster_pb2.SplitResponse]  # type: ignore[assignment]
-    """Splits a shard at a key. Returns once the new shard has a leader. Nothing is done where a shard begins there already."""
+    """Splits a shard at a key, and returns once the new shard has a leader. It does nothing if a shard already starts at
+    that key.
+    """
     FinishUpgrade: _aio.UnaryUnaryMultiCallable[_cluster_pb2.FinishUpgradeRequest, _cluster_pb2.FinishUpgradeResponse]  # type: ignore[assignment]
-    """Raises every group to the highest feature level that a node knows. Returns once that is so: no older release can take
-    part from then on. Refused, with what is missing, unless every node is connected and knows the level.
+    """Raises every group to the highest feature level that any node supports, and returns once that is done. Older
+    releases can no longer join afterwards. Unless every node is connected and supports the level, the call fails with
+    an error that lists what is missing.
     """
 
 class ClusterServicer(metaclass=_abc_1.ABCMeta):
-    """The cluster as the asked node sees it."""
+    """Inspects and administers the cluster. The results reflect the view of the node that receives the call."""
 
     @_abc_1.abstractmethod
     def Status(
@@ -77,7 +83,7 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.StatusRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.StatusResponse, _abc.Awaitable[_cluster_pb2.StatusResponse]]:
-        """The asked node and the state of each of its replicas."""
+        """Returns the status of the node and of each of its replicas."""
 
     @_abc_1.abstractmethod
     def Members(
@@ -85,7 +91,7 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.MembersRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.MembersResponse, _abc.Awaitable[_cluster_pb2.MembersResponse]]:
-        """The nodes and the replicas that each of them holds."""
+        """Returns the nodes and the replicas that each of them holds."""
 
     @_abc_1.abstractmethod
     def Shards(
@@ -93,7 +99,7 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.ShardsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.ShardsResponse, _abc.Awaitable[_cluster_pb2.ShardsResponse]]:
-        """The layout: which shard serves which keys, and who leads it."""
+        """Returns the shard layout: the key range and the leader of each shard."""
 
     @_abc_1.abstractmethod
     def TransferLeader(
@@ -101,7 +107,7 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.TransferLeaderRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.TransferLeaderResponse, _abc.Awaitable[_cluster_pb2.TransferLeaderResponse]]:
-        """Hands the leadership of a shard to the named node. Returns once that node leads."""
+        """Transfers the leadership of a shard to a node, and returns once that node is the leader."""
 
     @_abc_1.abstractmethod
     def Split(
@@ -109,7 +115,9 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.SplitRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.SplitResponse, _abc.Awaitable[_cluster_pb2.SplitResponse]]:
-        """Splits a shard at a key. Returns once the new shard has a leader. Nothing is done where a shard begins there already."""
+        """Splits a shard at a key, and returns once the new shard has a leader. It does nothing if a shard already starts at
+        that key.
+        """
 
     @_abc_1.abstractmethod
     def FinishUpgrade(
@@ -117,8 +125,9 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.FinishUpgradeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.FinishUpgradeResponse, _abc.Awaitable[_cluster_pb2.FinishUpgradeResponse]]:
-        """Raises every group to the highest feature level that a node knows. Returns once that is so: no older release can take
-        part from then on. Refused, with what is missing, unless every node is connected and knows the level.
+        """Raises every group to the highest feature level that any node supports, and returns once that is done. Older
+        releases can no longer join afterwards. Unless every node is connected and supports the level, the call fails with
+        an error that lists what is missing.
         """
 
 def add_ClusterServicer_to_server(servicer: ClusterServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

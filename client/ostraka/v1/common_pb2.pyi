@@ -26,21 +26,25 @@ class _Strength:
 class _StrengthEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Strength.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     LINEARIZABLE: _Strength.ValueType  # 0
-    """sees every write acknowledged before the read began"""
+    """The read sees every write that was acknowledged before the read began."""
     SERIALIZABLE: _Strength.ValueType  # 1
-    """answered by the node that was asked from its own state; may be stale without bound"""
+    """The node that receives the read serves it from its own state, which may be arbitrarily stale."""
     BOUNDED: _Strength.ValueType  # 2
-    """the same where that state is surely not older than `max_staleness_ms`, else as LINEARIZABLE"""
+    """The node serves the read from its own state if that is known to be no older than `max_staleness_ms`. Otherwise the
+    read is LINEARIZABLE.
+    """
 
 class Strength(_Strength, metaclass=_StrengthEnumTypeWrapper):
-    """How strong a read must be."""
+    """The consistency level of a read."""
 
 LINEARIZABLE: Strength.ValueType  # 0
-"""sees every write acknowledged before the read began"""
+"""The read sees every write that was acknowledged before the read began."""
 SERIALIZABLE: Strength.ValueType  # 1
-"""answered by the node that was asked from its own state; may be stale without bound"""
+"""The node that receives the read serves it from its own state, which may be arbitrarily stale."""
 BOUNDED: Strength.ValueType  # 2
-"""the same where that state is surely not older than `max_staleness_ms`, else as LINEARIZABLE"""
+"""The node serves the read from its own state if that is known to be no older than `max_staleness_ms`. Otherwise the
+read is LINEARIZABLE.
+"""
 Global___Strength: _TypeAlias = Strength  # noqa: Y015
 
 class _Reason:
@@ -51,86 +55,91 @@ class _ReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Reason.ValueTy
     DESCRIPTOR: _descriptor.EnumDescriptor
     REASON_UNSPECIFIED: _Reason.ValueType  # 0
     INVALID: _Reason.ValueType  # 1
-    """the request is malformed and can never succeed"""
+    """The request is malformed and can never succeed."""
     TOO_LARGE: _Reason.ValueType  # 2
-    """over a limit; the message names the limit"""
+    """The request or its response exceeds a limit, which the message names."""
     NOT_LEADER: _Reason.ValueType  # 3
-    """ask leader_address"""
+    """This node is not the leader. Send the request to `leader_address`."""
     NO_LEADER: _Reason.ValueType  # 4
-    """the group has no leader that this node knows"""
+    """This node cannot reach a leader of the shard. Retry, preferably on another node."""
     OVERLOADED: _Reason.ValueType  # 5
-    """a bounded queue is full"""
+    """A queue is full, or the disk is nearly full. Retry after `retry_after_ms`."""
     DEADLINE: _Reason.ValueType  # 6
-    """the request's own deadline passed"""
+    """The request's deadline has passed."""
     EXPIRED: _Reason.ValueType  # 7
-    """the session is not known here (any more), or its sequence was answered for good"""
+    """The session is not registered or was evicted, or the sequence is below the session's `answered_below`."""
     SHUTTING_DOWN: _Reason.ValueType  # 8
-    """the node is being stopped"""
+    """The node is stopping. Use another node."""
     NOT_READY: _Reason.ValueType  # 9
-    """the node is not part of a formed cluster yet"""
+    """The node is still starting, or the cluster is still forming."""
     NO_SUCH_SHARD: _Reason.ValueType  # 10
+    """The cluster has no shard with that number."""
     NO_SUCH_NODE: _Reason.ValueType  # 11
+    """The shard has no replica on a node with that name."""
     WRONG_SHARD: _Reason.ValueType  # 12
-    """the key belongs to another shard; see layout"""
+    """The key belongs to another shard. Refresh the layout with Cluster.Shards and retry."""
     COMPACTED: _Reason.ValueType  # 14
-    """the revision is older than compact_revision"""
+    """The requested revision is older than `compact_revision`."""
     FUTURE_REVISION: _Reason.ValueType  # 15
-    """the shard has not come to this revision yet"""
+    """The shard has not reached the requested revision yet."""
     ANSWER_LOST: _Reason.ValueType  # 16
-    """the write took effect at an earlier try; its answer was too large to keep"""
+    """An earlier attempt of the write was applied, but its response was too large to keep."""
     NOT_UPGRADED: _Reason.ValueType  # 17
-    """needs a feature level that not every node knows, or that the upgrade was not finished to"""
+    """The request needs a feature level that some node does not support, or the upgrade to it was not finished."""
     NO_SUCH_LEASE: _Reason.ValueType  # 18
-    """it was never granted, or has ended"""
+    """The lease was never granted, has expired or was revoked."""
     FENCED: _Reason.ValueType  # 19
-    """the write needs a lock that is not held with its token (any more); see token"""
+    """A lock that the write depends on is not held with the given token. See `token`."""
     CLAIMED: _Reason.ValueType  # 20
-    """a transaction over several shards is about to change or has read what it names: try again"""
+    """The request conflicts with an unfinished cross-shard transaction. Retry it."""
 
-class Reason(_Reason, metaclass=_ReasonEnumTypeWrapper): ...
+class Reason(_Reason, metaclass=_ReasonEnumTypeWrapper):
+    """The cause of an error."""
 
 REASON_UNSPECIFIED: Reason.ValueType  # 0
 INVALID: Reason.ValueType  # 1
-"""the request is malformed and can never succeed"""
+"""The request is malformed and can never succeed."""
 TOO_LARGE: Reason.ValueType  # 2
-"""over a limit; the message names the limit"""
+"""The request or its response exceeds a limit, which the message names."""
 NOT_LEADER: Reason.ValueType  # 3
-"""ask leader_address"""
+"""This node is not the leader. Send the request to `leader_address`."""
 NO_LEADER: Reason.ValueType  # 4
-"""the group has no leader that this node knows"""
+"""This node cannot reach a leader of the shard. Retry, preferably on another node."""
 OVERLOADED: Reason.ValueType  # 5
-"""a bounded queue is full"""
+"""A queue is full, or the disk is nearly full. Retry after `retry_after_ms`."""
 DEADLINE: Reason.ValueType  # 6
-"""the request's own deadline passed"""
+"""The request's deadline has passed."""
 EXPIRED: Reason.ValueType  # 7
-"""the session is not known here (any more), or its sequence was answered for good"""
+"""The session is not registered or was evicted, or the sequence is below the session's `answered_below`."""
 SHUTTING_DOWN: Reason.ValueType  # 8
-"""the node is being stopped"""
+"""The node is stopping. Use another node."""
 NOT_READY: Reason.ValueType  # 9
-"""the node is not part of a formed cluster yet"""
+"""The node is still starting, or the cluster is still forming."""
 NO_SUCH_SHARD: Reason.ValueType  # 10
+"""The cluster has no shard with that number."""
 NO_SUCH_NODE: Reason.ValueType  # 11
+"""The shard has no replica on a node with that name."""
 WRONG_SHARD: Reason.ValueType  # 12
-"""the key belongs to another shard; see layout"""
+"""The key belongs to another shard. Refresh the layout with Cluster.Shards and retry."""
 COMPACTED: Reason.ValueType  # 14
-"""the revision is older than compact_revision"""
+"""The requested revision is older than `compact_revision`."""
 FUTURE_REVISION: Reason.ValueType  # 15
-"""the shard has not come to this revision yet"""
+"""The shard has not reached the requested revision yet."""
 ANSWER_LOST: Reason.ValueType  # 16
-"""the write took effect at an earlier try; its answer was too large to keep"""
+"""An earlier attempt of the write was applied, but its response was too large to keep."""
 NOT_UPGRADED: Reason.ValueType  # 17
-"""needs a feature level that not every node knows, or that the upgrade was not finished to"""
+"""The request needs a feature level that some node does not support, or the upgrade to it was not finished."""
 NO_SUCH_LEASE: Reason.ValueType  # 18
-"""it was never granted, or has ended"""
+"""The lease was never granted, has expired or was revoked."""
 FENCED: Reason.ValueType  # 19
-"""the write needs a lock that is not held with its token (any more); see token"""
+"""A lock that the write depends on is not held with the given token. See `token`."""
 CLAIMED: Reason.ValueType  # 20
-"""a transaction over several shards is about to change or has read what it names: try again"""
+"""The request conflicts with an unfinished cross-shard transaction. Retry it."""
 Global___Reason: _TypeAlias = Reason  # noqa: Y015
 
 @_typing.final
 class ResponseHeader(_message.Message):
-    """Stands at the head of every response."""
+    """Identifies the cluster, shard and node that produced a response."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -140,15 +149,15 @@ class ResponseHeader(_message.Message):
     BALLOT_ROUND_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     cluster: _builtins.int
-    """minted when the cluster was formed"""
+    """The cluster id, which is generated when the cluster is formed."""
     shard: _builtins.int
-    """the shard that answered"""
+    """The shard that served the request."""
     node: _builtins.str
-    """the node that answered"""
+    """The node that served the request."""
     ballot_round: _builtins.int
-    """round of the ballot under which it answered"""
+    """The round of the Paxos ballot under which the node responded. It increases with each election."""
     revision: _builtins.int
-    """the shard's revision at the answer"""
+    """The shard's revision at the time of the response."""
     def __init__(
         self,
         *,
@@ -168,7 +177,9 @@ Global___ResponseHeader: _TypeAlias = ResponseHeader  # noqa: Y015
 
 @_typing.final
 class Position(_message.Message):
-    """What was read of several shards, each at a revision of its own. Ask for it to read the same again."""
+    """One revision for each of several key ranges. A read that spans shards returns a position. Pass it in a later request
+    to read the same state again.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -179,8 +190,9 @@ class Position(_message.Message):
         START_FIELD_NUMBER: _builtins.int
         REVISION_FIELD_NUMBER: _builtins.int
         start: _builtins.bytes
-        """of the keys from this one on, up to the next part's"""
+        """The first key of this part. The part extends to the start of the next one."""
         revision: _builtins.int
+        """The revision at which the keys of this part are read."""
         def __init__(
             self,
             *,
@@ -196,10 +208,10 @@ class Position(_message.Message):
     PARTS_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
     end: _builtins.bytes
-    """exclusive, of the last one; empty: to the end of the key space"""
+    """The exclusive end of the last part. Empty means the end of the key space."""
     @_builtins.property
     def parts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Position.Part]:
-        """by ascending start"""
+        """The parts in ascending order of `start`."""
 
     def __init__(
         self,
@@ -217,6 +229,8 @@ Global___Position: _TypeAlias = Position  # noqa: Y015
 
 @_typing.final
 class KeyValue(_message.Message):
+    """A key with its value and metadata."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     KEY_FIELD_NUMBER: _builtins.int
@@ -228,13 +242,13 @@ class KeyValue(_message.Message):
     key: _builtins.bytes
     value: _builtins.bytes
     create_revision: _builtins.int
-    """revision of the put that created the key"""
+    """The revision of the put that created the key."""
     mod_revision: _builtins.int
-    """revision of the last put"""
+    """The revision of the most recent put."""
     version: _builtins.int
-    """puts since the key was created; 1 for a new key"""
+    """The number of puts since the key was created. A new key has version 1."""
     lease: _builtins.int
-    """that the key is attached to; told by reads of the present, 0 without one"""
+    """The id of the lease that the key is attached to, or 0. Only reads of the current state set it."""
     def __init__(
         self,
         *,
@@ -255,8 +269,8 @@ Global___KeyValue: _TypeAlias = KeyValue  # noqa: Y015
 
 @_typing.final
 class ErrorDetail(_message.Message):
-    """What went wrong, for a program to act on. In unary calls it travels in the trailing metadata
-    `ostraka-error-bin`; in Exchange it stands in the reply.
+    """A machine-readable description of an error. A unary call returns it in the trailing metadata `ostraka-error-bin`, and
+    an Exchange stream returns it in Reply.error.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -272,21 +286,21 @@ class ErrorDetail(_message.Message):
     NEVER_DONE_FIELD_NUMBER: _builtins.int
     reason: Global___Reason.ValueType
     surely_not_done: _builtins.bool
-    """true: the request had and will have no effect. false on a write: it may have"""
+    """If true, this attempt was definitely not applied and never will be. If false, a write may have been applied."""
     leader_node: _builtins.str
-    """NOT_LEADER: who leads, as far as this node knows"""
+    """For NOT_LEADER, the node that this node considers the leader."""
     leader_address: _builtins.str
-    """its advertised client address"""
+    """For NOT_LEADER, the leader's advertised client address."""
     layout: _builtins.int
-    """WRONG_SHARD: number of the layout that this node knows"""
+    """Intended for the version of the shard layout with WRONG_SHARD. Nodes currently leave it at 0."""
     retry_after_ms: _builtins.int
-    """overload: wait this long before the next try"""
+    """If this is not 0, wait this long before retrying."""
     compact_revision: _builtins.int
-    """COMPACTED: the oldest revision that can still be read"""
+    """For COMPACTED, the oldest readable revision."""
     token: _builtins.int
-    """FENCED: with which the lock is held now; 0: nobody holds it"""
+    """For FENCED, the current holder's fencing token, or 0 if the lock is free."""
     never_done: _builtins.bool
-    """nor had any earlier try of the same write, by its client and sequence, an effect"""
+    """If true, no other attempt of the same write (the same client and sequence) was applied either."""
     def __init__(
         self,
         *,

@@ -27,6 +27,8 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class ExchangeRequest(_message.Message):
+    """One frame from the client."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     CALLS_FIELD_NUMBER: _builtins.int
@@ -35,7 +37,7 @@ class ExchangeRequest(_message.Message):
     def calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___Call]: ...
     @_builtins.property
     def cancel(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """ids of calls whose answer is no longer wanted"""
+        """The ids of calls to cancel. A cancelled write may still be applied."""
 
     def __init__(
         self,
@@ -53,6 +55,8 @@ Global___ExchangeRequest: _TypeAlias = ExchangeRequest  # noqa: Y015
 
 @_typing.final
 class Call(_message.Message):
+    """One request on an Exchange stream."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int
@@ -61,11 +65,11 @@ class Call(_message.Message):
     FORWARDED_FIELD_NUMBER: _builtins.int
     ELSEWHERE_FIELD_NUMBER: _builtins.int
     id: _builtins.int
-    """unique on this stream among the calls not yet answered"""
+    """An id that is unique among the stream's calls that have no reply yet."""
     timeout_ms: _builtins.int
-    """the call is answered within it; 0: the server's default"""
+    """The node replies within this time. 0 selects the server's default."""
     forwarded: _builtins.bool
-    """set by a gateway: answer NOT_LEADER rather than forward once more"""
+    """Set by a node that forwards the call. The receiver returns NOT_LEADER instead of forwarding it again."""
     elsewhere: _builtins.bool
     """The caller can try another node. A node that knows no leader then returns NO_LEADER after a short wait instead of holding
     the call until its deadline. Nodes of feature level 9 do so only for reads, and older nodes never do.
@@ -91,7 +95,7 @@ Global___Call: _TypeAlias = Call  # noqa: Y015
 
 @_typing.final
 class Command(_message.Message):
-    """A request in its envelope. Writes travel to the log in exactly these bytes."""
+    """A request with its optional session. A write is stored in the log as exactly these bytes."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -128,12 +132,17 @@ class Command(_message.Message):
     FORGET_FIELD_NUMBER: _builtins.int
     TOKEN_FLOOR_FIELD_NUMBER: _builtins.int
     client: _builtins.int
-    """a registered one, for a write that takes effect once however often it is sent; 0: none"""
+    """The id of a registered client (see the Session service), which makes a write take effect at most once however often
+    it is sent. 0 means no session.
+    """
     sequence: _builtins.int
-    """the client's number of this write, from 1"""
+    """The client's sequence number for this write, starting at 1. A retry must use the same number."""
     attempt: _builtins.int
+    """This field is not used."""
     answered_below: _builtins.int
-    """the client wants no more answers to sequences below this one"""
+    """The client no longer needs the responses to sequence numbers below this one. The shard drops them, and rejects such
+    writes from then on.
+    """
     @_builtins.property
     def get(self) -> _kv_pb2.GetRequest: ...
     @_builtins.property
@@ -152,21 +161,19 @@ class Command(_message.Message):
     def close(self) -> _session_pb2.CloseRequest: ...
     @_builtins.property
     def puts(self) -> _kv_pb2.PutsRequest:
-        """answered by `put`"""
+        """Its response is Reply.put."""
 
     @_builtins.property
     def gets(self) -> _kv_pb2.GetsRequest:
-        """answered by `range`"""
+        """Its response is Reply.range."""
 
     @_builtins.property
     def leased_put(self) -> _kv_pb2.LeasedPutRequest:
-        """From feature level 6 on.
-        answered by `put`
-        """
+        """Its response is Reply.put. This request and those up to `batch` require feature level 6."""
 
     @_builtins.property
     def fenced(self) -> _lock_pb2.FencedRequest:
-        """answered as the request in it"""
+        """Its response is that of the write inside it."""
 
     @_builtins.property
     def grant(self) -> _lease_pb2.GrantRequest: ...
@@ -178,7 +185,7 @@ class Command(_message.Message):
     def leases(self) -> _lease_pb2.LeasesRequest: ...
     @_builtins.property
     def acquire(self) -> _lock_pb2.AcquireRequest:
-        """never waits: it is answered with a place in the queue"""
+        """It never waits. If the lock is held, the response has a queue position; send `wait` to wait for the lock."""
 
     @_builtins.property
     def release(self) -> _lock_pb2.ReleaseRequest: ...
@@ -188,13 +195,13 @@ class Command(_message.Message):
     def locks(self) -> _lock_pb2.LocksRequest: ...
     @_builtins.property
     def wait(self) -> _lock_pb2.WaitRequest:
-        """answered by `acquire`"""
+        """Its response is Reply.acquire."""
 
     @_builtins.property
     def batch(self) -> Global___BatchRequest: ...
     @_builtins.property
     def stage(self) -> _transaction_pb2.StageRequest:
-        """From feature level 8 on, between nodes."""
+        """This request and the following ones are internal to the cluster, and require feature level 8."""
 
     @_builtins.property
     def commit(self) -> _transaction_pb2.CommitRequest: ...
@@ -256,9 +263,11 @@ Global___Command: _TypeAlias = Command  # noqa: Y015
 
 @_typing.final
 class BatchRequest(_message.Message):
-    """Small writes that are made at the same time, carried out in order, each by itself: one that is refused costs the others
-    nothing. They share the envelope's client and sequence. Taken are all about leases and locks that is no read, and, without
-    prev_kv, put, leased_put and delete of one key, also fenced.
+    """Small, independent writes to one shard. They are executed in order, and one that fails does not affect the others. A
+    malformed command fails the whole batch. All share the client and sequence of the enclosing Command.
+
+    A batch may contain grant, renew, revoke, acquire, release and proclaim. It may also contain put, leased_put and
+    delete of a single key, fenced or not, as long as they do not set `prev_kv`.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -266,7 +275,7 @@ class BatchRequest(_message.Message):
     COMMANDS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def commands(self) -> _containers.RepeatedCompositeFieldContainer[Global___Command]:
-        """1 to 4096"""
+        """1 to 4096 commands."""
 
     def __init__(
         self,
@@ -291,7 +300,7 @@ class BatchResponse(_message.Message):
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
     def replies(self) -> _containers.RepeatedCompositeFieldContainer[Global___Reply]:
-        """one for each command; their headers have nothing but the revision"""
+        """One reply for each command, in order. Their headers contain only the revision."""
 
     def __init__(
         self,
@@ -309,20 +318,22 @@ Global___BatchResponse: _TypeAlias = BatchResponse  # noqa: Y015
 
 @_typing.final
 class ExchangeResponse(_message.Message):
+    """One frame from the node."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     REPLIES_FIELD_NUMBER: _builtins.int
     RETIRE_FIELD_NUMBER: _builtins.int
     LOAD_FIELD_NUMBER: _builtins.int
     retire: _builtins.bool
-    """The stream has lived long enough: make another for further calls, and end this one once its calls are answered. Calls
-    that are under way already are taken and answered; what is left of the stream after a while is cut.
+    """The stream has reached its maximum age. Open a new stream for further calls, and close this one once its calls have
+    their replies. The node still serves calls that are in flight, and ends the stream after a grace period.
     """
     @_builtins.property
     def replies(self) -> _containers.RepeatedCompositeFieldContainer[Global___Reply]: ...
     @_builtins.property
     def load(self) -> _load_pb2.LoadReport:
-        """of this node, in some frames"""
+        """The node's load. Only some frames include it."""
 
     def __init__(
         self,
@@ -341,6 +352,8 @@ Global___ExchangeResponse: _TypeAlias = ExchangeResponse  # noqa: Y015
 
 @_typing.final
 class Reply(_message.Message):
+    """The result of one call."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int
@@ -369,6 +382,7 @@ class Reply(_message.Message):
     FORGET_FIELD_NUMBER: _builtins.int
     TOKEN_FLOOR_FIELD_NUMBER: _builtins.int
     id: _builtins.int
+    """The id of the call."""
     @_builtins.property
     def error(self) -> Global___Error: ...
     @_builtins.property
@@ -458,14 +472,17 @@ Global___Reply: _TypeAlias = Reply  # noqa: Y015
 
 @_typing.final
 class Error(_message.Message):
+    """The failure of one call."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     CODE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     DETAIL_FIELD_NUMBER: _builtins.int
     code: _builtins.int
-    """gRPC status code"""
+    """The gRPC status code."""
     message: _builtins.str
+    """A description for people. Its wording may change, so programs should use `detail`."""
     @_builtins.property
     def detail(self) -> _common_pb2.ErrorDetail: ...
     def __init__(

@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class ExchangeStub(object):
-    """Many requests in one message: a gRPC message costs hundreds of microseconds whatever its size, an operation in a
-    frame a few. Calls are answered out of order, by id.
+    """Carries many requests and responses in each gRPC message. A gRPC message costs hundreds of microseconds of CPU time
+    regardless of its size, while an operation inside one costs only a few.
     """
 
     def __init__(self, channel):
@@ -44,12 +44,13 @@ class ExchangeStub(object):
 
 
 class ExchangeServicer(object):
-    """Many requests in one message: a gRPC message costs hundreds of microseconds whatever its size, an operation in a
-    frame a few. Calls are answered out of order, by id.
+    """Carries many requests and responses in each gRPC message. A gRPC message costs hundreds of microseconds of CPU time
+    regardless of its size, while an operation inside one costs only a few.
     """
 
     def Exchange(self, request_iterator, context):
-        """Missing associated documentation comment in .proto file."""
+        """Opens a stream of calls. Replies may arrive in any order, and are matched to calls by id.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -71,8 +72,8 @@ def add_ExchangeServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Exchange(object):
-    """Many requests in one message: a gRPC message costs hundreds of microseconds whatever its size, an operation in a
-    frame a few. Calls are answered out of order, by id.
+    """Carries many requests and responses in each gRPC message. A gRPC message costs hundreds of microseconds of CPU time
+    regardless of its size, while an operation inside one costs only a few.
     """
 
     @staticmethod

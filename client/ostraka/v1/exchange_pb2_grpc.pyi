@@ -27,8 +27,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ExchangeStub:
-    """Many requests in one message: a gRPC message costs hundreds of microseconds whatever its size, an operation in a
-    frame a few. Calls are answered out of order, by id.
+    """Carries many requests and responses in each gRPC message. A gRPC message costs hundreds of microseconds of CPU time
+    regardless of its size, while an operation inside one costs only a few.
     """
 
     @_typing.overload
@@ -36,19 +36,21 @@ class ExchangeStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ExchangeAsyncStub: ...
     Exchange: _grpc.StreamStreamMultiCallable[_exchange_pb2.ExchangeRequest, _exchange_pb2.ExchangeResponse]
+    """Opens a stream of calls. Replies may arrive in any order, and are matched to calls by id."""
 
 @_typing.type_check_only
 class ExchangeAsyncStub(ExchangeStub):
-    """Many requests in one message: a gRPC message costs hundreds of microseconds whatever its size, an operation in a
-    frame a few. Calls are answered out of order, by id.
+    """Carries many requests and responses in each gRPC message. A gRPC message costs hundreds of microseconds of CPU time
+    regardless of its size, while an operation inside one costs only a few.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Exchange: _aio.StreamStreamMultiCallable[_exchange_pb2.ExchangeRequest, _exchange_pb2.ExchangeResponse]  # type: ignore[assignment]
+    """Opens a stream of calls. Replies may arrive in any order, and are matched to calls by id."""
 
 class ExchangeServicer(metaclass=_abc_1.ABCMeta):
-    """Many requests in one message: a gRPC message costs hundreds of microseconds whatever its size, an operation in a
-    frame a few. Calls are answered out of order, by id.
+    """Carries many requests and responses in each gRPC message. A gRPC message costs hundreds of microseconds of CPU time
+    regardless of its size, while an operation inside one costs only a few.
     """
 
     @_abc_1.abstractmethod
@@ -56,6 +58,7 @@ class ExchangeServicer(metaclass=_abc_1.ABCMeta):
         self,
         request_iterator: _MaybeAsyncIterator[_exchange_pb2.ExchangeRequest],
         context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_exchange_pb2.ExchangeResponse], _abc.AsyncIterator[_exchange_pb2.ExchangeResponse]]: ...
+    ) -> _typing.Union[_abc.Iterator[_exchange_pb2.ExchangeResponse], _abc.AsyncIterator[_exchange_pb2.ExchangeResponse]]:
+        """Opens a stream of calls. Replies may arrive in any order, and are matched to calls by id."""
 
 def add_ExchangeServicer_to_server(servicer: ExchangeServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -26,25 +26,26 @@ class _Stage:
 class _StageEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Stage.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     FORMATTED: _Stage.ValueType  # 0
-    """own identity minted"""
+    """The node has generated its own identity."""
     RECORDED: _Stage.ValueType  # 1
-    """identities of all initial members durably recorded"""
+    """The node has durably recorded the identities of all initial members."""
     STARTED: _Stage.ValueType  # 2
-    """every initial member was seen to have recorded them"""
+    """Every initial member is known to have recorded them."""
 
-class Stage(_Stage, metaclass=_StageEnumTypeWrapper): ...
+class Stage(_Stage, metaclass=_StageEnumTypeWrapper):
+    """A node's progress in forming the cluster."""
 
 FORMATTED: Stage.ValueType  # 0
-"""own identity minted"""
+"""The node has generated its own identity."""
 RECORDED: Stage.ValueType  # 1
-"""identities of all initial members durably recorded"""
+"""The node has durably recorded the identities of all initial members."""
 STARTED: Stage.ValueType  # 2
-"""every initial member was seen to have recorded them"""
+"""Every initial member is known to have recorded them."""
 Global___Stage: _TypeAlias = Stage  # noqa: Y015
 
 @_typing.final
 class Ballot(_message.Message):
-    """What replicas say to one another. The messages of paxos/messages.py, name by name."""
+    """The messages that replicas exchange. The consensus messages have the same names as in paxos/messages.py."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -80,7 +81,7 @@ class Slot(_message.Message):
     payload: _builtins.bytes
     @_builtins.property
     def ballot(self) -> Global___Ballot:
-        """absent in Accept, where it is the message's own"""
+        """It is omitted in an Accept, whose entries have the ballot of the message."""
 
     def __init__(
         self,
@@ -173,7 +174,7 @@ class Promise(_message.Message):
     def accepted(self) -> _containers.RepeatedCompositeFieldContainer[Global___Slot]: ...
     @_builtins.property
     def faulty(self) -> _containers.RepeatedCompositeFieldContainer[Global___Slot]:
-        """without payloads: they are lost"""
+        """The slots whose accepted entries were lost. They have no payloads."""
 
     def __init__(
         self,
@@ -359,7 +360,7 @@ Global___TakeOver: _TypeAlias = TakeOver  # noqa: Y015
 
 @_typing.final
 class WantSnapshot(_message.Message):
-    """What replication/snapshots/messages.py sends beside consensus."""
+    """The next four messages transfer snapshots. See replication/snapshots/messages.py."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -452,7 +453,7 @@ Global___Chunk: _TypeAlias = Chunk  # noqa: Y015
 
 @_typing.final
 class AskReadPoint(_message.Message):
-    """What replication/read_index.py sends beside consensus."""
+    """The next two messages request and return a read index. See replication/read_index.py."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -481,7 +482,7 @@ class ReadPoint(_message.Message):
     nonce: _builtins.int
     slot: _builtins.int
     decided: _builtins.bool
-    """every slot up to it, under the ballot of this message"""
+    """True if every slot up to `slot` is decided under the ballot of this message."""
     def __init__(
         self,
         *,
@@ -499,7 +500,7 @@ Global___ReadPoint: _TypeAlias = ReadPoint  # noqa: Y015
 
 @_typing.final
 class AskHighest(_message.Message):
-    """What replication/quorum_reads.py sends beside consensus. Nodes that do not know the question leave it unanswered."""
+    """The next two messages implement quorum reads. See replication/quorum_reads.py. Older nodes ignore the request."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -524,6 +525,8 @@ Global___AskHighest: _TypeAlias = AskHighest  # noqa: Y015
 
 @_typing.final
 class Highest(_message.Message):
+    """`groups` and `slots` have the same length."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     NONCE_FIELD_NUMBER: _builtins.int
@@ -551,8 +554,8 @@ Global___Highest: _TypeAlias = Highest  # noqa: Y015
 
 @_typing.final
 class Beats(_message.Message):
-    """Heartbeats of many groups at the price of one, or the answers to them: column by column, each as long. Sender and receiver
-    have the same ids in all of these groups. Ballots are those of the leader.
+    """The heartbeats of many groups, or their acknowledgements, in one message. All lists have the same length. The sender
+    and the receiver each have the same replica id in all of these groups. The ballots are the leader's.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -594,7 +597,7 @@ Global___Beats: _TypeAlias = Beats  # noqa: Y015
 
 @_typing.final
 class Errand(_message.Message):
-    """What replication/errands.py sends beside consensus, from feature level 8 on."""
+    """The next two messages are an internal RPC and its response. They require feature level 8. See replication/errands.py."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -715,7 +718,7 @@ class Message(_message.Message):
     def read_point(self) -> Global___ReadPoint: ...
     @_builtins.property
     def beats(self) -> Global___Beats:
-        """once there is more than one shard, which takes feature level 7"""
+        """It is used only with more than one shard, which requires feature level 7."""
 
     @_builtins.property
     def errand(self) -> Global___Errand: ...
@@ -777,18 +780,18 @@ class Frame(_message.Message):
     SEQUENCE_FIELD_NUMBER: _builtins.int
     REPORT_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
-    """of the sender's log, as far as it is durable; with every frame of messages"""
+    """The durable position of the sender's log. Every frame with messages includes it."""
     @_builtins.property
     def hello(self) -> Global___Hello:
-        """the first frame of a connection, and again when the formation moves on"""
+        """It is sent in the first frame of a connection, and again whenever the formation of the cluster advances."""
 
     @_builtins.property
     def messages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """each a Message"""
+        """Each is a serialized Message."""
 
     @_builtins.property
     def report(self) -> Global___Report:
-        """in a frame of its own, which older releases ignore"""
+        """It is sent in a separate frame, which older releases ignore."""
 
     def __init__(
         self,
@@ -818,20 +821,20 @@ class Report(_message.Message):
     DIGEST_REQUESTS_FIELD_NUMBER: _builtins.int
     DIGESTS_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.int
-    """identifies the sender's process"""
+    """Identifies the sender's process."""
     has_joined: _builtins.bool
-    """the sender's links have been sufficient at some time since it started"""
+    """True if the sender's links have been sufficient at some time since it started."""
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerState]:
-        """the nodes that the sender receives from"""
+        """The nodes from which the sender receives messages."""
 
     @_builtins.property
     def digest_requests(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotDigest]:
-        """from a leader: the slots at which to record a digest"""
+        """The slots at which a leader asks the replicas to record a digest."""
 
     @_builtins.property
     def digests(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotDigest]:
-        """the digests that the sender's replicas have recorded"""
+        """The digests that the sender's replicas have recorded."""
 
     def __init__(
         self,
@@ -862,11 +865,10 @@ class PeerState(_message.Message):
     IS_LINKED_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     incarnation: _builtins.int
-    """from that node's last Report"""
+    """This field and `has_joined` are copied from that node's last Report."""
     has_joined: _builtins.bool
-    """from that node's last Report"""
     is_linked: _builtins.bool
-    """messages flow in both directions between the sender and that node"""
+    """True if messages flow in both directions between the sender and that node."""
     def __init__(
         self,
         *,
@@ -893,7 +895,7 @@ class SlotDigest(_message.Message):
     group: _builtins.int
     slot: _builtins.int
     digest: _builtins.bytes
-    """the state digest after the slot; absent in a request"""
+    """The state digest after the slot. It is omitted in a request."""
     def __init__(
         self,
         *,
@@ -956,7 +958,7 @@ Global___GroupReplica: _TypeAlias = GroupReplica  # noqa: Y015
 
 @_typing.final
 class Seen(_message.Message):
-    """How far a node's log was once seen to be."""
+    """The furthest position that was ever observed in a node's log."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1001,32 +1003,30 @@ class Hello(_message.Message):
     cluster_name: _builtins.str
     stage: Global___Stage.ValueType
     client_address: _builtins.str
-    """advertised"""
+    """The advertised client address."""
     replica_address: _builtins.str
     http_address: _builtins.str
     feature_level: _builtins.int
-    """Feature levels; absent where the release knows no other than 4.
-    the highest that this node knows
-    """
+    """The highest feature level that this node supports. The release of level 4 omits this field and the next two."""
     cluster_level: _builtins.int
-    """the highest that a group of the cluster has, as far as this node knows"""
+    """The highest feature level of any group in the cluster, as far as this node knows."""
     asked_level: _builtins.int
-    """the highest that somebody asked this node to raise all groups to"""
+    """The highest feature level to which this node was asked to raise all groups."""
     zone: _builtins.str
-    """where it says it is"""
+    """The zone in the node's configuration."""
     sends_reports: _builtins.bool
-    """the node sends and understands Report"""
+    """True if the node sends and understands Report."""
     receiver: _builtins.str
-    """the node that the sender meant to connect to; absent in older releases"""
+    """The node that the sender intended to connect to. Older releases omit it."""
     @_builtins.property
     def self(self) -> Global___Identity: ...
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Identity]:
-        """all of them, once this node has recorded them"""
+        """All initial members, once this node has recorded them."""
 
     @_builtins.property
     def seen(self) -> _containers.RepeatedCompositeFieldContainer[Global___Seen]:
-        """the furthest that this node has seen others' logs"""
+        """The furthest positions that this node has observed in the logs of other nodes."""
 
     def __init__(
         self_,  # pyright: ignore[reportSelfClsParameterName]
