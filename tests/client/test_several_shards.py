@@ -73,7 +73,7 @@ async def test_a_position_shows_all_shards_as_they_were_and_a_bare_revision_none
         assert await client.count("b", "o", revision=position) == 4
         found = await client.get("a", revision=position)
         assert found is not None and found.value == b"second"
-        with pytest.raises(InvalidRequest, match="a revision is one shard's"):
+        with pytest.raises(InvalidRequest, match="a revision applies to one shard only"):
             await client.count(revision=max(position.revisions))
 
 
@@ -83,7 +83,7 @@ async def test_history_is_given_up_before_a_position(clock: VirtualClock) -> Non
         before = await client.position()
         await client.delete("a", "y")
         now = await client.position()
-        with pytest.raises(InvalidRequest, match="it is for one shard, and there are several"):
+        with pytest.raises(InvalidRequest, match="applies to one shard, but the cluster has several"):
             await client.compact(3)
         assert await client.count(revision=before) == 8
         await client.compact(now)

@@ -80,7 +80,7 @@ async def test_who_names_no_shard_registers_with_each_and_closes_in_each(clock: 
 async def test_a_lease_is_granted_where_a_key_says_so(clock: VirtualClock) -> None:
     node = two_shards(clock)
     (reply,) = node.ask(Command(grant=GrantRequest(lease=5, ttl_ms=1000)))
-    assert "key is empty, and there are several shards" in reply.error.message
+    assert "key is empty, but the cluster has several shards" in reply.error.message
     (reply,) = node.ask(Command(grant=GrantRequest(key=b"z", lease=5, ttl_ms=1000)))
     assert reply.HasField("grant")
     assert [len(node.groups[number].machine.leasing.leases) for number in (1, 2)] == [0, 1]
@@ -144,7 +144,7 @@ def test_a_position_that_no_answer_can_have_told_is_refused(starts: Sequence[byt
         node = two_shards(clock)
         replies = node.ask(Command(range=RangeRequest(key=b"a", range_end=b"\0", position=position)))
         await turns()
-        assert "its position is none that an answer has told" in replies[0].error.message
+        assert "the position is invalid; use one that the server returned" in replies[0].error.message
 
     check()
 

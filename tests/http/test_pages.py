@@ -75,7 +75,7 @@ async def test_a_node_is_not_ready_while_it_lacks_a_shard_that_was_published(clo
     LayoutPublisher(node.groups[SYSTEM_GROUP], node.gateway.router, clock).look()
     assert missing(node.gateway) == []
     del node.groups[2]
-    assert missing(node.gateway) == ["shard 2: this node has not come to the split yet that made it"]
+    assert missing(node.gateway) == ["shard 2: this node has not yet applied the split that created the shard"]
 
 
 def test_a_node_with_a_broken_link_is_not_ready_and_says_why() -> None:

@@ -102,7 +102,10 @@ def test_where_a_shard_begins_already_nobody_is_asked_whoever_leads_it() -> None
 
 def test_what_cannot_be_split_is_refused_by_name() -> None:
     ask = Asked("n1")
-    assert ask.refused() == (Reason.INVALID, "key is empty: name the new shard's first key, or a shard")
+    assert ask.refused() == (
+        Reason.INVALID,
+        "key and shard are both unset: pass the first key of the new shard, or the shard to split",
+    )
     assert ask.refused(shard=7) == (Reason.NO_SUCH_SHARD, "there is no shard 7")
     ask.splitter.result = refusals.invalid("too few keys")
     assert ask.refused(shard=1) == (Reason.INVALID, "too few keys")

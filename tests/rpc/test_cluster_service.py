@@ -242,7 +242,7 @@ def test_an_answer_of_the_leader_that_is_none_is_a_fault_and_says_whose() -> Non
         async with node.client() as stub:
             code, message, _ = await refusal(stub.TransferLeader(pb.TransferLeaderRequest(shard=1, node="n3")))
         assert code is grpc.StatusCode.INTERNAL
-        assert message == "the answer of n1 is not a TransferLeaderResponse"
+        assert message == "the response from n1 is not a valid TransferLeaderResponse"
 
     asyncio.run(main())
 

@@ -264,7 +264,7 @@ def test_a_frame_of_too_many_calls_ends_its_stream(kind: str) -> None:
         await stream.send_raw(frame.SerializeToString())
         assert stream.status is not None
         assert stream.status[0] is grpc.StatusCode.INVALID_ARGUMENT
-        assert f"over {module.FRAME_CALLS_MAX} calls" in stream.status[1]
+        assert f"more than {module.FRAME_CALLS_MAX} calls" in stream.status[1]
         assert not stream.detail.surely_not_done, "nobody knows what becomes of the put"
         assert not stream.frames
         await stream.stop()

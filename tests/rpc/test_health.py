@@ -98,7 +98,7 @@ def test_check_answers_the_status_and_names_what_there_is_where_it_knows_no_such
             assert caught.value.code() is grpc.StatusCode.NOT_FOUND
             details = caught.value.details()
             assert details is not None
-            assert details.endswith("known: ostraka.v1.KV, shard-0, shard-1")
+            assert details.endswith("known services are: ostraka.v1.KV, shard-0, shard-1")
             assert len(details) < 200
 
     asyncio.run(main())

@@ -180,7 +180,7 @@ class Gateway:
         try:
             parsed = Command.FromString(command)
         except DecodeError:
-            refusal = refusals.invalid("the command is not an ostraka.v1.Command")
+            refusal = refusals.invalid("the command is not a valid ostraka.v1.Command")
             self.tally.count("malformed", refusal)
             answer(refusal)
             return None
@@ -237,7 +237,12 @@ class Gateway:
         if call.kind is not None and (not router.is_whole or names_position(call)):
             about = reach(call.kind, call.request)
             if about is None and call.kind in PLACED_BY_KEY:
-                call.answer(refusals.invalid("key is empty, and there are several shards: name a key of one"))
+                call.answer(
+                    refusals.invalid(
+                        "key is empty, but the cluster has several shards: set key to any key of the shard that you "
+                        "want to use"
+                    )
+                )
                 return None
             shards = router.layout.shards if about is None else router.layout.within(*about)
             if about is None and call.kind in MAY_BE_SPREAD:  # it names nothing
@@ -260,8 +265,11 @@ class Gateway:
         if group is None and shard == 0 and call.kind in TO_EACH_SHARD:
             self._gathering.begin(call, router.layout.shards)
         elif group is None and shard == 0:
-            why = "it is for one shard, and there are several: name a position of them all (`ostraka position`)"
-            call.answer(refusals.invalid(f"{why}, or over gRPC one shard"))
+            why = (
+                "the request applies to one shard, but the cluster has several: pass a position (see `ostraka "
+                "position`)"
+            )
+            call.answer(refusals.invalid(f"{why}, or set `shard` in the gRPC request"))
         elif group is None and self._clock.now() < call.taken_at + LAYOUT_LAG_S:
             self._park(shard, call)
         elif group is None:
@@ -271,9 +279,13 @@ class Gateway:
     def _ask_several(self, call: Call, shards: Sequence[Shard]) -> None:
         """What a call names is in several shards."""
         if call.forwarded and call.is_read:  # whoever passed it on does not know of all of them yet
-            call.answer(refusals.wrong_shard("what it names is in several shards by now"))
+            call.answer(
+                refusals.wrong_shard(
+                    "the requested keys now span several shards: refresh the shard layout and try again"
+                )
+            )
         elif call.kind in BETWEEN_NODES:
-            call.answer(refusals.wrong_shard("a shard was split"))
+            call.answer(refusals.wrong_shard("a shard was split during the request: try again"))
         elif call.kind == "gets" and call.request.any_shards:
             assert self._router is not None
             gets = SpreadGets(call, shards, self._limits.range_response_bytes_max, self._clock)
@@ -323,8 +335,11 @@ class Gateway:
         """Of a transaction over several shards. Nodes make these, so `request_bytes_max` has not bounded them."""
         size, most = len(call.command), group.replica.config.window_bytes
         if size > most and call.kind in ("stage", "commit"):
-            why = f"its part in shard {group.shard}, with what it read in others, has {size} bytes"
-            call.answer(refusals.too_large(f"{why}, over paxos.window_bytes, {most}: do less in one transaction"))
+            why = (
+                f"the part of the transaction in shard {group.shard}, including what it read in other shards, has "
+                f"{size} bytes"
+            )
+            call.answer(refusals.too_large(f"{why} and exceeds paxos.window_bytes ({most}): use a smaller transaction"))
         elif call.kind == "outcome" and self._the_transactions.may_commit(call.request.attempt, group):
             call.answer(Reply(outcome=OutcomeResponse(pending=True)))
         else:

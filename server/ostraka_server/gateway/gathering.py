@@ -108,7 +108,7 @@ class Gathering:
         request: RangeRequest = call.request
         problem = _problem_of(request, shards)
         if problem:
-            return refusals.invalid(f"the range is in {len(shards)} shards: {problem}")
+            return refusals.invalid(f"the range spans {len(shards)} shards: {problem}")
         parts = [_part(request, shard) for shard in _as_told(request, shards)]
         reply = Reply()
         if request.sort_target != BY_KEY and not request.count_only:
@@ -242,25 +242,27 @@ def _problem_of(request: RangeRequest, shards: Sequence[Shard]) -> str:
         position = request.position
         ascends = all(a.start < b.start for a, b in pairwise(position.parts))
         if len(position.parts) > MAX_GROUPS or not ascends or not all(part.revision for part in position.parts):
-            return "its position is none that an answer has told"
+            return "the position is invalid; use one that the server returned"
         if (
             not position.parts
             or start < position.parts[0].start
             or (position.end and (end is None or end > position.end))
         ):
-            return "its position is that of other keys"
+            return (
+                "the position does not cover this range; use a position from a read of the same range, or of all keys"
+            )
     else:
         if request.min_revision > common:
-            return "min_revision is one shard's: leave it out and read linearizably, which sees every write"
+            return "min_revision applies to one shard only; omit it and use a linearizable read, which sees every write"
         if request.revision > common:
             return (
-                f"a revision is one shard's, and only those up to {common} are the past of them all: name a position, "
-                "as an earlier answer tells it, or ask each by itself"
+                "a revision applies to one shard only, and these shards share only the revisions up to "
+                f"{common}; pass a position that the server returned, or read each shard separately"
             )
     if compares_revisions(request) and not _is_of_one_past(request, common):
         return (
-            "their revisions cannot be compared: neither filter nor sort by them, name a revision or position from "
-            "before they were split, or ask each by itself"
+            "revisions of different shards cannot be compared; do not filter or sort by revision, read at a "
+            "revision or position from before the split, or read each shard separately"
         )
     return ""
 

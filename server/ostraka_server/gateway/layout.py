@@ -89,10 +89,10 @@ class Layout:
         try:
             layout = StoredLayout.FromString(stored)
         except DecodeError as error:
-            raise MalformedLayout("what is stored as the layout is none") from error
+            raise MalformedLayout("the stored shard layout cannot be decoded") from error
         shards = tuple(Shard(s.shard, s.group, s.start, s.end, next=s.next) for s in layout.shards)
         if not _cover_every_key_once(shards):
-            raise MalformedLayout(f"layout {layout.number} leaves keys without a shard, or gives them two")
+            raise MalformedLayout(f"the shards in layout {layout.number} overlap or leave a gap in the key space")
         return cls(layout.number, shards, layout.allotted)
 
 

@@ -9,7 +9,7 @@ from ostraka_server.gateway.layout_publisher import published_shards
 from ostraka_server.replication.group import Group
 from ostraka_server.replication.readiness import missing
 
-_NOT_HERE = "this node has not come to the split yet that made it"
+_NOT_HERE = "this node has not yet applied the split that created the shard"
 
 
 def lacking(groups: Mapping[int, Group]) -> list[str]:

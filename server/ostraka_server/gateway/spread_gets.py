@@ -99,7 +99,11 @@ class SpreadGets:
         for part in parts.values():
             part.answer(refusals.withdrawn())
         self._call.is_shared = True  # its keys are counted when they come again
-        self._end(refusals.invalid("the shards of these keys cannot answer together now: ask each by itself"))
+        self._end(
+            refusals.invalid(
+                "the shards of these keys cannot all respond immediately: send a separate request for each shard"
+            )
+        )
 
     def _end(self, reply: Reply) -> None:
         if self._timer is not None:

@@ -230,7 +230,12 @@ class ClusterService(ClusterServicer):
         router = await self._router(context)
         timeout = timeout_s(context, SPLIT_TIMEOUT_S)
         if not request.key and not request.shard:
-            await self._refuse(context, refusals.invalid("key is empty: name the new shard's first key, or a shard"))
+            await self._refuse(
+                context,
+                refusals.invalid(
+                    "key and shard are both unset: pass the first key of the new shard, or the shard to split"
+                ),
+            )
         shard = router.layout.shard_of(request.key) if request.key else router.shard(request.shard)
         if shard is None:
             await self._refuse(context, refusals.no_such_shard(request.shard))
@@ -285,7 +290,7 @@ class ClusterService(ClusterServicer):
             await refuse(context, _forwarding_error(leader, failed.error))
         except DecodeError:
             expected = method.response.DESCRIPTOR.name
-            await refuse(context, to_wire(Status.INTERNAL, f"the answer of {leader} is not a {expected}"))
+            await refuse(context, to_wire(Status.INTERNAL, f"the response from {leader} is not a valid {expected}"))
 
     async def _check_leader(self, address: str, timeout_s: float) -> str | None:
         """Return why the node at this address is unusable (frozen, down or in another cluster), or None."""

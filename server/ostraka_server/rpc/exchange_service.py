@@ -100,7 +100,10 @@ class _Session:
     def _submit(self, call: frames.Call) -> None:
         call_id = call.id
         if call_id in self._calls:
-            return self._tell(call_id, refusals.invalid(f"call id {call_id} is in use on this stream"))
+            return self._tell(
+                call_id,
+                refusals.invalid(f"call id {call_id} is in use on this stream: give each call in flight a unique id"),
+            )
         if len(self._calls) >= (most := self._limits.calls_per_stream_max):
             return self._tell(call_id, refusals.overloaded(f"this stream's calls_per_stream_max ({most})"))
         answer = partial(self._answered, call_id)
@@ -269,7 +272,10 @@ class ExchangeService:
                 if isinstance(frame, Malformed):
                     return Reply(error=frame.error())
                 if max(len(frame.calls), len(frame.cancel)) > FRAME_CALLS_MAX:
-                    return refusals.too_large(f"a frame of over {FRAME_CALLS_MAX} calls: send several")
+                    return refusals.too_large(
+                        f"a frame has more than {FRAME_CALLS_MAX} calls or cancellations: divide them among several "
+                        "frames"
+                    )
                 if session.refuse(frame):
                     await self._clock.sleep(REFUSED_PAUSE_S)
                     continue

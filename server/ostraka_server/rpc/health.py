@@ -74,7 +74,7 @@ class Health:
         if status == UNKNOWN:
             known = ", ".join(sorted((*self._names - {NODE}, *self._shards)))
             await context.abort(
-                grpc.StatusCode.NOT_FOUND, f"nothing here is named {request.service[:80]!r}; known: {known}"
+                grpc.StatusCode.NOT_FOUND, f"unknown service {request.service[:80]!r}; the known services are: {known}"
             )
         return HealthCheckResponse(status=status)
 

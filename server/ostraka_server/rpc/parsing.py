@@ -24,7 +24,7 @@ class Malformed:
 
     def error(self) -> Error:
         """What to refuse it with."""
-        return refusals.invalid(f"the request is not an {self._expected}: its bytes are no such message").error
+        return refusals.invalid(f"the request is not a valid {self._expected} message").error
 
 
 def lenient(deserialize: Deserializer, expected: str = "") -> Deserializer:

@@ -104,7 +104,7 @@ class Asking:
             if self._clock.now() + PAUSE_S > deadline:
                 return refusals.no_leader(group.shard)
             await self._clock.sleep(PAUSE_S)
-        return group or refusals.wrong_shard("a shard was split")
+        return group or refusals.wrong_shard("a shard was split during the request: try again")
 
     def hear(self, group: Group, sender: ReplicaId, message: ErrandMessage) -> None:
         """Another node asks, or answers."""
@@ -120,7 +120,7 @@ class Asking:
         command, now = _decoded(Command, message.command), self._clock.now()
         deadline = now + message.timeout_ms / 1000
         if command.WhichOneof("request") not in BETWEEN_NODES:
-            return answer(refusals.invalid("nodes ask one another for parts of transactions only"))
+            return answer(refusals.invalid("an internal RPC can carry only a step of a cross-shard transaction"))
         self.begin(Call(message.command, command, deadline, answer, taken_at=now, forwarded=True))
 
     def _group_of(self, kind: str, request: Any) -> Group | None:

@@ -36,9 +36,9 @@ _PASSING = (WRONG_SHARD, NOT_LEADER, NO_LEADER, DEADLINE)
 class Again(Enum):
     """Why a try has surely done nothing, and another one may."""
 
-    MOVED = "a shard was split, or has another leader"
-    CLAIMED = "another transaction holds something of it"
-    GUESSED = "a compare turned out otherwise"
+    MOVED = "a shard was split or its leader changed"
+    CLAIMED = "another transaction holds some of the same keys"
+    GUESSED = "a compare had a different outcome than expected"
 
 
 class Try:
@@ -139,7 +139,9 @@ class Try:
         plan, call = self._plan, self._call
         request, others = self._of_anchor(), self._put_down()
         if others.ByteSize() > TXN_RESPONSE_BYTES_MAX:
-            why = f"the answer to the transaction is over {TXN_RESPONSE_BYTES_MAX} bytes: read less in one transaction"
+            why = (
+                f"the transaction's response would exceed {TXN_RESPONSE_BYTES_MAX} bytes: read less in one transaction"
+            )
             return await self._confirm(refusals.too_large(why))
         if not call.is_read:  # else it is carried out anew when it comes again
             request.staged.extend(self.staged.values())
@@ -193,7 +195,7 @@ class Try:
             token = reply.locks.locks[0].holder.token if reply.locks.locks else 0
             if token != fence.token:
                 break
-        return refusals.fenced(f"lock {fence.name!r} is not held with token {fence.token} any more", token)
+        return refusals.fenced(f"lock {fence.name!r} is not held with token {fence.token}", token)
 
 
 def _after(reply: Reply) -> Reply | Again:

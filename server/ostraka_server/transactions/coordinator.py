@@ -127,7 +127,7 @@ class Coordinator:
                 self.stats.ended["passed on"] += 1
                 return self._asking.begin(call)
             if problem := problem_of(request, shards):
-                return call.answer(refusals.invalid(f"the transaction is about {len(shards)} shards: {problem}"))
+                return call.answer(refusals.invalid(f"the transaction spans {len(shards)} shards: {problem}"))
             attempt = self._next_attempt(group, about.start)
             this = Try(self._asking, call, Plan(request, guesses, shards), attempt, waits=waits)
             ended = await self._run(call, this, group)

@@ -184,12 +184,21 @@ def problem_of(request: TxnRequest, shards: Sequence[Keys]) -> str:
             if target == "unchanged_since" and piece.unchanged_since <= _one_shard_through(piece, shards):
                 continue
             if target == "unchanged_since" or (target.endswith("revision") and getattr(piece, target)):
-                return f"{target} is compared for a range of several shards, whose revisions are not the same"
+                return (
+                    f"{target} cannot be compared over a range that spans shards, because each shard has its own "
+                    "revisions; use one compare for each shard"
+                )
         elif type(piece) is RangeRequest:
             if piece.revision > _one_shard_through(piece, shards):
-                return "a range of several shards is read as of a revision, which is one shard's"
+                return (
+                    "a range that spans shards cannot be read at a revision, because each shard has its own "
+                    "revisions; use one range for each shard"
+                )
             if compares_revisions(piece) and not piece.revision:
-                return "a range of several shards is sorted or filtered by revisions, which cannot be compared"
+                return (
+                    "a range that spans shards cannot be sorted or filtered by revision, because each shard has "
+                    "its own revisions; use one range for each shard"
+                )
     return ""
 
 

@@ -283,11 +283,11 @@ def test_who_pages_by_the_bare_revision_reads_the_present_or_is_refused(limit, w
             rest = await client._range(request, 5.0)
             assert {kv.key: kv.value for kv in (*first.kvs, *rest.kvs)} == now
         else:
-            with pytest.raises(InvalidRequest, match="name a position"):
+            with pytest.raises(InvalidRequest, match="pass a position"):
                 await client._range(request, 5.0)
         scan = client.range(page_size=limit, descending=descending)
         await keys_of(scan)
-        with pytest.raises(InvalidRequest, match="name a position"):
+        with pytest.raises(InvalidRequest, match="pass a position"):
             await keys_of(client.range(revision=scan.revision))
 
     run(scenario)

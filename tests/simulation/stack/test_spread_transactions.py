@@ -123,7 +123,7 @@ def test_what_cannot_be_done_is_refused_by_name_and_claims_nothing() -> None:
             (Compacted, "compacted", client.txn(then=[Put("a", ""), Get("z", revision=old)])),
             (NoSuchLease, "lease 7 does not exist", client.txn(then=[Put("a", ""), Put("z", "", lease=7)])),
             (InvalidRequest, "put twice", client.txn(then=[*both, Put("z", "")])),
-            (InvalidRequest, "whose revisions", client.txn([mod_revision("a", "zz") > 5], then=both)),
+            (InvalidRequest, "each shard has its own revisions", client.txn([mod_revision("a", "zz") > 5], then=both)),
         ]
         for error, says, call in refused:
             with pytest.raises(error, match=says):
@@ -194,7 +194,7 @@ def test_a_range_as_of_a_position_is_that_of_the_past_or_refused() -> None:
         assert [kv.value for kv in everything.kvs] == [b"old", b"old"]
         with pytest.raises(ValueError, match="outside the transaction"):
             await client.txn(then=[Range(revision=await client.position())])
-        with pytest.raises(InvalidRequest, match="one shard's"):
+        with pytest.raises(InvalidRequest, match="cannot be read at a revision"):
             await client.txn(then=[Range(revision=(await client.get("i")).mod_revision)])
 
     run(scenario)
@@ -229,7 +229,7 @@ def test_refusals_of_reads_over_shards_say_what_to_do_instead() -> None:
             with pytest.raises(Compacted, match="the history at that time has been compacted") as refused:
                 await read
             assert refused.value.compact_revision == written.revision
-        with pytest.raises(InvalidRequest, match=r"min_revision is one shard's.*linearizably"):
+        with pytest.raises(InvalidRequest, match=r"min_revision applies to one shard only.*linearizable read"):
             await client.count(min_revision=written.revision, serializable=True)
         for call in (lambda: client.compact(str(position)), lambda: client.get("a", revision=str(position))):
             with pytest.raises(TypeError, match=r"Position\.parse"):
