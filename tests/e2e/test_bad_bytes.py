@@ -53,7 +53,7 @@ REPLICA_BYTES = {
     "another directory of a member": (_hello(self=Identity(node="n2")), "not the one recorded for that member"),
     "another cluster": (_hello(cluster_name="other"), "belongs to cluster 'other'"),
     "another version": (_hello(format=2), "wire format 2"),
-    "an unknown stage": (_hello(stage=99), "a stage of formation (99)"),
+    "an unknown stage": (_hello(stage=99), "cluster formation stage (99)"),
 }
 
 

@@ -73,7 +73,7 @@ def test_only_who_shows_a_good_certificate_is_let_in(tmp_path: Path) -> None:
     ("stranger", "days", "why"),
     [
         ("n3", EXPIRED, "its certificate is refused: certificate has expired"),
-        ("n4", 1, "its certificate is for localhost, n4, not for n3"),
+        ("n4", 1, "the peer's certificate is for localhost, n4, not for n3"),
         (None, 1, "its certificate is refused: unable to get local issuer certificate"),
     ],
 )

@@ -54,7 +54,7 @@ def test_the_clusters_level_is_learned_from_others() -> None:
 def test_a_node_whose_own_release_does_not_know_the_clusters_level_must_not_go_on() -> None:
     levels = MemberLevels("n1", ManualClock())
     with pytest.raises(
-        UnknownLevel, match=f"the cluster has feature level {HIGHEST + 1}, says n2; .*install a release"
+        UnknownLevel, match=f"node n2 reports that the cluster has feature level {HIGHEST + 1}; .*install a release"
     ):
         levels.hear("n2", hello(HIGHEST + 1, HIGHEST + 1))
 

@@ -156,6 +156,6 @@ def test_the_cause_of_repeated_failures_is_logged_once_a_minute(
         await peers.close()
 
     main()
-    assert caplog.messages == ["cannot connect to a replica"] * 2
+    assert caplog.messages == ["cannot connect to a replica: check that its node is running and reachable"] * 2
     assert why in str(vars(caplog.records[0]))
     assert "db2:7501" in str(vars(caplog.records[0]))

@@ -117,5 +117,5 @@ def test_damaged_bytes_are_a_message_or_malformed(message: ReplicaMessage, data:
 
 
 def test_highest_slots_that_are_not_as_many_as_their_groups_are_malformed() -> None:
-    with pytest.raises(codec.MalformedMessage, match="left out"):
+    with pytest.raises(codec.MalformedMessage, match="fields of different lengths"):
         codec.decode(wire.Message(highest=wire.Highest(groups=[1, 2], slots=[7])).SerializeToString())

@@ -126,7 +126,11 @@ class _Incoming(asyncio.Protocol):
             self._peers.refused += 1
             assert self._transport is not None
             peer = self._transport.get_extra_info("peername")
-            why = "it speaks TLS, and this node does not" if data.startswith(TLS_HANDSHAKE) else str(refusal)
+            why = (
+                "the peer uses TLS, but this node does not: configure TLS on all nodes or on none"
+                if data.startswith(TLS_HANDSHAKE)
+                else str(refusal)
+            )
             if self._peers.told.is_due(str(peer[0] if peer else ""), why):
                 log.warning("replica connection refused", extra=fields(peer=str(peer), why=why))
             self.close()
@@ -138,7 +142,7 @@ class _Incoming(asyncio.Protocol):
             self.node = self._peers.handler.on_hello(frame.hello)
             self.sends_reports = frame.hello.sends_reports
         elif self.node is None:
-            raise MalformedFrame("messages before a hello")
+            raise MalformedFrame("the peer sent messages before a hello: check that it is an Ostraka node")
         if frame.messages:
             assert self.node is not None
             self._peers.handler.on_messages(self.node, frame.messages, frame.sequence)
@@ -282,14 +286,20 @@ class Peers:
             why = str(error) or type(error).__name__
         if self.told.is_due(node, why):
             address = str(self._addresses[node])
-            log.warning("cannot connect to a replica", extra=fields(node=node, address=address, why=why))
+            log.warning(
+                "cannot connect to a replica: check that its node is running and reachable",
+                extra=fields(node=node, address=address, why=why),
+            )
 
 
 def check_name(transport: asyncio.Transport | None, node: str) -> None:
     """Raises Stranger where the other side has a certificate, and it is not this node's."""
     certificate = None if transport is None else transport.get_extra_info("peercert")
     if certificate is not None and node not in (names := names_in(certificate)):
-        raise Stranger(f"its certificate is for {', '.join(sorted(names)) or 'nobody'}, not for {node}")
+        raise Stranger(
+            f"the peer's certificate is for {', '.join(sorted(names)) or 'no name'}, not for {node}: "
+            "install a certificate that includes the node's name"
+        )
 
 
 def _shares(messages: Sequence[bytes]) -> Iterator[Sequence[bytes]]:

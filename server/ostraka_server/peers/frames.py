@@ -62,19 +62,25 @@ class FrameReader:
             body = bytes(memoryview(self._buffer)[HEADER_BYTES:end])
             del self._buffer[:end]
             if crc32(body) != checksum:
-                raise MalformedFrame("a frame whose checksum does not match")
+                raise MalformedFrame("a frame's checksum does not match: check the network between the nodes")
             try:
                 yield Frame.FromString(body)
             except DecodeError as error:
-                raise MalformedFrame("a frame that is not a wire.Frame") from error
+                raise MalformedFrame(
+                    "a frame's body is not a wire.Frame: check that the peer is an Ostraka node"
+                ) from error
 
 
 def _described(buffer: bytearray) -> tuple[int, int]:
     """Length and checksum of the body that the header at the beginning announces."""
     (checksum,) = _CRC.unpack_from(buffer, _DESCRIPTION.size)
     if crc32(memoryview(buffer)[: _DESCRIPTION.size]) != checksum:
-        raise MalformedFrame("a frame whose header's checksum does not match")
+        raise MalformedFrame(
+            "a frame header's checksum does not match: check that only Ostraka nodes connect to the replica port"
+        )
     length, checksum = _DESCRIPTION.unpack_from(buffer)
     if length > FRAME_BYTES_MAX:
-        raise MalformedFrame(f"a frame that claims {length} bytes; at most {FRAME_BYTES_MAX} are sent")
+        raise MalformedFrame(
+            f"a frame claims {length} bytes, but the limit is {FRAME_BYTES_MAX}: check that the peer is an Ostraka node"
+        )
     return length, checksum

@@ -90,7 +90,7 @@ class Handshake:
                 open_log(self._config, cluster_id(step.members), self._storage, must_exist=False).close()
                 self.levels.form()
             self._record.record(step)
-            log.info("formation", extra=fields(stage=step.stage.name.lower()))
+            log.info("cluster formation advanced", extra=fields(stage=step.stage.name.lower()))
             self._say_hello()
         if self._formation.started:
             self.formed.set()
@@ -146,11 +146,20 @@ class Handshake:
     def on_hello(self, hello: wire.Hello) -> str:
         """Take a peer's Hello. Raises Stranger; where it is this node that must not go on, the node stops."""
         if hello.format != WIRE_FORMAT:
-            raise Stranger(f"it speaks wire format {hello.format}, this version speaks {WIRE_FORMAT}")
+            raise Stranger(
+                f"the peer uses wire format {hello.format}, but this release uses {WIRE_FORMAT}: "
+                "run compatible releases on all nodes"
+            )
         if hello.cluster_name != self._config.cluster:
-            raise Stranger(f"it belongs to cluster {hello.cluster_name!r}, this node to {self._config.cluster!r}")
+            raise Stranger(
+                f"the peer belongs to cluster {hello.cluster_name!r}, not to {self._config.cluster!r}: "
+                "check the cluster name and the member addresses on both nodes"
+            )
         if hello.receiver not in ("", self._config.node):
-            raise Stranger(f"it is looking for node {hello.receiver!r} at the address of {self._config.node!r}")
+            raise Stranger(
+                f"the peer expected node {hello.receiver!r} at this address, but this is node {self._config.node!r}: "
+                "correct the member addresses in the peer's configuration"
+            )
         node = hello.self.node
         try:
             moved_on = self._formation.hear(_announcement(hello))
@@ -202,7 +211,7 @@ class Handshake:
 
     def _refuse(self, error: Exception) -> NoReturn:
         self._on_refused(error)
-        raise Stranger("this node must not go on") from error
+        raise Stranger("this node is stopping because of a fatal error: see its final error message") from error
 
 
 def _to_wire(identity: Identity) -> wire.Identity:
@@ -218,5 +227,8 @@ def _announcement(hello: wire.Hello) -> Announcement:
     try:
         stage = Stage(hello.stage)
     except ValueError as error:
-        raise Stranger(f"it is at a stage of formation ({hello.stage}) that this version does not know") from error
+        raise Stranger(
+            f"the peer reports a cluster formation stage ({hello.stage}) that this release does not support: "
+            "form the cluster with the same release on all nodes"
+        ) from error
     return Announcement(_identity(hello.self), stage, tuple(_identity(member) for member in hello.members))

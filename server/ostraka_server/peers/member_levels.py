@@ -47,7 +47,7 @@ class MemberLevels:
         self.asked = max(self.asked, hello.asked_level)
         self.notice(hello.cluster_level)
         if self.cluster > HIGHEST:
-            raise UnknownLevel(f"the cluster has feature level {self.cluster}, says {node}")
+            raise UnknownLevel(f"node {node} reports that the cluster has feature level {self.cluster}")
         self.check(node)
 
     def notice(self, level: int) -> None:
@@ -60,7 +60,7 @@ class MemberLevels:
         if node in self.outdated:
             raise Stranger(
                 f"{node} knows feature levels up to {self.known[node].level} and the cluster has {self.cluster}: "
-                "install a release there that knows it"
+                "install a release on that node that supports the cluster's level"
             )
 
     def form(self) -> None:

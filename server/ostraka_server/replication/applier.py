@@ -235,7 +235,7 @@ class Applier:
         """Somebody met damage in the store."""
         if not self.lost:
             self.stats.damaged_stores += 1
-            log.error("store lost", extra=fields(group=self.group, why=str(damage)))
+            log.error("store is damaged and will be rebuilt", extra=fields(group=self.group, why=str(damage)))
             self.lose()
             self._on_lost()
 

@@ -60,7 +60,9 @@ class Births:
                 if is_there and child.group.lost and child.group.applier.base <= birth.slot:
                     try:
                         child.begin(parent)
-                        log.info("shard begins", extra=fields(group=birth.group, parent=parent.group.id))
+                        log.info(
+                            "new shard started after a split", extra=fields(group=birth.group, parent=parent.group.id)
+                        )
                         await self._settle(parent, child)
                     except DamagedStore as damage:
                         for hosted in (parent, child):
@@ -93,6 +95,9 @@ class Births:
             except DamagedStore:
                 raise
             except (StoreError, OSError) as error:
-                log.warning("no store yet", extra=fields(group=child.group.id, why=str(error)))
+                log.warning(
+                    "cannot create the store of a new shard, retrying: check this node's disk",
+                    extra=fields(group=child.group.id, why=str(error)),
+                )
                 self.uncopied.add(child)
             await self._clock.sleep(AGAIN_S)

@@ -76,7 +76,7 @@ class ClaimWaits:
         if not (self._wanted.stand_against(wanted) or _keeps_a_lease(call, wanted, machine)):
             return False
         if _gives_way(call):
-            call.answer(refusals.claimed("others wait for what it names"))
+            call.answer(refusals.claimed("earlier requests are waiting for the same keys: retry the transaction"))
         else:
             self._keep(call, wanted)
         return True
@@ -149,7 +149,7 @@ class ClaimWaits:
     def _reject_if_aborted(self, call: Call) -> bool:
         is_aborted = call.kind == "stage" and name_of(call.request.attempt) in self._aborted
         if is_aborted:
-            call.answer(refusals.claimed("its transaction was aborted"))
+            call.answer(refusals.claimed("the transaction was aborted before this shard staged it: retry it"))
         return is_aborted
 
     def _has_waited_long(self, number: bytes, batch: Call, now: float) -> bool:

@@ -71,7 +71,7 @@ def _opened(data: bytes) -> wire.Message:
     try:
         return wire.Message.FromString(data)
     except Exception as error:
-        raise MalformedMessage("not a replica message") from error
+        raise MalformedMessage("the bytes are not a valid replica message") from error
 
 
 def _read_beats(envelope: wire.Message) -> Sequence[Addressed]:
@@ -79,7 +79,7 @@ def _read_beats(envelope: wire.Message) -> Sequence[Addressed]:
     kind, leader = (m.HeartbeatAck, receiver) if beats.answers else (m.Heartbeat, sender)
     columns = (beats.group, beats.epoch, beats.round, beats.nonce, beats.decided_through)
     if len(set(map(len, columns))) != 1:
-        raise MalformedMessage("heartbeats with something left out")
+        raise MalformedMessage("a batch of heartbeats has fields of different lengths")
     return [
         (group, sender, receiver, kind(Ballot(epoch, round, leader), nonce, decided_through))
         for group, epoch, round, nonce, decided_through in zip(*columns, strict=True)
@@ -89,7 +89,7 @@ def _read_beats(envelope: wire.Message) -> Sequence[Addressed]:
 def _read(envelope: wire.Message) -> Addressed:
     kind = envelope.WhichOneof("body")
     if kind not in _DECODERS:
-        raise MalformedMessage("a replica message without a body known here")
+        raise MalformedMessage("the replica message has no body, or one that this release does not support")
     ballot = _read_ballot(envelope.ballot)
     message = _DECODERS[kind](ballot, getattr(envelope, kind))
     return envelope.group, envelope.sender, envelope.receiver, message
@@ -166,7 +166,7 @@ def _highest(to: wire.Message, message: q.Highest) -> None:
 
 def _read_highest(ballot: Ballot, body: wire.Highest) -> q.Highest:
     if len(body.groups) != len(body.slots):
-        raise MalformedMessage("highest slots with something left out")
+        raise MalformedMessage("a report of highest slots has fields of different lengths")
     return q.Highest(ballot, body.nonce, dict(zip(body.groups, body.slots, strict=True)))
 
 

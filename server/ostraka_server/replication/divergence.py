@@ -129,9 +129,15 @@ class DigestCheck:
         known = self.mismatches.get(node)
         if known is None or known.is_outvoted != mismatch.is_outvoted:
             self.mismatches[node] = mismatch
-            why = "its state digest differs from that of the majority"
+            why = (
+                "its state digest differs from that of the majority: "
+                "rebuild the replica as described under OstrakaReplicaDiverged in docs/runbook.md"
+            )
             if not mismatch.is_outvoted:
-                why = "the state digests differ and no majority agrees, so it is unknown which replica is correct"
+                why = (
+                    "the state digests differ and no majority agrees, so it is unknown which replica is correct: "
+                    "start any node that is down, and see OstrakaReplicaDiverged in docs/runbook.md"
+                )
             log.error("replica diverged", extra=fields(group=self._group.id, node=node, slot=mismatch.slot, why=why))
 
     def _clear(self, node: str, slot: int) -> None:

@@ -212,7 +212,7 @@ class HostedGroup:
     async def settle(self, parent: HostedGroup) -> None:
         """Have a store of its own. Raises StoreError, OSError."""
         if not self._node.space.has_room(size := parent._factory.size):
-            raise StoreError(f"its {size} bytes would take of the disk's reserve: give space")
+            raise StoreError(f"copying the parent's store of {size} bytes would use the disk reserve: free disk space")
         number, image = parent.group.id, self._factory.begin()
         with self._node.space.set_aside(size):
             await self._node.snapshot_runner.run(lambda: begin_with(parent._factory, number, image, self._owner))
@@ -229,7 +229,9 @@ class HostedGroup:
         try:
             records = await self._node.snapshot_runner.run(lambda: records_in(image))
         except StoreError as error:
-            log.warning("snapshot not received", extra=fields(group=self.group.id, why=str(error)))
+            log.warning(
+                "snapshot not received: check this node's disk", extra=fields(group=self.group.id, why=str(error))
+            )
             return False
         await self._node.others.await_stores(births_in(records, self._descriptor.group))
         installed = await self._installer.install(image, slot)
@@ -357,7 +359,9 @@ def _set_aside_if_damaged(factory: ConnectionFactory, owner: Owner) -> bool:
     try:
         Store.open(factory, owner).close()
     except DamagedStore as damage:
-        log.error("store set aside", extra=fields(group=owner.group, why=str(damage)))
+        log.error(
+            "damaged store renamed to *.damaged and will be rebuilt", extra=fields(group=owner.group, why=str(damage))
+        )
         factory.set_aside()
         return True
     return False

@@ -107,7 +107,10 @@ class LocalReads:
         """Answer it from the present state, or take it for `go_on` if that may take long; whether it was answered."""
         request = call.request
         if call.kind in READS and request.min_revision > machine.revision:
-            message = f"min_revision is {request.min_revision}, and the shard has come to {machine.revision}"
+            message = (
+                f"min_revision is {request.min_revision}, but this replica of the shard is at revision "
+                f"{machine.revision}: retry, or pass a revision that this shard has returned"
+            )
             call.answer(refusals.future_revision(message))
         elif call.needs_scan:
             self._new.append(LongRead(call, self._answers))

@@ -33,7 +33,10 @@ ENDED_BYTES_MAX = 8 << 20
 until the store has it, and only between two entries a machine waits for its store. Many writes in one request that end
 more than that by themselves are refused: their client then asks for each by itself."""
 
-_ENDS_TOO_MUCH = f"the values that these writes replace are over ENDED_BYTES_MAX, {ENDED_BYTES_MAX}"
+_ENDS_TOO_MUCH = (
+    f"this batch of writes replaces or deletes more than {ENDED_BYTES_MAX} bytes of old values (ENDED_BYTES_MAX): "
+    "send the writes in smaller batches"
+)
 
 LAZY_S = 0.01
 """A write for which nobody waits may wait so long for another one, to share its entry."""

@@ -52,7 +52,9 @@ def test_other_bytes_than_were_offered_are_refused(caplog: pytest.LogCaptureFixt
         assert said == [RequestChunk(NO_BALLOT, offered.digest, 0)]
 
     receive()
-    assert [record.message for record in caplog.records if record.levelno == WARNING] == ["snapshot refused"]
+    assert [record.message for record in caplog.records if record.levelno == WARNING] == [
+        "received snapshot rejected: if this repeats, check the network and both nodes' disks"
+    ]
 
 
 @virtual_time
@@ -85,7 +87,9 @@ def test_what_would_take_of_the_disks_reserve_is_not_begun_and_told_once(caplog:
         assert said == [RequestChunk(NO_BALLOT, small.digest, 0)]
 
     receive()
-    assert [record.message for record in caplog.records if record.levelno == WARNING] == ["snapshot not received"]
+    assert [record.message for record in caplog.records if record.levelno == WARNING] == [
+        "snapshot not received: check this node's disk"
+    ]
 
 
 async def _never(image: Image, slot: int) -> bool:

@@ -38,7 +38,9 @@ def test_what_is_malformed_is_told_and_what_is_long_is_cut() -> None:
     data = bytearray(frames.encode(Frame(messages=[b"no message"])))
     assert describe("frame", bytes(data)).startswith("malformed: ")
     data[-1] ^= 1
-    assert describe("frame", bytes(data)) == "malformed: a frame whose checksum does not match"
+    assert describe("frame", bytes(data)) == (
+        "malformed: a frame's checksum does not match: check the network between the nodes"
+    )
     assert describe("calls", b"\xff").startswith("malformed: ")
     long = Accepted(Ballot(1, 2, 3), tuple(range(1000)))
     assert len(describe("frame", frames.encode(Frame(messages=[codec.encode(7, 1, 2, long)])))) == CHARACTERS_MAX + 3

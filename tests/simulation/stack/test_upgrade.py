@@ -106,6 +106,6 @@ def test_a_node_that_hears_of_a_level_that_its_release_does_not_know_stops_and_s
         newer.up.node.peers.say_hello()
         await cluster.until(lambda: old.life is None, 1.0)
         assert isinstance(old.ended_by, UnknownLevel)
-        assert f"the cluster has feature level {HIGHEST + 1}, says n1; this release knows" in str(old.ended_by)
+        assert f"n1 reports that the cluster has feature level {HIGHEST + 1}; this release knows" in str(old.ended_by)
 
     run(scenario)

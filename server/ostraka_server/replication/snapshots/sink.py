@@ -145,7 +145,7 @@ class SnapshotSink:
             if not self._space.has_room(offer.size):
                 return self._pass_over(offer)
             self._set_aside.enter_context(self._space.set_aside(offer.size))
-            log.info("snapshot begins", extra=fields(group=self._group.id, slot=offer.slot, size=offer.size))
+            log.info("receiving a snapshot", extra=fields(group=self._group.id, slot=offer.slot, size=offer.size))
             image = await self._runner.run(self._store.receive)
             transfer = self._transfer = _Transfer(sender, offer, image)
         transfer.source, transfer.offer = sender, offer
@@ -188,7 +188,7 @@ class SnapshotSink:
         try:
             if await self._runner.run(lambda: complete(image, digest, self._owner)):
                 return True
-            self._refuse("its bytes are not those that were offered")
+            self._refuse("the received data does not match the sender's digest")
         except StoreError as error:
             self._refuse(str(error))
         except OSError as error:
@@ -197,17 +197,20 @@ class SnapshotSink:
 
     def _refuse(self, why: str) -> None:
         self.refused += 1
-        log.warning("snapshot refused", extra=fields(group=self._group.id, why=why))
+        log.warning(
+            "received snapshot rejected: if this repeats, check the network and both nodes' disks",
+            extra=fields(group=self._group.id, why=why),
+        )
 
     def _pass_over(self, offer: OfferSnapshot) -> None:
         """The same is offered again and again: it is told once."""
         if offer.digest != self._too_large:
             self._too_large = offer.digest
-            self._do_without(f"its {offer.size} bytes would take of the disk's reserve: give space")
+            self._do_without(f"a snapshot of {offer.size} bytes would use the disk reserve: free disk space")
 
     def _do_without(self, why: str) -> None:
         """For now: whatever is wrong with this disk, the replica still votes."""
-        log.warning("snapshot not received", extra=fields(group=self._group.id, why=why))
+        log.warning("snapshot not received: check this node's disk", extra=fields(group=self._group.id, why=why))
 
     async def _discard(self) -> None:
         transfer, self._transfer = self._transfer, None

@@ -105,7 +105,7 @@ class SnapshotSource:
         await self._remove()
         size = self._store.size
         if not self._space.has_room(size):
-            return self._do_without(f"its {size} bytes would take of the disk's reserve: give space")
+            return self._do_without(f"a snapshot of {size} bytes would use the disk reserve: free disk space")
         self._is_making = True
         try:
             with self._space.set_aside(size):
@@ -123,7 +123,10 @@ class SnapshotSource:
 
     def _do_without(self, why: str) -> None:
         """This replica needs none, and whoever does asks again."""
-        log.warning("no snapshot", extra=fields(group=self._applier.group, why=why))
+        log.warning(
+            "no snapshot could be created for another replica: check this node's disk",
+            extra=fields(group=self._applier.group, why=why),
+        )
 
     async def _send_chunk(self, to: ReplicaId, request: RequestChunk) -> None:
         snapshot = self._snapshot
