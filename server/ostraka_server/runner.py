@@ -1,4 +1,4 @@
-"""Blocking work off the event loop: one thread for each kind of work."""
+"""Runs blocking work outside the event loop, on one thread for each kind of work."""
 
 from __future__ import annotations
 
@@ -12,54 +12,56 @@ T = TypeVar("T")
 
 
 class Runner(Protocol):
-    """Runs blocking work off the loop, one piece after the other."""
+    """Runs blocking functions outside the event loop, one at a time and in order."""
 
     def run(self, work: Callable[[], T]) -> Awaitable[T]:
-        """To be awaited: gives what `work` returns, raises what it raises."""
+        """Schedule `work`. The returned awaitable yields its result or raises its exception."""
 
     def close(self) -> None:
-        """Let go of the thread once its last piece of work is done."""
+        """Wait for the scheduled work to finish, and stop the thread."""
 
 
-class _Piece(NamedTuple):
+class _Job(NamedTuple):
     work: Callable[[], Any]
     loop: asyncio.AbstractEventLoop
     done: asyncio.Future[Any]
 
 
 class ThreadRunner:
-    """One thread of its own. Each write waits for a piece of its work: concurrent.futures would take twice the time to
-    get there and back."""
+    """A `Runner` with a dedicated thread.
+
+    Every write waits for a round trip to such a thread, which would take twice as long with concurrent.futures.
+    """
 
     def __init__(self, name: str) -> None:
-        self._pieces: SimpleQueue[_Piece | None] = SimpleQueue()
-        self._thread = threading.Thread(target=self._work_off, name=name, daemon=True)
+        self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
+        self._thread = threading.Thread(target=self._run_jobs, name=name, daemon=True)
         self._thread.start()
 
     def run(self, work: Callable[[], T]) -> Awaitable[T]:
         loop = asyncio.get_running_loop()
         done: asyncio.Future[T] = loop.create_future()
-        self._pieces.put(_Piece(work, loop, done))
+        self._jobs.put(_Job(work, loop, done))
         return done
 
     def close(self) -> None:
-        self._pieces.put(None)
+        self._jobs.put(None)
         self._thread.join()
 
-    def _work_off(self) -> None:
-        while (piece := self._pieces.get()) is not None:
+    def _run_jobs(self) -> None:
+        while (job := self._jobs.get()) is not None:
             try:
-                result, error = piece.work(), None
+                result, error = job.work(), None
             except BaseException as raised:
                 result, error = None, raised
-            if not piece.loop.is_closed():
-                piece.loop.call_soon_threadsafe(_settle, piece.done, result, error)
-            del piece, result, error
+            if not job.loop.is_closed():
+                job.loop.call_soon_threadsafe(_settle, job.done, result, error)
+            del job, result, error
 
 
 def _settle(done: asyncio.Future[Any], result: object, error: BaseException | None) -> None:
     if done.done():
-        return  # nobody waits any more
+        return  # The caller was cancelled.
     if error is None:
         done.set_result(result)
     else:

@@ -94,18 +94,18 @@ def test_a_port_in_use(cluster: Cluster, n3: Member, tmp_path: Path, kind: str) 
 def test_the_directory_of_another_node(cluster: Cluster, n3: Member, tmp_path: Path) -> None:
     copy = shutil.copytree(cluster["n2"].node.directory / "data", tmp_path / "copy")
     said = _refusal(cluster, _with(n3, tmp_path / "node.toml", data_dir=str(copy)), tmp_path, REFUSED)
-    assert f"{copy} belongs to node 'n2' of cluster 'e2e', not to node 'n3' of cluster 'e2e': set data_dir" in said
+    assert f"{copy} belongs to node 'n2' of cluster 'e2e', not to node 'n3' of cluster 'e2e': correct the" in said
 
 
 def test_the_directory_of_another_cluster(cluster: Cluster, n3: Member, tmp_path: Path) -> None:
     said = _refusal(cluster, _with(n3, tmp_path / "node.toml", cluster="other"), tmp_path, REFUSED)
-    assert "belongs to node 'n3' of cluster 'e2e', not to node 'n3' of cluster 'other': set data_dir" in said
+    assert "belongs to node 'n3' of cluster 'e2e', not to node 'n3' of cluster 'other': correct the" in said
 
 
 def test_a_directory_in_use(cluster: Cluster, n3: Member, tmp_path: Path) -> None:
     used = cluster["n2"].node.directory / "data"
     said = _refusal(cluster, _with(n3, tmp_path / "node.toml", data_dir=str(used)), tmp_path, REFUSED)
-    assert f"{used} is in use by another process: stop that node, or give this one a data_dir" in said
+    assert f"{used} is in use by another process: stop that node, or give this node a different data_dir" in said
 
 
 def test_a_directory_that_holds_something_else(cluster: Cluster, n3: Member, tmp_path: Path) -> None:
@@ -113,7 +113,7 @@ def test_a_directory_that_holds_something_else(cluster: Cluster, n3: Member, tmp
     other.mkdir()
     (other / "cat.jpg").touch()
     said = _refusal(cluster, _with(n3, tmp_path / "node.toml", data_dir=str(other)), tmp_path, REFUSED)
-    assert f"{other} holds cat.jpg but no identity.json" in said
+    assert f"{other} contains cat.jpg but no identity.json" in said
     assert "Give the node an empty directory" in said
 
 
@@ -149,7 +149,7 @@ def test_an_old_copy_of_its_directory(cluster: Cluster, n3: Member, tmp_path: Pa
     asyncio.run(go_on())
     said = _refusal(cluster, _with(n3, tmp_path / "node.toml", data_dir=str(copy)), tmp_path, REFUSED)
     assert f"{copy} is an old copy" in said
-    assert "Put the newest directory back" in said
+    assert "Replace the entire directory with the newest one" in said
 
 
 def test_after_all_that_the_node_starts_as_it_was(cluster: Cluster, n3: Member) -> None:

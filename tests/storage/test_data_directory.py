@@ -232,3 +232,22 @@ def test_a_cluster_is_known_by_its_members_replicas() -> None:
     assert cluster_id((one, two)) == cluster_id((two, one))
     assert cluster_id((one, two)) != cluster_id((one, other))
     assert 0 < cluster_id((one, two)) < 2**63
+
+
+@pytest.mark.parametrize(
+    "entry", ["lost+found", ".snapshot", ".zfs", "System Volume Information", "@eaDir", "log", "log/lost+found"]
+)
+def test_entries_that_come_with_a_volume_are_ignored_and_kept(tmp_path: Path, entry: str) -> None:
+    (tmp_path / entry).mkdir(parents=True)
+    (tmp_path / ".keep").touch()
+    assert formatted(tmp_path).stage is Stage.FORMATTED
+    assert (tmp_path / entry).is_dir() and (tmp_path / ".keep").exists()
+
+
+@pytest.mark.parametrize(("file", "named"), [("group-1.db", "group-1.db"), ("log/segment", "log"), ("log", "log")])
+def test_entries_of_a_volume_do_not_excuse_other_files(tmp_path: Path, file: str, named: str) -> None:
+    (tmp_path / "lost+found").mkdir()
+    (tmp_path / file).parent.mkdir(exist_ok=True)
+    (tmp_path / file).touch()
+    with pytest.raises(DirectoryRefused, match=f"contains {named} but no identity.json"):
+        opened(tmp_path)

@@ -16,7 +16,7 @@ def test_a_log_that_was_seen_further_is_refused_and_stays_so() -> None:
     for sequence in (5, 6, 6, 9):
         guard.saw("n2", sequence)
     for _ in range(2):
-        with pytest.raises(Stranger, match="ends at 8, but has been seen at 9"):
+        with pytest.raises(Stranger, match="ends at sequence number 8, but had already reached 9"):
             guard.saw("n2", 8)
     guard.saw("n3", 1)
     assert guard.seen == {"n2": 9, "n3": 1}
@@ -28,7 +28,7 @@ def test_a_node_of_which_more_was_seen_refuses_its_own_directory() -> None:
     guard.told("n2", 8)
     guard.told("n3", 4)
     guard.check_own(8, 8, Path("data"))
-    told = r"data is an old copy: its log ends at 7, but node n2 .* at 8.*ostraka dump"
+    told = r"data is an old copy: its log ends at sequence number 7, but node n2 has seen 8.*ostraka dump"
     with pytest.raises(DirectoryRefused, match=told):
         guard.check_own(7, 9, Path("data"))
 

@@ -1,7 +1,7 @@
-"""A node's data directory: whose it is, and what the formation has recorded. JSON, so that people can read it.
+"""A node's data directory: its lock, its owner, and the recorded progress of cluster formation.
 
-LOCK           held while a process uses the directory
-identity.json  who this is and who the members are; written whole, synced, renamed
+LOCK           locked while a process uses the directory
+identity.json  this node's identity and the initial members, as readable JSON; replaced atomically
 log/           the acceptor log
 group-N.db     the store of group N
 """
@@ -23,13 +23,20 @@ if TYPE_CHECKING:
 FORMAT = 1
 REPLICA_ID_BITS = 63
 
+VOLUME_ENTRIES = frozenset((
+    "lost+found", "aquota.user", "aquota.group", "quota.user", "quota.group",  # Linux file systems
+    "System Volume Information", "$RECYCLE.BIN",  # Windows and SMB shares
+    "@eaDir", "#recycle", "#snapshot", "~snapshot", "@Recycle", "@Recently-Snapshot",  # network storage
+))  # fmt: skip
+"""Entries that a new volume may contain, in addition to hidden ones such as .snapshot and .zfs."""
+
 
 class DirectoryRefused(Exception):
-    """The directory cannot be used: the message names it, the reason and the remedy."""
+    """The data directory cannot be used. The message names the directory, the reason and the remedy."""
 
 
 class NodeDirectory:
-    """Opened by one process at a time."""
+    """An open data directory, which is locked against other processes."""
 
     def __init__(self, path: Path, cluster: str, node: str, announcement: Announcement, lock: int) -> None:
         self.path = path
@@ -40,7 +47,7 @@ class NodeDirectory:
 
     @classmethod
     def open(cls, path: Path, *, cluster: str, node: str, groups: tuple[int, ...], random: Random) -> NodeDirectory:
-        """Open the directory, or format it where it is empty or absent. Raises DirectoryRefused."""
+        """Open the directory, and initialize it if it is empty or missing. Raises DirectoryRefused."""
         _make(path)
         lock = _lock(path)
         identity_file = path / "identity.json"
@@ -57,19 +64,19 @@ class NodeDirectory:
         return directory
 
     def record(self, announcement: Announcement) -> None:
-        """Make a step of the formation durable."""
+        """Durably record a step of cluster formation."""
         content = {"format": FORMAT, "cluster": self._cluster, "node": self._node, **_to_json(announcement)}
         content["checksum"] = _checksum(content)
         write_whole(self.path / "identity.json", json.dumps(content, indent=2))
         self.announcement = announcement
 
     def close(self) -> None:
-        """Let another process have it."""
+        """Release the lock on the directory."""
         os.close(self._lock)
 
 
 def write_whole(path: Path, text: str) -> None:
-    """Put a file in the place of `path`, durably: whatever happens there is the old one or the new one. Blocks."""
+    """Replace the file at `path` atomically and durably. This function blocks."""
     temporary = path.with_name(f"{path.name}.new")
     with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w", encoding="utf-8") as file:
         file.write(text)
@@ -80,13 +87,13 @@ def write_whole(path: Path, text: str) -> None:
 
 
 def cluster_id(members: tuple[Identity, ...]) -> int:
-    """63 bits that follow from the replica ids of all initial members: equal on each of them, and nowhere else."""
+    """Derive the 63-bit cluster id from the initial members' replica ids. All members compute the same unique id."""
     digest = blake2b(repr(sorted((m.node, m.replicas) for m in members)).encode(), digest_size=8).digest()
     return int.from_bytes(digest, "big") >> 1
 
 
 def _make(path: Path) -> None:
-    """Make the directory where it is absent, and make its name durable: all that it will hold hangs on it."""
+    """Create the directory if it is missing, and sync its parents so that a crash cannot lose it with its contents."""
     absent = [each for each in (path, *path.parents) if not each.exists()]
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     for each in absent:
@@ -108,18 +115,26 @@ def _lock(path: Path) -> int:
     except BlockingIOError as error:
         os.close(lock)
         raise DirectoryRefused(
-            f"{path} is in use by another process: stop that node, or give this one a data_dir"
+            f"{path} is in use by another process: stop that node, or give this node a different data_dir"
         ) from error
     return lock
 
 
 def _refuse_leftovers(path: Path) -> None:
-    others = sorted(each.name for each in path.iterdir() if each.name not in ("LOCK", "identity.json.new"))
+    """Raise DirectoryRefused unless a directory without identity.json is safe to initialize."""
+    others = sorted(set(_entries(path)) - {"LOCK", "identity.json.new"})
+    if "log" in others and (path / "log").is_dir() and not _entries(path / "log"):
+        others.remove("log")  # This is the mount point of a separate, empty volume for the log.
     if others:
         raise DirectoryRefused(
-            f"{path} holds {', '.join(others[:3])} but no identity.json: it is not a node's data directory, or "
-            f"has been damaged. Give the node an empty directory, or put identity.json back"
+            f"{path} contains {', '.join(others[:3])} but no identity.json, so it is either damaged or not a node's "
+            "data directory. Set data_dir to an empty directory, or restore identity.json"
         )
+
+
+def _entries(path: Path) -> list[str]:
+    """List a directory without the entries that come with a volume. A node never creates hidden files."""
+    return [name for name in os.listdir(path) if name not in VOLUME_ENTRIES and not name.startswith(".")]
 
 
 def _load(file: Path, cluster: str, node: str) -> Announcement:
@@ -128,15 +143,18 @@ def _load(file: Path, cluster: str, node: str) -> Announcement:
         checksum = content.pop("checksum")
         format_number = content["format"]
     except (ValueError, KeyError, AttributeError, TypeError, RecursionError) as error:
-        raise DirectoryRefused(f"{file} is damaged ({error}): put it back from a copy") from error
+        raise DirectoryRefused(f"{file} is damaged ({error}): restore it from a backup") from error
     if format_number != FORMAT:
-        raise DirectoryRefused(f"{file} has format {format_number}; this version of ostraka reads format {FORMAT}")
+        raise DirectoryRefused(
+            f"{file} has format {format_number}, but this release of Ostraka reads only format {FORMAT}: "
+            "install the release that wrote it"
+        )
     if checksum != _checksum(content):
-        raise DirectoryRefused(f"{file} is damaged (its checksum does not match): put it back from a copy")
+        raise DirectoryRefused(f"{file} is damaged (its checksum does not match): restore it from a backup")
     if (content["cluster"], content["node"]) != (cluster, node):
         raise DirectoryRefused(
             f"{file.parent} belongs to node {content['node']!r} of cluster {content['cluster']!r}, not to node "
-            f"{node!r} of cluster {cluster!r}: set data_dir, node or cluster right"
+            f"{node!r} of cluster {cluster!r}: correct the data_dir, node or cluster setting"
         )
     return _from_json(content)
 

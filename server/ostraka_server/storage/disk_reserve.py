@@ -1,7 +1,7 @@
-"""A reserve of free disk space: below it writes are refused, before a failed write would end the node.
+"""A reserve of free disk space. Below it, client writes are rejected before a failed disk write can stop the node.
 
-The reserve is there for what goes on without new writes: those under way, elections, the log's next segment, the
-checkpoint, and what other leaders have this node accept. DESIGN.md argues who refuses, and who does not.
+The reserve is for work that continues without new client writes: writes in flight, elections, the next log segment,
+checkpoints, and entries that this node accepts from other leaders. DESIGN.md explains which replicas reject writes.
 """
 
 from __future__ import annotations
@@ -19,44 +19,46 @@ from ostraka_server.logging_setup import fields
 from ostraka_server.runner import Runner
 
 CHECK_INTERVAL_S = 0.5
-"""Free space is looked at this often: the reserve has to outlast so much writing."""
+"""The interval between checks of the free space. The reserve must exceed what can be written in this time."""
 
 log = logging.getLogger("ostraka.disk")
 
 
 def free_bytes(directory: Path) -> int:
-    """What an ordinary user may still write to the directory's file system. Blocks."""
+    """Return the bytes available to an unprivileged user on the directory's file system. This function blocks."""
     status = os.statvfs(directory)
     return status.f_bavail * status.f_frsize
 
 
 class DiskReserve:
-    """One node's. `refusal` is for the gateway; `run` keeps it up to date."""
+    """Tracks a node's free disk space. `run` keeps `refusal`, which the gateway reads, up to date."""
 
     def __init__(
         self, directory: Path, needed_bytes: int, runner: Runner, clock: Clock, free: Callable[[], int]
     ) -> None:
-        """Writes are refused while the file system of `directory` has less than `needed_bytes` free. `free` tells how
-        much it has, in `runner`, which is let go of with the reserve."""
+        """Reject writes while the file system of `directory` has less than `needed_bytes` free.
+
+        `free` measures the free space. It is called in `runner`, which is closed together with the reserve.
+        """
         self._directory = directory
         self.needed_bytes = needed_bytes
         self._runner = runner
         self._clock = clock
         self._free = free
         self.refusal: Reply | None = None
-        """The answer to writes; None while there is space."""
+        """The error reply for writes, or None while there is enough space."""
         self.free_bytes = 0
-        """When it was last looked at."""
+        """The free space at the last check."""
         self._writing = self._written = 0
-        """Bytes that are set aside, and those that were since that look."""
+        """The bytes that are currently set aside, and the bytes whose writing has finished since the last check."""
 
     def has_room(self, size: int) -> bool:
-        """Whether so many bytes can be written without living off the reserve, beside all that is set aside."""
+        """Return whether `size` bytes fit without using the reserve or any space that is already set aside."""
         return self.free_bytes - self._writing - self._written - size >= self.needed_bytes
 
     @contextmanager
     def set_aside(self, size: int) -> Iterator[None]:
-        """So many bytes count as taken while this is entered, and until a look at the disk has seen them."""
+        """Count `size` bytes as used during the `with` block, and afterwards until a check has measured them."""
         self._writing += size
         try:
             yield
@@ -65,22 +67,22 @@ class DiskReserve:
             self._written += size
 
     async def run(self) -> None:
-        """Look at the disk for ever."""
+        """Check the free space periodically until cancelled."""
         while True:
             await self._clock.sleep(CHECK_INTERVAL_S)
             await self.check()
 
     def close(self) -> None:
-        """Let go of the runner, once `run` has ended."""
+        """Close the runner. Call this after `run` has ended."""
         self._runner.close()
 
     async def check(self) -> None:
-        """Look at the disk now. Where it cannot be asked, what was last known counts."""
+        """Check the free space now. If that fails, the previous measurement stays in effect."""
         written = self._written
         try:
             self.free_bytes = await self._runner.run(self._free)
         except OSError as error:
-            log.warning("disk not asked", extra=fields(directory=str(self._directory), why=str(error)))
+            log.warning("cannot check free disk space", extra=fields(directory=str(self._directory), why=str(error)))
             return
         self._written -= written
         was_low, is_low = self.refusal is not None, self.free_bytes < self.needed_bytes
@@ -88,5 +90,8 @@ class DiskReserve:
         if is_low:
             self.refusal = refusals.disk_low(str(self._directory), self.free_bytes, self.needed_bytes)
         if is_low != was_low:
-            told = fields(directory=str(self._directory), free=self.free_bytes, needed=self.needed_bytes)
-            log.log(logging.ERROR if is_low else logging.INFO, "disk low" if is_low else "disk recovered", extra=told)
+            details = fields(directory=str(self._directory), free=self.free_bytes, needed=self.needed_bytes)
+            if is_low:
+                log.error("disk space is low: free some space or enlarge the volume", extra=details)
+            else:
+                log.info("disk space has recovered", extra=details)

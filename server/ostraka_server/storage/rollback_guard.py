@@ -1,8 +1,9 @@
-"""How far the nodes' logs have been seen to be, which tells an old copy of a directory from the newest.
+"""Detects a data directory that was replaced by an old copy, by tracking how far each node's log has advanced.
 
-A log's durable sequence only rises. Every frame of messages tells the sender's, every hello what was seen of the
-receiver's. An old copy must not catch up by writing: so until a node's first hello it is told how far the log was when
-it was opened, and that hello is held against the same.
+A log's durable sequence number never decreases. Every message frame carries the sender's sequence number, and every
+Hello carries the highest one that the sender has seen from the receiver. An old copy must not hide by writing until it
+has caught up. Therefore, until a peer's first Hello arrives, the node reports to that peer the sequence number at which
+its log was opened, and it compares that first Hello with the same number.
 """
 
 from __future__ import annotations
@@ -20,64 +21,65 @@ FILE = "sightings.json"
 
 
 class RollbackGuard:
-    """One node's."""
+    """Tracks the log sequence numbers that one node has seen from its peers, and that they have seen from it."""
 
     def __init__(self, node: str, seen: Mapping[str, int]) -> None:
-        """`node`: its own name. `seen`: what was saved, by node."""
+        """`node` is this node's name. `seen` holds the saved sequence number of each node."""
         self._node = node
         self._seen = dict(seen)
         self._heard: set[str] = set()
         self._before_start = self._own = (0, "")
-        """How far its own log was seen, and by whom: as first hellos tell, and as any does."""
+        """The highest sequence number seen from this node, and by which peer: in first Hellos, and in any Hello."""
 
     @property
     def seen(self) -> Mapping[str, int]:
-        """The furthest that each other node's log has been seen. Its own is among them once it was found to be old."""
+        """The highest sequence number seen from each peer. It includes this node once a rollback was detected."""
         return self._seen
 
     def saw(self, node: str, sequence: int) -> None:
-        """`node` says that its log is durable through `sequence`. Raises Stranger where it was further before."""
+        """Record that the log of `node` is durable through `sequence`. Raises Stranger if it has moved backwards."""
         known = self._seen.get(node, 0)
         if sequence < known:
             raise Stranger(
-                f"its log ends at {sequence}, but has been seen at {known}: an old copy of its directory was put back"
+                f"its log ends at sequence number {sequence}, but had already reached {known}: "
+                "its data directory was replaced by an old copy"
             )
         self._seen[node] = sequence
 
     def told(self, by: str, sequence: int) -> None:
-        """With every hello: the node `by` has seen this node's own log at `sequence`, or at 0."""
+        """Record from a Hello that the peer `by` has seen this node's log at `sequence`, which is 0 if it never has."""
         if by not in self._heard:
             self._heard.add(by)
             self._before_start = max(self._before_start, (sequence, by))
         self._own = max(self._own, (sequence, by))
 
     def to_tell(self, node: str, recovered: int, sequence: int) -> int:
-        """What `node` is told of a log that ended at `recovered` when it was opened, and ends at `sequence` now."""
+        """Return the number to report to `node`, for a log that was opened at `recovered` and is now at `sequence`."""
         return sequence if node in self._heard else recovered
 
     def check_own(self, recovered: int, sequence: int, directory: Path) -> None:
-        """Raises DirectoryRefused where somebody has seen more of such a log, and from then on."""
+        """Raise DirectoryRefused if a peer has seen this log further ahead, now or during an earlier start."""
         for end, (seen, by) in ((recovered, self._before_start), (sequence, self._own)):
             if end < seen:
                 self._seen[self._node] = seen
-                raise _old_copy(directory, f"its log ends at {end}, but node {by} has seen it at {seen}")
+                raise _old_copy(directory, f"its log ends at sequence number {end}, but node {by} has seen {seen}")
         if self._node in self._seen:
-            raise _old_copy(directory, "at an earlier start, another node had seen more of its log")
+            raise _old_copy(directory, "during an earlier start, another node had seen its log further ahead")
 
 
 def _old_copy(directory: Path, why: str) -> DirectoryRefused:
     return DirectoryRefused(
-        f"{directory} is an old copy: {why}. What was promised since is forgotten, so this node must not take part. "
-        "Put the newest directory back, in place of this whole one; or, where it is lost, run `ostraka dump` from the "
+        f"{directory} is an old copy: {why}. The node has lost its later votes, so it must not rejoin the cluster. "
+        "Replace the entire directory with the newest one. If that is lost, run `ostraka dump` against the "
         "remaining majority and `ostraka load` into a new cluster"
     )
 
 
 def load(directory: Path) -> dict[str, int]:
-    """What was saved. Nothing where that cannot be read: old copies are then noticed only as nodes are seen anew."""
+    """Return the saved sequence numbers, or none if the file is unreadable. Detection then relies on new messages."""
     try:
         content = json.loads((directory / FILE).read_text(encoding="utf-8"))
-        # As the hello that passes it on does: names are UTF-8, and numbers not negative, of 64 bits.
+        # Validate the content as a Hello, which will carry it: UTF-8 names and unsigned 64-bit numbers.
         wire = Hello(seen=[Seen(node=node, sequence=sequence) for node, sequence in content.items()])
     except (OSError, ValueError, AttributeError, TypeError, RecursionError):
         return {}
@@ -85,6 +87,6 @@ def load(directory: Path) -> dict[str, int]:
 
 
 def save(directory: Path, seen: Mapping[str, int]) -> None:
-    """Write it whole. Where the disk refuses that, what was saved before stays. Blocks."""
+    """Save the sequence numbers atomically. If the write fails, the previous file remains. This function blocks."""
     with suppress(OSError):
         write_whole(directory / FILE, json.dumps(dict(seen), sort_keys=True))

@@ -1,4 +1,4 @@
-"""Where a node keeps what survives it, and what does the blocking work. The simulator has a twin on its own disks."""
+"""A node's interface to persistent storage and worker threads. The simulator implements it on simulated disks."""
 
 from __future__ import annotations
 
@@ -19,50 +19,53 @@ from ostraka_server.store import ConnectionFactory, FileFactory
 
 
 class Record(Protocol):
-    """Whose data directory it is, and what the formation has recorded; nobody else uses it until `close`."""
+    """The directory's owner and the recorded progress of cluster formation. The directory is locked until `close`."""
 
     @property
     def announcement(self) -> Announcement:
-        """What was recorded last."""
+        """The most recently recorded step of cluster formation."""
 
     def record(self, announcement: Announcement) -> None:
-        """Make a step of the formation durable. Blocking."""
+        """Durably record a step of cluster formation. This method blocks."""
 
     def close(self) -> None:
-        """Let another process have the directory."""
+        """Release the lock on the directory."""
 
 
 class Storage(Protocol):
-    """One node's."""
+    """The persistent storage of one node."""
 
     @property
     def path(self) -> Path:
-        """What messages call it."""
+        """The path of the data directory, for use in messages."""
 
     def record(self, cluster: str, node: str, groups: Sequence[int], random: Random) -> Record:
-        """Opened, or made with fresh replica ids where nothing is stored. Raises DirectoryRefused. Blocking."""
+        """Open the record, or create it with new replica ids if nothing is stored.
+
+        This method blocks. Raises DirectoryRefused if the directory cannot be used.
+        """
 
     def log(self) -> Directory:
-        """The acceptor log's directory."""
+        """Return the directory of the acceptor log."""
 
     def store(self, group: int) -> ConnectionFactory:
-        """Of a group's store."""
+        """Return the factory for connections to a group's store."""
 
     def seen_logs(self) -> dict[str, int]:
-        """How far the other nodes' logs were seen (`storage/rollback_guard.py`), as far as it was saved. Blocking."""
+        """Load the log sequence numbers seen from other nodes (see `rollback_guard.py`). This method blocks."""
 
     def save_seen_logs(self, seen: Mapping[str, int]) -> None:
-        """Save it. Blocking."""
+        """Save the log sequence numbers seen from other nodes. This method blocks."""
 
     def free_bytes(self) -> int:
-        """What may still be written. Blocking; raises OSError."""
+        """Return the free disk space in bytes. This method blocks, and may raise OSError."""
 
     def runner(self, name: str) -> Runner:
-        """A new one, for one kind of work."""
+        """Create a runner for one kind of blocking work."""
 
 
 class FileStorage:
-    """Files in a node's data directory, a thread for each kind of work."""
+    """A `Storage` that uses files in the data directory, and one thread for each kind of blocking work."""
 
     def __init__(self, data_dir: Path) -> None:
         self.path = data_dir
@@ -90,7 +93,7 @@ class FileStorage:
 
 
 def open_log(config: Config, cluster: int, storage: Storage, *, must_exist: bool) -> AcceptorLog:
-    """The node's acceptor log. It is created before the formation is recorded as started, and exists from then on."""
+    """Open the acceptor log. It is created before formation is recorded as started, and must exist from then on."""
     return AcceptorLog.open(
         storage.log(),
         f"{cluster:016x}/{config.node}".encode(),
