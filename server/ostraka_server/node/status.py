@@ -112,6 +112,9 @@ class NodeStatus:
     def members(self) -> Iterator[MemberView]:
         """Every initial member, this node included."""
         recorded = {m.node: dict(m.replicas) for m in self._handshake.announcement.members}
+        for number, group in self.groups.items():  # The announcement lacks the shards that splits have created.
+            for replica, node in group.members.items():
+                recorded.setdefault(node, {})[number] = replica
         for member in self._config.members:
             own = member.node == self._config.node
             hello = self._handshake.known.get(member.node)
@@ -122,7 +125,7 @@ class NodeStatus:
                 client_address=str(member.client_address),
                 replica_address=str(member.replica_address),
                 http_address=http,
-                replicas=recorded.get(member.node, {}),
+                replicas=dict(sorted(recorded.get(member.node, {}).items())),
                 reachable=own or self._peers.is_reachable(member.node),
                 zone=zone,
             )
