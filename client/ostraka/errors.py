@@ -169,7 +169,7 @@ class TooLarge(Permanent):
     """Over a limit; the text names it."""
 
     what = "too large"
-    remedy = "Send or ask for less at once, or raise the limit on the servers."
+    remedy = "Send or request less at a time. docs/limits.md says which limits can be configured."
 
 
 class Compacted(Permanent):

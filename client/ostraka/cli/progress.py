@@ -11,10 +11,13 @@ CALLS_PER_UPDATE = 256
 
 
 @contextmanager
-def progress(label: str, total: int | None, unit: str) -> Iterator[Callable[[int], None]]:
+def progress(
+    label: str, total: int | None, unit: str, calls_per_update: int = CALLS_PER_UPDATE
+) -> Iterator[Callable[[int], None]]:
     """Show a progress bar, and yield a function that advances it by a given amount.
 
-    `total` is the expected amount in `unit`, or None if it is unknown.
+    `total` is the expected amount in `unit`, or None if it is unknown. The bar is updated once in `calls_per_update`
+    calls.
     """
     if not sys.stderr.isatty():
         yield lambda done: None
@@ -30,9 +33,11 @@ def progress(label: str, total: int | None, unit: str) -> Iterator[Callable[[int
         def advance(done: int) -> None:
             nonlocal calls, waiting
             calls, waiting = calls + 1, waiting + done
-            if calls % CALLS_PER_UPDATE == 0:
+            if calls % calls_per_update == 0:
                 bar.advance(task, waiting)
                 waiting = 0
 
-        yield advance
-        bar.advance(task, waiting)
+        try:
+            yield advance
+        finally:
+            bar.advance(task, waiting)
