@@ -129,7 +129,7 @@ class FakeClient:
     async def compact(self, revision: int | Position) -> None:
         self._called("compact", revision)
 
-    async def members(self) -> cluster_pb2.MembersResponse:
+    async def members(self, *, timeout: float | None = None) -> cluster_pb2.MembersResponse:
         self._called("members")
         return self.members_response
 
@@ -137,7 +137,7 @@ class FakeClient:
         self._called("shards")
         return self.shards_response
 
-    async def status(self, endpoint: str) -> cluster_pb2.StatusResponse:
+    async def status(self, endpoint: str, *, timeout: float | None = None) -> cluster_pb2.StatusResponse:
         self._called("status", endpoint)
         if endpoint not in self.statuses:
             raise ConnectionLost(f"connection refused ({endpoint})")

@@ -14,7 +14,7 @@ import pytest
 
 import ostraka as sdk
 from ostraka.cli import extras
-from ostraka.cli.app import COMMANDS
+from ostraka.cli.app import COMMANDS, TOPICS
 from ostraka.cli.app import ostraka as group
 from ostraka.cli.exits import MEANINGS, Exit
 from ostraka.errors import ConnectionLost, InvalidRequest, OstrakaError, OutcomeUnknown
@@ -45,6 +45,13 @@ def test_help_lists_commands_and_exit_codes(ostraka: Runner) -> None:
     for code, meaning in MEANINGS.items():
         assert f"{code:>3}  {meaning}" in text
     assert set(MEANINGS) == set(Exit)
+
+
+def test_help_groups_the_commands_by_topic(ostraka: Runner) -> None:
+    sections = [section.splitlines() for section in ostraka("--help").out.decode().split("\n\n")]
+    listed = {title: [line.split()[0] for line in lines] for title, *lines in sections if title[:-1] in TOPICS}
+    assert listed["Import and export:"] == ["load", "dump"]
+    assert sorted(name for names in listed.values() for name in names) == sorted(COMMANDS)
 
 
 def test_endpoints_and_timeout_come_from_flags_on_either_side_of_the_command_or_the_environment(
@@ -211,7 +218,7 @@ def test_completion_knows_the_commands(monkeypatch: pytest.MonkeyPatch, ostraka:
     from click.shell_completion import ShellComplete
 
     found = ShellComplete(group, {}, "ostraka", "_OSTRAKA_COMPLETE").get_completions([], "d")
-    assert [item.value for item in found] == ["dev", "del", "dump"]
+    assert [item.value for item in found] == ["del", "dump", "dev"]
 
 
 def test_naming_a_command_imports_neither_grpc_nor_the_server_nor_rich() -> None:

@@ -54,9 +54,9 @@ def cluster(client: FakeClient, ostraka: Runner) -> Runner:
 
 
 def test_status_shows_every_node_and_says_which_is_down(cluster: Runner) -> None:
-    outcome = cluster("status")
+    outcome = cluster("status", "--replicas")
     assert outcome.code == 0
-    rows = {line.split()[0]: line for line in outcome.out.decode().splitlines()}
+    rows = {line.split()[0]: line for line in outcome.out.decode().splitlines()[-3:]}
     assert rows["n1"].split()[:6] == ["n1", "h:7401", "ready", "1", "leader", "n1"]
     assert "not ready" in rows["n2"] and "follower" in rows["n2"]
     assert rows["n3"].split() == ["n3", "h:7403", "down"]
@@ -71,7 +71,7 @@ def test_status_names_the_nodes_that_take_no_shards(cluster: Runner, client: Fak
 
 
 def test_columns_of_the_status_line_up(cluster: Runner) -> None:
-    header, first, second, _ = cluster("status").out.decode().splitlines()
+    header, first, second, _ = cluster("status", "--replicas").out.decode().splitlines()[-4:]
     assert header.index("ROLE") == first.index("leader") == second.index("follower")
     assert header.index("DECIDED") + len("DECIDED") == first.index(" 41") + 3 == second.index(" 42") + 3
 
@@ -89,7 +89,8 @@ def test_status_as_json(cluster: Runner) -> None:
 
 def test_a_node_that_is_not_part_of_a_cluster_yet_is_shown(cluster: Runner, client: FakeClient) -> None:
     client.statuses["h:7401"] = StatusResponse(version="0.1.0")
-    assert cluster("status").out.decode().splitlines()[1].split() == ["n1", "h:7401", "not", "ready", "0.1.0"]
+    row = cluster("status", "--replicas").out.decode().splitlines()[-3]
+    assert row.split() == ["n1", "h:7401", "not", "ready", "0.1.0"]
 
 
 def test_status_without_any_node_is_unavailable(ostraka: Runner, client: FakeClient) -> None:
@@ -106,6 +107,11 @@ def test_members(cluster: Runner) -> None:
     members = json.loads(cluster("members", "--json").out)["members"]
     assert members[2]["reachable"] is False
     assert members[0]["replicas"] == [{"group": 1, "replica": "4000000000000001"}]
+
+
+def test_members_lists_the_groups_that_share_a_replica_id_together(cluster: Runner, client: FakeClient) -> None:
+    client.members_response.members[0].replicas.extend(MemberReplica(group=g, replica=2**62 + 1) for g in (2, 3, 7))
+    assert cluster("members").out.decode().splitlines()[1].split()[-1] == "1-3,7:4000000000000001"
 
 
 def test_shards(cluster: Runner, client: FakeClient) -> None:

@@ -17,38 +17,52 @@ from ostraka.cli.exits import MEANINGS, Exit
 from ostraka.cli.session import Failure, Session, global_options
 from ostraka.parsing.text import TYPOGRAPHIC_DASHES, TYPOGRAPHIC_QUOTES
 
-# The location of each command, in the order of --help. A module is imported only when its command is needed.
-COMMANDS = {
-    "serve": "ostraka.cli.serve:serve",
-    "dev": "ostraka.cli.dev:dev",
-    "certs": "ostraka.cli.certs:certs",
-    "put": "ostraka.cli.keys:put",
-    "get": "ostraka.cli.get:get",
-    "del": "ostraka.cli.keys:delete",
-    "range": "ostraka.cli.range:range_",
-    "txn": "ostraka.cli.txn:txn",
-    "compact": "ostraka.cli.compact:compact",
-    "position": "ostraka.cli.position:position",
-    "lock": "ostraka.cli.locks:lock",
-    "elect": "ostraka.cli.locks:elect",
-    "locks": "ostraka.cli.locks:locks",
-    "lock-info": "ostraka.cli.locks:lock_info",
-    "unlock": "ostraka.cli.locks:unlock",
-    "lease": "ostraka.cli.leases:lease",
-    "status": "ostraka.cli.cluster:status",
-    "members": "ostraka.cli.cluster:members",
-    "balance": "ostraka.cli.balance:balance",
-    "shards": "ostraka.cli.shards:shards",
-    "split": "ostraka.cli.shards:split",
-    "txns": "ostraka.cli.txns:txns",
-    "txn-status": "ostraka.cli.txns:txn_status",
-    "transfer-leader": "ostraka.cli.cluster:transfer_leader",
-    "upgrade": "ostraka.cli.upgrade:upgrade",
-    "load": "ostraka.cli.load:load",
-    "dump": "ostraka.cli.dump:dump",
-    "version": "ostraka.cli.about:version",
-    "completion": "ostraka.cli.about:completion",
+# The location of each command, by topic and in the order of --help. A module is imported only when it is needed.
+TOPICS = {
+    "Keys and transactions": {
+        "put": "ostraka.cli.keys:put",
+        "get": "ostraka.cli.get:get",
+        "del": "ostraka.cli.keys:delete",
+        "range": "ostraka.cli.range:range_",
+        "txn": "ostraka.cli.txn:txn",
+        "position": "ostraka.cli.position:position",
+        "compact": "ostraka.cli.compact:compact",
+    },
+    "Locks, elections and leases": {
+        "lock": "ostraka.cli.locks:lock",
+        "elect": "ostraka.cli.locks:elect",
+        "locks": "ostraka.cli.locks:locks",
+        "lock-info": "ostraka.cli.locks:lock_info",
+        "unlock": "ostraka.cli.locks:unlock",
+        "lease": "ostraka.cli.leases:lease",
+    },
+    "Import and export": {
+        "load": "ostraka.cli.load:load",
+        "dump": "ostraka.cli.dump:dump",
+    },
+    "Inspect a cluster": {
+        "status": "ostraka.cli.status:status",
+        "health": "ostraka.cli.status:health",
+        "members": "ostraka.cli.cluster:members",
+        "shards": "ostraka.cli.shards:shards",
+        "balance": "ostraka.cli.balance:balance",
+        "txns": "ostraka.cli.txns:txns",
+        "txn-status": "ostraka.cli.txns:txn_status",
+    },
+    "Run and administer a cluster": {
+        "dev": "ostraka.cli.dev:dev",
+        "serve": "ostraka.cli.serve:serve",
+        "certs": "ostraka.cli.certs:certs",
+        "split": "ostraka.cli.shards:split",
+        "transfer-leader": "ostraka.cli.cluster:transfer_leader",
+        "upgrade": "ostraka.cli.upgrade:upgrade",
+    },
+    "Other": {
+        "version": "ostraka.cli.about:version",
+        "completion": "ostraka.cli.about:completion",
+    },
 }
+COMMANDS = {name: location for commands in TOPICS.values() for name, location in commands.items()}
 
 SYNONYMS = {
     "delete": "del",
@@ -77,6 +91,17 @@ class Commands(click.Group):
         command = getattr(importlib.import_module(module), attribute)
         assert isinstance(command, click.Command)
         return command
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        width = max(map(len, COMMANDS))
+        for topic, names in TOPICS.items():
+            rows = [
+                (name.ljust(width), command.get_short_help_str(formatter.width - width - 6))
+                for name in names
+                if (command := self.get_command(ctx, name))
+            ]
+            with formatter.section(topic):
+                formatter.write_dl(rows)
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]

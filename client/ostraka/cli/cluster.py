@@ -1,10 +1,10 @@
-"""`status`, `members`, `transfer-leader`: the cluster as its nodes see it."""
+"""The `members` and `transfer-leader` commands, and code shared by the commands that inspect the cluster."""
 
 from __future__ import annotations
 
 import asyncio
 import base64
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 import click
@@ -14,34 +14,22 @@ from google.protobuf.message import Message
 from ostraka.cli.output import write, write_json, write_table
 from ostraka.cli.records import text_field
 from ostraka.cli.session import Session, global_options
+from ostraka.cli.verdict import numbers
 from ostraka.errors import OstrakaError
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
     from ostraka.v1.cluster_pb2 import Member, StatusResponse
 
-STATUS_COLUMNS = (
-    "NODE",
-    "ADDRESS",
-    "STATE",
-    "GROUP",
-    "ROLE",
-    "LEADER",
-    "BALLOT",
-    "DECIDED",
-    "APPLIED",
-    "CHECKPOINT",
-    "REVISION",
-    "VERSION",
-    "LEVEL",
-)
+Answer = tuple[str, str, "StatusResponse | OstrakaError"]
+"""A node's name and client address, with its status or the error that the request raised."""
 
 
 def as_json(message: Message) -> dict[str, object]:
-    """A message for JSON: every field by its name in the proto, but the header; null for a message that is absent.
+    """Convert a message to JSON: every field except the header, by its proto name. An absent message becomes null.
 
-    fixed64 are minted ids and digests are hashes: both in hexadecimal (ids also because JSON readers round integers
-    beyond 2**53). Other bytes as in `records`; of a list, all in base64 where one of them is not UTF-8.
+    Digests and fixed64 IDs are hexadecimal, because JSON readers round integers above 2**53. Other bytes are encoded as
+    in `records`. If one element of a list is not UTF-8, the whole list is encoded in base64.
     """
     document: dict[str, object] = {}
     for field in message.DESCRIPTOR.fields:
@@ -65,7 +53,7 @@ def as_json(message: Message) -> dict[str, object]:
 
 
 def _text_list_field(name: str, items: Sequence[bytes]) -> tuple[str, list[str]]:
-    """As `text_field`, for a list."""
+    """Return the JSON name and value of a list of byte strings, as `text_field` does for one."""
     fields = [text_field(name, item) for item in items]
     if all(field == name for field, _ in fields):
         return name, [text for _, text in fields]
@@ -73,94 +61,25 @@ def _text_list_field(name: str, items: Sequence[bytes]) -> tuple[str, list[str]]
 
 
 def hexadecimal(identity: int) -> str:
-    """An id of a replica or cluster as it is written everywhere: 16 hexadecimal digits."""
+    """Format the ID of a replica or cluster as 16 hexadecimal digits."""
     return f"{identity:016x}"
 
 
-@click.command()
-@global_options
-@click.pass_obj
-def status(session: Session) -> None:
-    """Show every node and the state of its replicas.
-
-    Shows the leader of each group, and the last slot that each replica has decided and applied. Group 0 is the system
-    group. A node that does not respond has the state "down". A replica whose data differs from that of the majority has
-    the state "diverged".
-
-    \b
-    Examples:
-      ostraka status
-      ostraka --endpoints db1:7401 status --json
-    """
-    answers = session.run(ask_all)
-    if session.json:
-        write_json({"nodes": [_status_json(*answer) for answer in answers]})
-        return
-    mismatches = _mismatches(answers)
-    write_table(STATUS_COLUMNS, [row for answer in answers for row in _status_rows(*answer, mismatches)], breakable=())
-    for group, node, outvoted in sorted(mismatches):
-        finding = (
-            "has diverged from the majority" if outvoted else "differs from another replica, and no majority agrees"
-        )
-        click.echo(
-            f"the replica of group {group} on {node} {finding}: see OstrakaReplicaDiverged in the runbook", err=True
-        )
-    for node, _, said in answers:
-        if isinstance(said, Message) and said.declines_shards:
-            click.echo(f"{node} takes no shards: its disk is full, or shards were taken from it by hand", err=True)
-
-
-Answer = tuple[str, str, "StatusResponse | OstrakaError"]
-
-
 async def ask_all(client: Client) -> list[Answer]:
-    """(node, address, what it said) of every member, asked at the same time."""
-    members = [(member.node, member.client_address) for member in (await client.members()).members]
+    """Request the status of every node of the cluster."""
+    return await ask_each(client, (await client.members()).members)
 
-    async def ask(node: str, address: str) -> Answer:
+
+async def ask_each(client: Client, members: Iterable[Member], timeout: float | None = None) -> list[Answer]:
+    """Request the status of each member concurrently, and return the results in the order of `members`."""
+
+    async def ask(member: Member) -> Answer:
         try:
-            return node, address, await client.status(address)
+            return member.node, member.client_address, await client.status(member.client_address, timeout=timeout)
         except OstrakaError as error:
-            return node, address, error
+            return member.node, member.client_address, error
 
-    return list(await asyncio.gather(*(ask(*member) for member in members)))
-
-
-def _mismatches(answers: Sequence[Answer]) -> set[tuple[int, str, bool]]:
-    """Return (group, node, whether it is outvoted) for each diverged replica that any node reports."""
-    replicas = [replica for _, _, said in answers if isinstance(said, Message) for replica in said.replicas]
-    return {(replica.group, each.node, each.outvoted) for replica in replicas for each in replica.mismatches}
-
-
-def _status_json(node: str, address: str, said: StatusResponse | OstrakaError) -> dict[str, object]:
-    about: dict[str, object] = {"node": node, "client_address": address, "up": isinstance(said, Message)}
-    return about | (as_json(said) if isinstance(said, Message) else {"error": str(said)})
-
-
-def _status_rows(
-    node: str, address: str, said: StatusResponse | OstrakaError, mismatches: set[tuple[int, str, bool]]
-) -> list[tuple[object, ...]]:
-    if isinstance(said, OstrakaError):
-        return [(node, address, "down", *[""] * (len(STATUS_COLUMNS) - 3))]
-    state = "ready" if said.ready else "not ready"
-    return [
-        (
-            node,
-            address,
-            "diverged" if (replica.group, node, True) in mismatches else state,
-            replica.group,
-            replica.role,
-            replica.leader_node or "none",
-            replica.ballot_round,
-            replica.decided_through,
-            replica.applied_slot,
-            replica.checkpoint_slot,
-            replica.revision,
-            said.version,
-            replica.feature_level or "",
-        )
-        for replica in said.replicas
-    ] or [(node, address, state, *[""] * (len(STATUS_COLUMNS) - 5), said.version, "")]
+    return list(await asyncio.gather(*map(ask, members)))
 
 
 @click.command()
@@ -169,7 +88,8 @@ def _status_rows(
 def members(session: Session) -> None:
     """List the nodes and their addresses.
 
-    And whether the node that was asked can reach them.
+    STATE says whether the responding node can reach each node. The last column lists the ID of the node's replica in
+    each replication group. Group N holds shard N, and group 0 holds the cluster's metadata.
 
     \b
     Example:
@@ -187,7 +107,10 @@ def members(session: Session) -> None:
 
 
 def _member_row(member: Member) -> tuple[object, ...]:
-    replicas = " ".join(f"{replica.group}:{hexadecimal(replica.replica)}" for replica in member.replicas)
+    groups: dict[int, list[int]] = {}  # A new shard inherits the replica IDs of the shard that it was split from.
+    for replica in member.replicas:
+        groups.setdefault(replica.replica, []).append(replica.group)
+    replicas = " ".join(f"{numbers(sorted(each))}:{hexadecimal(identity)}" for identity, each in groups.items())
     addresses = (member.client_address, member.replica_address, member.http_address)
     return (member.node, *addresses, "reachable" if member.reachable else "unreachable", replicas)
 
@@ -198,9 +121,10 @@ def _member_row(member: Member) -> tuple[object, ...]:
 @global_options
 @click.pass_obj
 def transfer_leader(session: Session, shard: int, node: str) -> None:
-    """Hand the leadership of SHARD to NODE.
+    """Transfer the leadership of SHARD to NODE.
 
-    Returns once NODE leads. The node that led is handed no other shard for a minute; for an hour if this was its last.
+    The command returns when NODE is the leader. Automatic balancing gives the previous leader no other shard for a
+    minute, or for an hour if this was the last shard that it led.
 
     \b
     Example:

@@ -15,6 +15,7 @@ class Exit(IntEnum):
     REFUSED = 4
     UNKNOWN = 5
     NOT_INSTALLED = 6
+    DEGRADED = 7
     FAULT = 70
     INTERRUPTED = 130
     BROKEN_PIPE = 141
@@ -28,6 +29,7 @@ MEANINGS = {
     Exit.REFUSED: "not applied: the request was rejected, and retrying it will not help",
     Exit.UNKNOWN: "no response to a write: it may or may not have been applied; the message says so if it was",
     Exit.NOT_INSTALLED: "an optional dependency is missing; the message shows how to install it",
+    Exit.DEGRADED: "`ostraka health` found a problem, but every shard has a leader",
     Exit.FAULT: "internal error in this command; please report the traceback",
     Exit.INTERRUPTED: "interrupted (Ctrl-C)",
     Exit.BROKEN_PIPE: "broken pipe: the program reading the output has exited",

@@ -27,6 +27,11 @@ def write(data: bytes) -> None:
     sys.stdout.buffer.write(data)
 
 
+def write_text(text: str) -> None:
+    """Write text for people to standard output. Characters that its encoding lacks are escaped."""
+    write(_for_terminal(text))
+
+
 def write_value(data: bytes) -> None:
     """Write a value and a newline. Control characters are escaped only if the output is a terminal."""
     write((_for_terminal(_text(data, _CONTROL_IN_LINES)) if sys.stdout.isatty() else data) + b"\n")
