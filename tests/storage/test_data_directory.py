@@ -99,7 +99,7 @@ def test_a_members_directory_without_its_identity_is_refused(tmp_path: Path) -> 
     formatted(tmp_path)
     (tmp_path / "log").mkdir()
     (tmp_path / "identity.json").unlink()
-    with pytest.raises(DirectoryRefused, match=r"put identity\.json back"):
+    with pytest.raises(DirectoryRefused, match=r"restore identity\.json"):
         opened(tmp_path)
 
 
@@ -235,7 +235,7 @@ def test_a_cluster_is_known_by_its_members_replicas() -> None:
 
 
 @pytest.mark.parametrize(
-    "entry", ["lost+found", ".snapshot", ".zfs", "System Volume Information", "@eaDir", "log", "log/lost+found"]
+    "entry", ["lost+found", ".snapshot", ".zfs", "System Volume Information", "@eaDir", "log/lost+found"]
 )
 def test_entries_that_come_with_a_volume_are_ignored_and_kept(tmp_path: Path, entry: str) -> None:
     (tmp_path / entry).mkdir(parents=True)

@@ -40,7 +40,7 @@ def test_a_node_hears_of_new_batches_only_once_it_has_told_what_it_saw_before() 
     guard.told("n2", 9)
     guard.check_own(7, 9, Path("data"))
     guard.told("n2", 10)
-    with pytest.raises(DirectoryRefused, match="ends at 9"):
+    with pytest.raises(DirectoryRefused, match="ends at sequence number 9"):
         guard.check_own(7, 9, Path("data"))
 
 

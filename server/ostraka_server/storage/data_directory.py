@@ -123,13 +123,18 @@ def _lock(path: Path) -> int:
 def _refuse_leftovers(path: Path) -> None:
     """Raise DirectoryRefused unless a directory without identity.json is safe to initialize."""
     others = sorted(set(_entries(path)) - {"LOCK", "identity.json.new"})
-    if "log" in others and (path / "log").is_dir() and not _entries(path / "log"):
-        others.remove("log")  # This is the mount point of a separate, empty volume for the log.
+    if "log" in others and _is_empty_volume(path / "log"):
+        others.remove("log")
     if others:
         raise DirectoryRefused(
             f"{path} contains {', '.join(others[:3])} but no identity.json, so it is either damaged or not a node's "
             "data directory. Set data_dir to an empty directory, or restore identity.json"
         )
+
+
+def _is_empty_volume(path: Path) -> bool:
+    """Return whether `path` is a new volume. A plain empty directory is not: it may be what remains of a node."""
+    return path.is_dir() and not _entries(path) and (path.is_mount() or bool(os.listdir(path)))
 
 
 def _entries(path: Path) -> list[str]:
