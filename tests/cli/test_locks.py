@@ -1,4 +1,4 @@
-"""locks, lock-info, and what lock and elect refuse. What they run is in tests/e2e/test_lock_commands.py."""
+"""Tests `locks`, `lock-info` and the arguments of `lock` and `elect`. See also tests/e2e/test_lock_commands.py."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from ostraka.cli.locks import elect, lock
 from ostraka.v1.lock_pb2 import LockClient, LockInfo, LockOwner
 from tests.cli.fakes import FakeClient, Runner
 
@@ -18,6 +19,7 @@ HELD = LockInfo(
     ),
     waiters=[LockOwner(owner=5, by=LockClient(host="db2", pid=18), value="für".encode())],
     waiter_count=1,
+    past=[LockOwner(owner=6, token=2**60 + 1)],
 )
 
 
@@ -84,6 +86,13 @@ def test_a_label_does_not_act_on_the_terminal(ostraka: Runner, arguments: tuple[
         (("elect", "s1", "v", "--"), "COMMAND"),
         (("elect", "s1", "--", "echo", "leading"), "give a VALUE"),
         (("elect", "--ttl", "400d", "s1", "v"), "--ttl"),
+        (("lock", "a", "--wiat", "0", "--", "true"), "--wiat"),
+        (("lock", "--wiat", "0", "a", "--", "true"), "--wiat"),
+        (("lock", "-n", "a", "--", "true"), "-n"),
+        (("lock", "a", "-c", "true"), "-c"),
+        (("lock", "a", "--wait"), "--wait"),
+        (("elect", "a", "v", "--wiat", "0", "--", "true"), "--wiat"),
+        (("elect", "a", "--listen", "--wait", "1"), "--wait"),
         (("lock-info", ""), "NAME"),
         (("unlock", ""), "NAME"),
         (("lease", "grant", "400d"), "SECONDS"),
@@ -94,3 +103,34 @@ def test_wrong_arguments_are_named(ostraka: Runner, client: FakeClient, argument
     outcome = ostraka(*arguments)
     assert (outcome.code, outcome.out, client.calls) == (2, b"", [])
     assert named in outcome.err.decode().splitlines()[-1]
+
+
+def test_json_has_an_exact_form_of_every_token(ostraka: Runner) -> None:
+    (document,) = json.loads(ostraka("locks", "--json").out)["locks"]
+    owners = (document["holder"], *document["waiters"], *document["past"])
+    assert [(each["token"], each["token_string"]) for each in owners] == [
+        (3, "3"),
+        (0, "0"),
+        (2**60 + 1, "1152921504606846977"),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("lock a --wait 0 -- job", {"name": "a", "wait": 0, "command": ("job",)}),
+        ("lock --ttl 3 a --wait=1 job --wait 2", {"ttl": 3, "wait": 1, "command": ("job", "--wait", "2")}),
+        ("lock a job -- --ttl 3", {"ttl": 10, "command": ("job", "--", "--ttl", "3")}),
+        ("lock a -- --wait 0", {"wait": None, "command": ("--wait", "0")}),
+        ("lock a --label -- -- job", {"label": "--", "command": ("job",)}),
+        ("lock -- --wait job", {"name": "--wait", "command": ("job",)}),
+        ("lock -x -- job", {"name": "-x", "command": ("job",)}),
+        ("elect a --ttl 3 v --wait 1 -- job", {"value": "v", "ttl": 3, "wait": 1, "command": ("job",)}),
+        ("elect a --listen", {"value": None, "listen": True}),
+        ("elect a -5 -- job", {"value": "-5", "command": ("job",)}),
+    ],
+)
+def test_options_may_appear_anywhere_before_the_command(line: str, expected: dict[str, object]) -> None:
+    name, *words = line.split()
+    parsed = {"lock": lock, "elect": elect}[name].make_context(name, words).params
+    assert {key: parsed[key] for key in expected} == expected

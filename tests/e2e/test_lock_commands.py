@@ -1,4 +1,4 @@
-"""`ostraka lock` and `ostraka elect` as processes: who gets which signal, and what is left when the lock is lost."""
+"""Tests `ostraka lock` and `ostraka elect` as real processes: signals, process trees and inherited state."""
 
 from __future__ import annotations
 
@@ -8,15 +8,13 @@ import pty
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
-from ostraka.cli import child
-from ostraka.cli.child import Child
-from ostraka.clock import BootClock
+from ostraka.cli.signals import SUSPENDING
 from tests.e2e.commands import OSTRAKA
 from tests.e2e.harness import Cluster, until
 from tests.e2e.member import DIES_WITH_US, environment
@@ -27,24 +25,34 @@ SECONDS_MAX = 30
 INTERRUPTED = 8
 SLEEPS = ("sh", "-c", "echo $$; exec sleep 60")
 STARTS_ANOTHER = ("sh", "-c", "sh -c 'echo $$; exec sleep 60'; echo end")
-"""Both tell the id of the process that sleeps."""
-ENDS_WITH_7 = """
-import signal, sys
-signal.signal({number}, lambda *_: sys.exit(7))
+"""Both commands print the ID of the sleeping process."""
+DETACHES = "(setsid sh -c 'echo $$; exec sleep 60' &)"
+"""Starts a process in a new session with a double fork. The process prints its ID."""
+ECHOES_SIGNALS = """
+import signal
+signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
 print("ready", flush=True)
-signal.pause()
+while True:
+    print(signal.sigwaitinfo(signal.valid_signals()).si_signo, flush=True)
 """
+RUNS_WITHOUT = """
+import asyncio, signal, sys
+for name in "{names}".split():
+    delattr(signal, name)
+del sys.argv[0]
+from ostraka.cli import main
+main()
+"""
+"""Runs `ostraka` without some attributes of the `signal` module, to select the code for other platforms."""
 COUNTS = """
 import os, signal, sys
-counted = []
-def count(*_):
-    counted.append(1)
-    print("interrupted", flush=True)
-signal.signal(signal.SIGINT, count)
-signal.signal(signal.SIGTERM, lambda *_: sys.exit(len(counted)))
+numbers, count = {signal.SIGINT, signal.SIGUSR1, signal.SIGTERM}, 0
+signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
 print("in front" if os.tcgetpgrp(0) == os.getpgrp() else "behind", flush=True)
-while True:
-    signal.pause()
+while (number := signal.sigwait(numbers)) != signal.SIGTERM:
+    count += number == signal.SIGINT
+    print("interrupted" if number == signal.SIGINT else f"counted {count}", flush=True)
+sys.exit(count)
 """
 """Exits with the number of SIGINTs that it got."""
 
@@ -85,60 +93,198 @@ def runs(pid: str) -> bool:
         return False
 
 
-def test_with_the_lock_everything_ends_that_the_command_has_started(cluster: Cluster) -> None:
-    async def take(name: str) -> None:
-        async with cluster.client() as client:
-            assert await client.lock(name).release_by_force()
+def state(pid: int | str) -> str:
+    return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
 
-    with started(cluster, "lock", "--ttl", "1", "taken", "--", *STARTS_ANOTHER) as process:
+
+def eventually(condition: Callable[[], bool], what: str) -> None:
+    async def holds() -> bool:
+        return await asyncio.to_thread(condition)
+
+    asyncio.run(until(holds, what))
+
+
+def finish(process: subprocess.Popen[str]) -> tuple[str, str, int]:
+    return (*process.communicate(timeout=SECONDS_MAX), process.returncode)
+
+
+def on_lock(cluster: Cluster, name: str, method: str) -> bool:
+    async def call() -> bool:
+        async with cluster.client() as client:
+            return await getattr(client.lock(name), method)()
+
+    return asyncio.run(call())
+
+
+def bash(cluster: Cluster, script: str, directory: Path) -> subprocess.CompletedProcess[str]:
+    """Run `script` with a minimal environment, in which $LOCK is the start of an `ostraka lock` command line."""
+    lock = f"{OSTRAKA} --endpoints {cluster.endpoints[0]} lock {directory.name} --"
+    return subprocess.run(
+        ["bash", "-c", f"LOCK='{lock}'; {script}"],
+        env={"PATH": os.environ["PATH"]},
+        cwd=directory,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=SECONDS_MAX,
+    )
+
+
+def test_losing_the_lock_stops_detached_processes_that_ignore_sigterm(cluster: Cluster) -> None:
+    script = f"trap '' TERM; {DETACHES}; sleep 60"
+    with started(cluster, "lock", "--ttl", "3", "--kill-after", "0.1", "taken", "--", "sh", "-c", script) as process:
+        detached = line(process)
+        assert on_lock(cluster, "taken", "release_by_force")
+        assert finish(process) == ("", "Error: lock taken was lost, and sh was stopped\n", 4)
+    assert not runs(detached)
+
+
+@pytest.mark.parametrize("holder", [("lock", "outlived"), ("elect", "outlived", "me")])
+def test_the_lock_is_held_until_a_detached_process_exits(cluster: Cluster, holder: tuple[str, ...]) -> None:
+    with started(cluster, *holder, "--", "sh", "-c", f"echo $$; {DETACHES}; exit 9") as process:
+        if holder[0] == "elect":
+            assert line(process) == "me"
+        command, detached = line(process), line(process)
+        eventually(lambda: not runs(command), "the command has exited")
+        assert on_lock(cluster, "outlived", "locked") and process.poll() is None
+        os.kill(int(detached), signal.SIGKILL)
+        assert finish(process) == ("", "", 9)
+    assert not on_lock(cluster, "outlived", "locked")
+
+
+def test_leave_background_releases_the_lock_when_the_command_exits(cluster: Cluster) -> None:
+    with started(cluster, "lock", "left", "--leave-background", "--", "sh", "-c", DETACHES) as process:
+        detached = line(process)
+        try:
+            assert process.wait(SECONDS_MAX) == 0
+            assert runs(detached) and not on_lock(cluster, "left", "locked")
+        finally:
+            os.kill(int(detached), signal.SIGKILL)
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])
+def test_a_signal_that_ends_the_command_also_stops_its_detached_processes(cluster: Cluster, number: int) -> None:
+    with started(cluster, "lock", "ended", "--", "sh", "-c", f"{DETACHES}; sleep 60") as process:
+        detached = line(process)
+        process.send_signal(number)
+        assert finish(process) == ("", "", 128 + number)
+    assert not runs(detached) and not on_lock(cluster, "ended", "locked")
+
+
+@pytest.mark.parametrize("kill", [os.kill, os.killpg])
+def test_sigkill_of_the_wrapper_kills_the_process_tree(cluster: Cluster, kill: Callable[[int, int], None]) -> None:
+    # The supervisor relays this signal only after it has left the process group, and the trap then starts the job.
+    script = f"job() {{ {DETACHES}; }}; trap job USR1; kill -USR1 $PPID; while :; do sleep 0.05; done"
+    with started(cluster, "lock", f"killed/{kill.__name__}", "--", "sh", "-c", script) as process:
+        detached = line(process)
+        kill(process.pid, signal.SIGKILL)
+        eventually(lambda: not runs(detached), "the detached process is killed")
+        assert finish(process) == ("", "", -signal.SIGKILL)
+
+
+def test_a_killed_supervisor_is_reported(cluster: Cluster) -> None:
+    script = "trap 'kill -KILL $PPID' USR1; kill -USR1 $PPID; while :; do sleep 0.05; done"
+    with started(cluster, "lock", "unsupervised", "--", "sh", "-c", script) as process:
+        warning = "warning: the supervisor of sh was killed, so some processes may still be running\n"
+        assert finish(process) == ("", warning, 128 + signal.SIGKILL)
+
+
+def test_every_catchable_signal_is_forwarded(cluster: Cluster) -> None:
+    uncatchable = {signal.SIGKILL, signal.SIGSTOP}
+    not_forwarded = {signal.SIGCHLD, signal.SIGCONT, signal.SIGPIPE, signal.SIGXFSZ}
+    numbers = sorted(signal.valid_signals() - uncatchable - not_forwarded - SUSPENDING)
+    defaults = ("env", "--default-signal")
+    with started(cluster, "lock", "signalled", "--", sys.executable, "-c", ECHOES_SIGNALS, before=defaults) as process:
+        assert line(process) == "ready"
+        for number in numbers:
+            process.send_signal(number)
+            assert line(process) == str(int(number))
+        assert on_lock(cluster, "signalled", "locked")
+
+
+def test_the_tree_is_suspended_with_the_wrapper_and_resumed_only_under_the_lock(cluster: Cluster) -> None:
+    with started(cluster, "lock", "--ttl", "3", "suspended", "--", "sh", "-c", f"{DETACHES}; sleep 60") as process:
+        detached = line(process)
+        process.send_signal(signal.SIGTSTP)
+        eventually(lambda: state(process.pid) == state(detached) == "T", "both are suspended")
+        eventually(lambda: not on_lock(cluster, "suspended", "locked"), "the lock expires")
+        process.send_signal(signal.SIGCONT)
+        assert finish(process) == ("", "Error: lock suspended was lost, and sh was stopped\n", 4)
+    assert not runs(detached)
+
+
+def test_a_short_suspension_keeps_the_lock(cluster: Cluster) -> None:
+    with started(cluster, "lock", "--ttl", "600", "resumed", "--", "sh", "-c", f"{DETACHES}; sleep 60") as process:
+        detached = line(process)
+        process.send_signal(signal.SIGTSTP)
+        eventually(lambda: state(process.pid) == state(detached) == "T", "both are suspended")
+        process.send_signal(signal.SIGCONT)
+        eventually(lambda: state(detached) == "S", "the detached process is resumed")
+        process.terminate()
+        assert finish(process) == ("", "", 128 + signal.SIGTERM)
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "{} env | grep -v -e ^OSTRAKA_LOCK_ -e ^_= | sort",
+        "GRPC_VERBOSITY=NONE LC_CTYPE=C {} env | grep -e ^GRPC -e ^LC_ | sort",
+        "{} ls /proc/self/fd 7</dev/null <&-",
+        "env --ignore-signal=HUP,CHLD,INT --block-signal=USR2 {} grep -E '^Sig(Blk|Ign)' /proc/self/status",
+        "echo 'echo ran $1' > job; chmod +x job; {} ./job once",
+        "{} echo inherited child > >(cat)",
+        "{} ./missing; echo $?; touch plain; {} ./plain; echo $?",
+    ],
+)
+def test_the_command_runs_as_it_would_without_the_wrapper(cluster: Cluster, script: str, tmp_path: Path) -> None:
+    direct, wrapped = (bash(cluster, script.replace("{}", way), tmp_path).stdout for way in ("", "$LOCK"))
+    assert wrapped == direct != ""
+
+
+@pytest.mark.parametrize("is_waiting", [False, True])
+def test_ctrl_c_ends_a_shell_loop(cluster: Cluster, is_waiting: bool) -> None:
+    name = f"loop/{is_waiting}"
+    loop = ("env", "--default-signal=INT", "bash", "-c", 'for i in 1 2; do "$@"; echo continued; done', "bash")
+
+    async def scenario() -> None:
+        async with cluster.client() as client:
+            lock = client.lock(name)
+
+            async def waits() -> bool:
+                return (await lock.info()).waiter_count == 1
+
+            assert not is_waiting or await lock.acquire()
+            with started(cluster, "lock", name, "--", *SLEEPS, before=loop) as process:
+                await (until(waits, "the command waits") if is_waiting else asyncio.to_thread(line, process))
+                os.killpg(process.pid, signal.SIGINT)
+                assert await asyncio.to_thread(finish, process) == ("", "", -signal.SIGINT)
+
+    asyncio.run(scenario())
+
+
+def test_without_a_subreaper_known_descendants_are_stopped_and_no_more_is_claimed(cluster: Cluster) -> None:
+    without = (sys.executable, "-c", RUNS_WITHOUT.format(names="SIGCHLD pthread_sigmask"))
+    with started(cluster, "lock", "--ttl", "3", "polled", "--", *STARTS_ANOTHER, before=without) as process:
         sleeping = line(process)
-        assert runs(sleeping)
-        asyncio.run(take("taken"))
-        out, err = process.communicate(timeout=SECONDS_MAX)
-    assert (process.returncode, out, err) == (4, "", "Error: lock taken was lost, and sh was stopped\n")
+        assert on_lock(cluster, "polled", "release_by_force")
+        message = "Error: lock polled was lost, and sh has exited, but processes that it started may still be running\n"
+        assert finish(process) == ("", message, 4)
     assert not runs(sleeping)
 
 
-def test_what_ignores_sigterm_is_killed_and_nobody_else(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(child, "GRACE_S", 0.0)
-    told = tmp_path / "pid"
-    stubborn = f"trap '' TERM; sh -c 'echo $$ >{told}; exec sleep 60'; echo end"
-
-    async def stop() -> None:
-        command = Child(("sh", "-c", stubborn), os.environ, BootClock())
-
-        async def sleeps() -> bool:
-            return told.exists() and told.read_text().endswith("\n")
-
-        await until(sleeps, "the command has started another one")
-        assert await command.stop()
-        assert await command.ended == 128 + signal.SIGKILL
-
-    with subprocess.Popen(("sleep", "60")) as sibling:
-        asyncio.run(stop())
-        assert sibling.poll() is None
-        sibling.kill()
-    assert not runs(told.read_text().strip())
+def test_a_command_runs_without_the_signals_that_windows_lacks(cluster: Cluster) -> None:
+    names = "SIGHUP SIGQUIT SIGKILL SIGCHLD SIGSTOP SIGCONT SIGTSTP SIGTTIN SIGTTOU pthread_sigmask sigwaitinfo"
+    without = (sys.executable, "-c", RUNS_WITHOUT.format(names=names))
+    with started(cluster, "lock", "--ttl", "3", "--kill-after", "0", "plain", "--", *SLEEPS, before=without) as process:
+        sleeping = line(process)
+        assert on_lock(cluster, "plain", "release_by_force")
+        assert finish(process)[2] == 4
+    assert not runs(sleeping)
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT])
-def test_signals_go_to_the_command(cluster: Cluster, number: signal.Signals) -> None:
-    command = (sys.executable, "-c", ENDS_WITH_7.format(number=int(number)))
-    with started(cluster, "lock", f"signalled/{number}", "--", *command) as process:
-        assert line(process) == "ready"
-        process.send_signal(number)
-        assert (*process.communicate(timeout=SECONDS_MAX), process.returncode) == ("", "", 7)
-
-
-def test_what_was_to_be_ignored_is_ignored_by_the_command_too(cluster: Cluster) -> None:
-    asks = "import signal; print(signal.getsignal(signal.SIGHUP) is signal.SIG_IGN)"
-    with started(cluster, "lock", "ignoring", "--", sys.executable, "-c", asks, before=("nohup",)) as process:
-        assert line(process) == "True"
-
-
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGUSR1])
 @pytest.mark.parametrize("waiting", [("lock", "{}", "--", "true"), ("elect", "{}", "me", "--", "true")])
-def test_who_is_told_to_end_while_it_waits_leaves_the_queue(
+def test_a_waiter_that_receives_a_signal_leaves_the_queue(
     cluster: Cluster, waiting: tuple[str, ...], number: signal.Signals
 ) -> None:
     name = f"awaited/{waiting[0]}/{number}"
@@ -179,10 +325,16 @@ def test_in_a_terminal_the_command_is_in_front_and_ctrl_c_reaches_it_once(cluste
     try:
         with started(cluster, *command, terminal=terminal) as process:
             assert line(process) == "in front"
+            process.send_signal(signal.SIGUSR1)  # Once this is forwarded, the wrapper knows that the command runs.
+            assert line(process) == "counted 0"
             os.write(keyboard, b"\x03")
             assert line(process) == "interrupted"
+            process.send_signal(signal.SIGUSR1)  # A duplicate of the SIGINT would be forwarded before this signal.
+            assert line(process) == "counted 1"
+            process.send_signal(signal.SIGINT)  # This one is not from the terminal, so it has to be forwarded.
+            assert line(process) == "interrupted"
             process.send_signal(signal.SIGTERM)
-            assert (*process.communicate(timeout=SECONDS_MAX), process.returncode) == ("", "", 1)
+            assert finish(process) == ("", "", 2)
     finally:
         os.close(keyboard)
         os.close(terminal)

@@ -1,122 +1,192 @@
-"""Runs a command for `lock` and `elect`: signals go to it, and it can be stopped with all that it has started.
+"""Starts the command of `lock` and `elect`, and observes and signals its process tree.
 
-It stays in the terminal's foreground, where an editor needs to be. So Ctrl-C and Ctrl-Z reach it without any help.
+The command stays in the caller's process group and session, so it can use the terminal like any other program.
 """
 
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import signal
 import subprocess
-from collections.abc import Callable, Mapping, Sequence
+import sys
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from threading import Thread
-from types import TracebackType
-from typing import Self
+from threading import Event, Thread
 
-import click
+from ostraka.cli import supervisor
+from ostraka.cli.descendants import ProcessTree, read_proc, read_ps
+from ostraka.cli.signals import Received
 
-from ostraka.cli.descendants import Family
-from ostraka.clock import Clock
-
-GRACE_S = 5.0
-"""A command that is told to end has so long, before it is killed."""
-KILLED_S = 1.0
-"""It takes at most so long for a killed process to end."""
-POLL_S = 0.02
-
-ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
-TYPED = (signal.SIGINT, signal.SIGQUIT)
-"""What Ctrl-C and Ctrl-\\ send."""
+SCAN_INTERVAL_S = 0.5
+"""How often descendants are listed on platforms that have no subreaper."""
 
 
-class Signals:
-    """The signals that ask this process to end, while a task has entered this.
+class Child(ABC):
+    """A command and all processes that it starts."""
 
-    They go to `receiver`. By default that cancels the task, and the process exits with 128 + signal. What the process
-    was started to ignore, as by `nohup`, it and its command go on ignoring.
-    """
+    tree: ProcessTree
 
     def __init__(self) -> None:
-        self.receiver: Callable[[signal.Signals], object] = self.cancel
+        self.started = asyncio.Event()
+        """Set when the command is running, or when `error` is known."""
+        self.exited = asyncio.Event()
+        """Set when the command itself has exited with `code`."""
+        self.ended = asyncio.Event()
+        """Set when all tracked processes have exited."""
+        self.error: OSError | None = None
+        self.pid = 0
+        self.code = 0
+        self.is_fully_tracked = False
+        """Whether `ended` proves that no descendant is running."""
+
+    def forward(self, received: Received) -> None:
+        """Send a signal to the command or, once the command has exited, to the processes that it left behind."""
+        if sys.platform == "win32":
+            return  # The console sends Ctrl-C to the command, and other signals cannot be sent.
+        if self.exited.is_set():
+            if not received.from_terminal:
+                self.tree.send(received.number)
+            return
+        with suppress(ProcessLookupError, PermissionError):  # It has just exited, or it belongs to another user.
+            if not received.from_terminal or os.getpgid(self.pid) != os.getpgrp():
+                os.kill(self.pid, received.number)
+
+    def terminate(self, *, force: bool) -> None:
+        """Send SIGTERM to all processes, or SIGKILL if `force` is true."""
+        self.tree.terminate(force=force)
+
+    @abstractmethod
+    def close(self) -> None:
+        """Stop tracking the processes, and leave any that remain running."""
+
+
+def start(command: Sequence[str], environment: Mapping[str, str], mask: Collection[int]) -> Child:
+    """Start `command` with the best tracking that the platform offers. Raises OSError if no process can be created."""
+    if sys.platform == "linux" and hasattr(signal, "SIGCHLD"):
+        return SupervisedChild(command, environment, mask)
+    return PolledChild(command, environment)
+
+
+class SupervisedChild(Child):
+    """Runs the command under the process in `supervisor.py`, which no descendant can escape. It requires Linux."""
+
+    def __init__(self, command: Sequence[str], environment: Mapping[str, str], mask: Collection[int]) -> None:
+        super().__init__()
+        if not os.path.exists("/proc/self/stat"):
+            raise OSError(errno.ENOTSUP, "/proc is not mounted, so its processes could not be tracked")
+        self._reports, writer = os.pipe()
+        try:
+            os.set_inheritable(writer, True)
+            self._supervisor = subprocess.Popen(
+                supervisor.command_line(writer, mask, command), env=environment, pass_fds=_inheritable_descriptors()
+            )
+        except OSError:
+            os.close(self._reports)
+            raise
+        finally:
+            os.close(writer)
+        self.is_fully_tracked = True
+        self.tree = ProcessTree(self._supervisor.pid, read_proc, include_root=False)
         self._loop = asyncio.get_running_loop()
-        self._task = asyncio.current_task()
-        self._taken = [each for each in ENDING if signal.getsignal(each) is not signal.SIG_IGN]
-        self._cancelled_by: signal.Signals | None = None
+        self._loop.add_reader(self._reports, self._read_reports)
 
-    def __enter__(self) -> Self:
-        for each in self._taken:
-            self._loop.add_signal_handler(each, self._take, each)
-        return self
+    def close(self) -> None:
+        self._loop.remove_reader(self._reports)
+        os.close(self._reports)
+        self._supervisor.kill()
+        self._supervisor.wait()
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        if self._cancelled_by is None:
-            for each in self._taken:
-                self._loop.remove_signal_handler(each)
-        elif isinstance(error, asyncio.CancelledError):
-            raise click.exceptions.Exit(128 + self._cancelled_by) from None
+    def _read_reports(self) -> None:
+        lines = os.read(self._reports, 4096).decode().splitlines()  # Short writes to a pipe are atomic.
+        for event, number in map(str.split, lines):
+            if event == "started":
+                self.pid = int(number)
+                self.tree.running()  # Remember the command, in case the supervisor is killed.
+            elif event == "failed":
+                self.error = OSError(int(number), os.strerror(int(number)))
+                self.ended.set()
+            elif event == "exited":
+                self.code = int(number)
+                self.exited.set()
+            else:
+                self.ended.set()
+        if not lines:
+            self._loop.remove_reader(self._reports)
+            if not self.ended.is_set():
+                self._supervisor_died()
+        self.started.set()
 
-    def cancel(self, number: signal.Signals) -> None:
-        """Cancel the task, once: `timeout` sends its signal twice, and the client is to leave the queue meanwhile."""
-        if self._cancelled_by is None and self._task is not None:
-            self._cancelled_by = number
-            self._task.cancel()
-            self._loop.remove_signal_handler(signal.SIGQUIT)  # for the impatient
+    def _supervisor_died(self) -> None:
+        """Kill the processes that are still known, because their end can no longer be observed."""
+        self.is_fully_tracked = False
+        self.terminate(force=True)
+        if not self.exited.is_set():
+            self.code = supervisor.shell_code(self._supervisor.wait()) or 1
+        self.exited.set()
+        self.ended.set()
 
-    def _take(self, number: signal.Signals) -> None:
-        self.receiver(number)
+
+def _inheritable_descriptors() -> list[int]:
+    """Return the descriptors above 2 that a child would inherit. Python and gRPC mark their own as close-on-exec."""
+    found = []
+    for descriptor in map(int, os.listdir("/proc/self/fd")):
+        with suppress(OSError):  # The descriptor of the listing itself is already closed.
+            if descriptor > 2 and os.get_inheritable(descriptor):
+                found.append(descriptor)
+    return found
 
 
-class Child:
-    """A command that runs."""
+class PolledChild(Child):
+    """Runs the command directly, and finds its descendants by polling `ps`.
 
-    def __init__(self, arguments: Sequence[str], environment: Mapping[str, str], clock: Clock) -> None:
-        """Starts it. Raises OSError where it cannot be run."""
-        self._clock = clock
+    A process whose parent exits before the next poll is missed. On Windows, only the command itself is tracked.
+    """
+
+    def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
+        super().__init__()
         self._loop = asyncio.get_running_loop()
-        self._process = subprocess.Popen(arguments, env=environment)
-        self._family = Family(self._process.pid)
-        self.ended: asyncio.Future[int] = self._loop.create_future()
-        """Its exit code, as a shell has it."""
-        # A thread of its own: asyncio would wait for one of its threads at the end, though the command may not end.
+        self._process = supervisor.spawn(command, environment)
+        self.pid = self._process.pid
+        self.tree = ProcessTree(self.pid, read_ps if hasattr(signal, "SIGSTOP") else dict, include_root=True)
+        self._closed = Event()
+        self.started.set()
+        # The threads are daemons, because the process must be able to exit even if the command cannot be killed.
         Thread(target=self._wait, daemon=True).start()
+        Thread(target=self._poll, daemon=True).start()
+
+    def terminate(self, *, force: bool) -> None:
+        if self.tree.running():
+            super().terminate(force=force)
+            return
+        with suppress(PermissionError):
+            if force and hasattr(signal, "SIGKILL"):
+                self._process.kill()
+            else:
+                self._process.terminate()  # On Windows, this kills the process.
+
+    def close(self) -> None:
+        self._closed.set()
 
     def _wait(self) -> None:
-        code = self._process.wait()
-        with suppress(RuntimeError):  # the loop is closed: nobody waits any more
-            self._loop.call_soon_threadsafe(self._tell, code if code >= 0 else 128 - code)
+        self._process.wait()
+        self._scan_soon()
 
-    def _tell(self, code: int) -> None:
-        if not self.ended.done():
-            self.ended.set_result(code)
+    def _poll(self) -> None:
+        while not self._closed.wait(SCAN_INTERVAL_S):
+            self._scan_soon()
 
-    def forward(self, number: signal.Signals) -> None:
-        """Pass on a signal that this process got, unless the terminal has sent it to both."""
-        if number not in TYPED or not self._shares_foreground():
-            with suppress(PermissionError):  # it is another user's, as with sudo
-                self._process.send_signal(number)
+    def _scan_soon(self) -> None:
+        with suppress(RuntimeError):  # The event loop is closed.
+            self._loop.call_soon_threadsafe(self._scan)
 
-    async def stop(self) -> bool:
-        """Have it end, and all that it has started: with SIGTERM, and SIGKILL after the grace. Whether they did."""
-        for number, seconds in ((signal.SIGTERM, GRACE_S), (signal.SIGKILL, KILLED_S)):
-            self._family.send(number)
-            deadline = self._clock.now() + seconds
-            while self._family.running() and self._clock.now() < deadline:
-                await self._clock.sleep(POLL_S)
-        return not self._family.running()
-
-    def _shares_foreground(self) -> bool:
-        """Whether what is typed at the terminal goes to this process and to the command."""
-        try:
-            terminal = os.open(os.ctermid(), os.O_RDONLY | os.O_NOCTTY)
-        except OSError:
-            return False
-        try:
-            return os.tcgetpgrp(terminal) == os.getpgrp() == os.getpgid(self._process.pid)
-        except OSError:
-            return False
-        finally:
-            os.close(terminal)
+    def _scan(self) -> None:
+        returncode = self._process.returncode
+        running = self.tree.running()
+        if returncode is not None:
+            self.code = supervisor.shell_code(returncode)
+            self.exited.set()
+            if not running:
+                self.ended.set()

@@ -1,75 +1,118 @@
-"""A process and all that it has started, as Linux tells it in /proc. Elsewhere the process alone."""
+"""Finds and signals the descendants of a process, using /proc on Linux and `ps` on other POSIX systems."""
 
 from __future__ import annotations
 
 import os
 import signal
+import subprocess
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from pathlib import Path
 from typing import NamedTuple
 
-_PROC = Path("/proc")
-_ENDED = ("Z", "X")
-"""States of a process that has ended, of which its parent has not taken note."""
+FREEZE_PASSES_MAX = 20
+"""Bounds the search for new descendants, because a process that cannot be signaled may fork forever."""
 
 
 class Process(NamedTuple):
-    """One process for good: another one may get its id later."""
+    """Identifies a process. The start time distinguishes it from a later process with the same ID."""
 
     pid: int
-    began: int
+    start_time: str
 
 
-class Family:
-    """A child of this process, and its descendants. Who was seen once is still known when its parent has ended."""
+class Status(NamedTuple):
+    """The parent of a process, and whether the process is suspended."""
 
-    def __init__(self, pid: int) -> None:
-        """`pid` was not waited for yet, so it is still the child's."""
-        self._known = {process for process in _parents({Process(pid, 0)}) if process.pid == pid}
-
-    def running(self) -> set[Process]:
-        """Those that have not ended."""
-        parents = _parents(self._known)
-        found = self._known & parents.keys()
-        while new := {each for each, parent in parents.items() if parent in {pid for pid, _ in found}} - found:
-            found |= new
-        self._known = found
-        return found
-
-    def send(self, number: signal.Signals) -> None:
-        """Send a signal to all. They stand still until all are found, so that none starts another one unseen."""
-        found: set[Process] = set()
-        while new := self.running() - found:
-            _send(new, signal.SIGSTOP)
-            found |= new
-        _send(found, number)
-        _send(found, signal.SIGCONT)
+    parent: int
+    suspended: bool
 
 
-def _send(processes: set[Process], number: signal.Signals) -> None:
+ProcessTable = dict[Process, Status]
+
+
+class ProcessTree:
+    """A process and its descendants. A descendant that was seen once is still tracked after its parent exits."""
+
+    def __init__(self, root: int, read_table: Callable[[], ProcessTable], *, include_root: bool) -> None:
+        """Track `root`, which must be a child of this process that has not been reaped."""
+        self._read_table = read_table
+        self._known = {process for process in read_table() if process.pid == root}
+        self._excluded = set() if include_root else set(self._known)
+
+    def running(self) -> ProcessTable:
+        """Return the processes of the tree that have not exited."""
+        table = self._read_table()
+        children = defaultdict(list)
+        for process, status in table.items():
+            children[status.parent].append(process)
+        self._known &= table.keys()
+        pending = list(self._known)
+        while pending:
+            found = children.pop(pending.pop().pid, [])
+            self._known.update(found)
+            pending += found
+        return {process: table[process] for process in self._known - self._excluded}
+
+    def send(self, number: int) -> None:
+        """Send a signal to every process."""
+        _send(self.running(), number)
+
+    def freeze(self) -> set[Process]:
+        """Suspend every process, including those that are forked meanwhile, and return the processes."""
+        frozen: set[Process] = set()
+        if sys.platform != "win32":
+            for _ in range(FREEZE_PASSES_MAX):
+                if not (new := self.running().keys() - frozen):
+                    break
+                _send(new, signal.SIGSTOP)
+                frozen |= new
+        return frozen
+
+    def resume(self) -> None:
+        """Resume every suspended process."""
+        if sys.platform != "win32":
+            self.send(signal.SIGCONT)
+
+    def terminate(self, *, force: bool) -> None:
+        """Send SIGTERM, or SIGKILL if `force` is true. The tree is frozen first, so that no new child is missed."""
+        if sys.platform != "win32":
+            frozen = self.freeze()
+            _send(frozen, signal.SIGKILL if force else signal.SIGTERM)
+            _send(frozen, signal.SIGCONT)
+
+
+def _send(processes: Iterable[Process], number: int) -> None:
     for process in processes:
-        with suppress(ProcessLookupError, PermissionError):  # it has ended, or is another user's, as with sudo
+        with suppress(ProcessLookupError, PermissionError):  # It has exited, or it belongs to another user.
             os.kill(process.pid, number)
 
 
-def _parents(known: set[Process]) -> dict[Process, int]:
-    """The processes that run, and the ids of their parents; of `known` ones alone where there is no /proc."""
-    if not (_PROC / "self" / "stat").exists():
-        return {process: 0 for process in known if _exists(process.pid)}
-    parents = {}
-    for directory in _PROC.iterdir():
-        if directory.name.isdecimal():
-            with suppress(OSError):  # it has ended
-                # The name, in brackets, may contain anything. The state follows, the parent, and as the 20th the start.
-                fields = (directory / "stat").read_text(errors="replace").rpartition(")")[2].split()
-                if fields[0] not in _ENDED:
-                    parents[Process(int(directory.name), int(fields[19]))] = int(fields[1])
-    return parents
+def read_proc() -> ProcessTable:
+    """Return all running processes according to Linux's /proc."""
+    table = {}
+    for name in filter(str.isdecimal, os.listdir("/proc")):
+        with suppress(OSError, IndexError), open(f"/proc/{name}/stat", "rb") as file:  # The process may have exited.
+            # The fields follow the program name, which is in parentheses and may contain any byte. See proc(5).
+            fields = file.read().rpartition(b")")[2].decode().split()
+            state, parent, threads, start_time = fields[0], int(fields[1]), int(fields[17]), fields[19]
+            if state not in "ZX" or threads > 1:  # A process is listed as a zombie once its main thread has exited.
+                table[Process(int(name), start_time)] = Status(parent, state in "Tt")
+    return table
 
 
-def _exists(pid: int) -> bool:
+def read_ps() -> ProcessTable:
+    """Return all running processes according to `ps`, or an empty table if `ps` cannot be run."""
+    command = ("/bin/ps", "-A", "-o", "pid=", "-o", "ppid=", "-o", "stat=", "-o", "lstart=")
     try:
-        os.kill(pid, 0)
-    except OSError as error:
-        return not isinstance(error, ProcessLookupError)
-    return True
+        # In its own session, `ps` is not interrupted by Ctrl-C.
+        listing = subprocess.run(command, capture_output=True, env={}, text=True, start_new_session=True).stdout
+    except OSError:
+        return {}
+    rows = (line.split(maxsplit=3) for line in listing.splitlines())
+    return {
+        Process(int(pid), start_time): Status(int(parent), state.startswith("T"))
+        for pid, parent, state, start_time in rows
+        if not state.startswith("Z")
+    }
