@@ -99,12 +99,12 @@ def leased_put(
     return kv_pb2.LeasedPutRequest(put=put, lease=draw(), ttl_ms=ms_of(ttl_of(ttl)))
 
 
-def ttl_of(seconds: float) -> float:
-    """A time to live that servers take. Raises ValueError and TypeError for others."""
+def ttl_of(seconds: float, name: str = "ttl") -> float:
+    """Validate the TTL that was passed as the argument `name`. Raises ValueError or TypeError."""
     if isinstance(seconds, bool) or not isinstance(seconds, (int, float)):
-        raise TypeError(f"a time to live is a number of seconds, not {seconds!r:.100}")
+        raise TypeError(f"{name} must be a number of seconds; got {seconds!r:.100}")
     if not 0.1 <= seconds <= 366 * 86400:
-        raise ValueError(f"a lease lives for 0.1 seconds to 366 days, not {seconds:g} s")
+        raise ValueError(f"{name} must be between 0.1 seconds and 366 days; got {seconds:g}")
     return float(seconds)
 
 

@@ -36,6 +36,7 @@ class Held:
         "due_at",
         "group_size",
         "guesses",
+        "holder",
         "id",
         "in_use",
         "is_lost",
@@ -69,6 +70,8 @@ class Held:
         """Of the shard that has it."""
         self.ttl = ttl
         self.on_lost = on_lost
+        self.holder: object = None
+        """The record of the acquisition, which must stay alive while the lease is renewed."""
         self.in_use: Callable[[], bool] = lambda: True
         self.is_lost = False
         self.is_sure = whole is None

@@ -4,7 +4,7 @@ Rule 1. A lease is lost once it is not believed any more (`_held.py`), or a shar
 Rule 2. A renewal without an answer has not happened, as far as this side knows. It is tried again until rule 1 ends it.
 Only one attempt is in flight, with all the time that is left. Extra attempts on a timer would multiply the load on a
 leader that is already slow. If the leader hangs, `_failover.py` ends the attempt, and the next one goes elsewhere.
-Rule 3. What nobody holds any more is not renewed: a lease of a task or thread ends with it.
+Rule 3. A lease that the program can no longer release is not renewed, and is reported lost.
 Rule 4. A lease that has keys in several shards is renewed in each of them, and lost with any.
 Rule 5. Leases that were renewed together may be in several shards by now. That one is unknown counts only where its own
 shard has answered; that it lives, only once the shards that the answer names are known.
@@ -18,7 +18,6 @@ The first smaller groups wait `AGAIN_S`, so that the guess is usually confirmed 
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -29,7 +28,7 @@ from typing import Final
 from ostraka._caller import Caller
 from ostraka._codec import SMALLEST_KEY
 from ostraka._held import RENEWED_AT, Held, Name
-from ostraka.clock import Clock
+from ostraka.clock import Clock, Timer
 from ostraka.errors import ClientClosed, OstrakaError
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.lease_pb2 import RenewResponse, RevokeResponse
@@ -45,8 +44,6 @@ RENEWED_TOGETHER_MAX: Final = 1000
 """More in one command would hold up the nodes for too long."""
 STALE_MAX: Final = 1000
 
-_logger: Final = logging.getLogger("ostraka")
-
 
 class LeaseKeeper:
     """One client's, on its event loop."""
@@ -57,6 +54,8 @@ class LeaseKeeper:
         self._held: dict[Name, Held] = {}
         self._order: list[tuple[float, Name]] = []
         """A heap of when leases are due, and their names. Some are of leases that were dropped, or renewed since."""
+        self._watched: dict[Held, Timer] = {}
+        """Leases that are not renewed, with the timers that report their expiry."""
         self._task: asyncio.Task[None] | None = None
         self._renewals: set[asyncio.Task[None]] = set()
         self._news = asyncio.Event()
@@ -79,6 +78,19 @@ class LeaseKeeper:
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._run())
 
+    def watch(self, held: Held) -> None:
+        """Report the loss of a lease when it expires, without renewing it."""
+        self._unwatch(held)
+        if held.is_believed(self._clock.now()):
+            expiry = min(each.believed_until for each in (held, *held.parts))
+            self._watched[held] = self._clock.call_at(expiry, lambda: self.watch(held))
+        else:
+            self.lose(held)
+
+    def _unwatch(self, held: Held) -> None:
+        if (timer := self._watched.pop(held, None)) is not None:
+            timer.cancel()
+
     @contextmanager
     def rescheduling(self, held: Held) -> Iterator[None]:
         """Around what may change when a lease is due."""
@@ -86,6 +98,8 @@ class LeaseKeeper:
         yield
         if held.due_at != due_at and self._is_kept(held):
             self.keep(held)
+        elif (whole := held.whole or held) in self._watched:
+            self.watch(whole)
 
     def drop(self, held: Held) -> None:
         """It is given back, or is not to be renewed any more."""
@@ -93,6 +107,7 @@ class LeaseKeeper:
             if self._is_kept(each):
                 del self._held[each.name]
         held.guesses.clear()
+        self._unwatch(held)
 
     def forget(self, part: Held) -> None:
         """Its shard was only thought to have something of the lease."""
@@ -155,7 +170,11 @@ class LeaseKeeper:
         return self._held.get(held.name) is held
 
     async def close(self) -> None:
-        """Renew nothing more."""
+        """Stop renewing, and report the loss of every lease that was being renewed."""
+        for held in self.held:
+            self.lose(held)
+        for held in list(self._watched):
+            self._unwatch(held)
         self._held.clear()
         tasks = [*self._renewals, *([self._task] if self._task else [])]
         for task in tasks:
@@ -184,7 +203,7 @@ class LeaseKeeper:
             if held.is_believed(now) and not held.is_guess:
                 self._queue(held)
             else:
-                self._lose(held)
+                self.lose(held)
         self._news.set()
 
     async def _until(self, due_at: float) -> None:
@@ -225,12 +244,10 @@ class LeaseKeeper:
             heappop(self._order)
             if due and held is due[-1]:  # it was put in order twice
                 continue
-            if not held.is_believed(now):
-                self._lose(held)
-            elif held.in_use():
+            if held.is_believed(now) and held.in_use():
                 due.append(held)
             else:
-                self.drop(held)
+                self.lose(held)
         return due
 
     def _by_shards(self, due: Iterable[Held]) -> Iterable[list[Held]]:
@@ -296,11 +313,12 @@ class LeaseKeeper:
     def _end(self, held: Held) -> None:
         """A shard does not know it. Where it was only thought to, nothing is lost."""
         if held.is_sure:
-            self._lose(held)
+            self.lose(held)
         else:
             self.forget(held)
 
-    def _lose(self, held: Held) -> None:
+    def lose(self, held: Held) -> None:
+        """Stop renewing a lease, and report its loss once."""
         whole = held.whole or held
         if held.is_guess:
             del whole.guesses[held]
@@ -308,7 +326,4 @@ class LeaseKeeper:
         self.drop(whole)
         if not whole.is_lost:
             whole.is_lost = True
-            try:
-                whole.on_lost()
-            except (Exception, asyncio.CancelledError):  # the user's: other leases are still to be renewed
-                _logger.exception("on_lost of lease %d has failed", whole.id)
+            whole.on_lost()

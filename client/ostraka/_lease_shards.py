@@ -56,7 +56,7 @@ class LeaseCall:
         """As RenewRequest says; the seconds left, 0 where it has ended."""
         lefts, errors = await _in_each_shard(held, lambda each: self._renew(each, ttl_ms, add=add))
         if errors and lefts and ttl_ms:
-            why = f"the time of lease {held.id} was changed in some shards, and in another: {errors[0]}"
+            why = f"the TTL of lease {held.id} was changed in some shards, but another shard failed: {errors[0]}"
             raise OutcomeUnknown(why) from errors[0]
         if errors:
             raise _gravest(errors)
@@ -66,13 +66,13 @@ class LeaseCall:
         """End a lease; whether there was one."""
         ended, errors = await _in_each_shard(held, self._revoke)
         if errors and ended:
-            why = f"lease {held.id} has ended in some shards, and in another: {errors[0]}"
+            why = f"lease {held.id} was revoked in some shards, but another shard failed: {errors[0]}"
             raise OutcomeUnknown(why) from errors[0]
         if errors:
             raise _gravest(errors)
         return any(ended)
 
-    async def find(self, lease: int, on_lost: Callable[[], object] = lambda: None) -> Held | None:
+    async def find(self, lease: int) -> Held | None:
         """A lease that was granted elsewhere, with the shards that have it; None where none has."""
         starts: Sequence[bytes] = ()
         while starts != self._starts():
@@ -82,7 +82,7 @@ class LeaseCall:
         keys = [key for key, ttl in zip(starts, ttls, strict=True) if ttl]
         if not keys:
             return None
-        held = Held(lease, keys[0], max(ttls), on_lost)
+        held = Held(lease, keys[0], max(ttls), lambda: None)
         self._keeper.extend(held, keys[1:])
         return held
 
@@ -198,7 +198,7 @@ class LeaseCall:
     async def _learn_shards(self, held: Held, answer: RenewResponse | RevokeResponse) -> None:
         while not self._keeper.knows_shards(answer):  # the node that tells the layout may be behind
             if not await self._caller.refresh(self._deadline):
-                raise OutcomeUnknown(f"lease {held.id} is in a new shard, too, which no node has told of in time")
+                raise OutcomeUnknown(f"lease {held.id} also exists in a new shard, which could not be located in time")
         self._keeper.name_shards(held, answer.shards)
 
     async def _write(self, command: Command, key: bytes) -> Reply:
@@ -214,7 +214,7 @@ class LeaseCall:
             return self._timeout
         left = self._deadline - self._clock.now()
         if left <= 0:
-            raise DeadlineExceeded(f"the shards of a lease have not all answered in {self._timeout:g} s")
+            raise DeadlineExceeded(f"not all shards of the lease responded within {self._timeout:g} s")
         return floor(left * 10) / 10 or left
 
 

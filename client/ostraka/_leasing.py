@@ -1,37 +1,66 @@
-"""Leases, and what they share with locks: writes, ids, and the renewal in the background."""
+"""Leases, and the state that leases and locks share: ids, background renewal, and the reporting of losses."""
 
 from __future__ import annotations
 
 import asyncio
+import inspect
+import logging
 import os
 import random
 import socket
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+import weakref
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
 from ostraka._batcher import Batcher
+from ostraka._call_site import CallSite
 from ostraka._caller import Caller
 from ostraka._codec import ms_of, ttl_of
 from ostraka._held import Held
 from ostraka._lease_keeper import LeaseKeeper
 from ostraka._lease_shards import LeaseCall
 from ostraka.clock import Clock
-from ostraka.errors import ClientClosed, DeadlineExceeded
+from ostraka.errors import ClientClosed, DeadlineExceeded, OstrakaError
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.lock_pb2 import LockClient, LockInfo
 
 DEFAULT_TTL_S: Final = 10.0
 WAIT_S: Final = 20.0
-"""Of one call that waits for a lock, or for news of one: then it asks again."""
+"""The duration of one request that waits for a lock or for a change of one. The request is then repeated."""
+RETRY_PAUSE_S: Final = 0.05
+"""The pause before a waiting call repeats a request that failed."""
 ID_BITS: Final = 63
 
 Result = TypeVar("Result")
 Lost = Callable[[Any], object]
 
+_logger: Final = logging.getLogger("ostraka")
+
+
+@dataclass(eq=False)
+class Hold:
+    """One acquisition of a lock."""
+
+    owner: object
+    """The thread or task that can release the lock, or None if any can."""
+    actor: object
+    """The thread or task that acquired the lock."""
+    held: Held
+    token: int
+    site: CallSite
+    is_released: bool = False
+
+    def is_in_use(self) -> bool:
+        """Return False if the lock was acquired by a block that has ended without releasing it."""
+        return self.site.is_open is None or self.site.is_open()
+
 
 class Leasing:
-    """What the leases and locks of a client share."""
+    """The state that the leases and locks of one client share."""
 
     def __init__(self, caller: Caller, batcher: Batcher, clock: Clock, ids: random.Random, timeout: float) -> None:
         self.caller = caller
@@ -43,7 +72,10 @@ class Leasing:
         self.is_closed = False
         self.waiting: dict[int, Callable[..., Coroutine[Any, Any, bool]]] = {}
         """The owners that have asked for a lock and not got it, with what takes them out of its queue."""
+        self.holds: weakref.WeakValueDictionary[bytes, Hold] = weakref.WeakValueDictionary()
+        """The latest renewed hold of each lock name. It is used to detect a caller that would wait for itself."""
         self._batcher = batcher
+        self._callbacks: set[asyncio.Task[None]] = set()
         self._ids = ids
         self._tasks: set[asyncio.Task[Any]] = set()
 
@@ -82,14 +114,43 @@ class Leasing:
         if not task.cancelled():
             task.exception()  # was told, or nobody waits for it any more
 
+    def reporter(self, on_lost: Lost | None, subject: object, name: str, *, is_renewed: bool) -> Callable[[], None]:
+        """Return the function that reports the loss of `subject`. It references `subject` only for a callback."""
+        if on_lost is not None:
+            return partial(self._call_back, partial(on_lost, subject), name)
+        return partial(self._log_loss, name) if is_renewed else lambda: None
+
+    def _log_loss(self, name: str) -> None:
+        if not self.is_closed:
+            _logger.warning("%s was lost and is no longer renewed", name)
+
+    def _call_back(self, on_lost: Callable[[], object], name: str) -> None:
+        try:
+            result = on_lost()
+        except (Exception, asyncio.CancelledError):  # The other leases must still be renewed.
+            _logger.exception("the on_lost callback of %s raised an exception", name)
+        else:
+            if inspect.isawaitable(result) and not asyncio.isfuture(result):
+                task = asyncio.create_task(await_callback(result, name))
+                self._callbacks.add(task)
+                task.add_done_callback(self._callbacks.discard)
+
     async def close(self, seconds: float) -> None:
-        """Give back what is held, as far as that can be done in time. Never fails."""
+        """Report every renewed lock and lease as lost, and then release it. Each step takes at most `seconds`."""
         self.is_closed = True
         held = self.keeper.held
         await self.keeper.close()
-        leaving = [release(owner, timeout=seconds) for owner, release in self.waiting.items()]
-        endings = [self.call(seconds).revoke(each) for each in held]  # after those, lest they get what is given back
-        await asyncio.gather(*leaving, *endings, *self._tasks, return_exceptions=True)
+        leaving = [self.begin(release(owner, timeout=seconds)) for owner, release in self.waiting.items()]
+        await self._wait_for(self._callbacks - {asyncio.current_task()}, seconds)
+        # The waiters have been withdrawn first, so that they are not granted the locks that are released here.
+        endings = [self.begin(self.call(seconds).revoke(each)) for each in held]
+        await self._wait_for([*leaving, *endings, *self._tasks], seconds)
+
+    async def _wait_for(self, tasks: Iterable[asyncio.Task[Any]], seconds: float) -> None:
+        deadline = self.clock.now() + seconds
+        for task in list(tasks):
+            if not task.done():
+                await self.caller.pause(deadline, task)
 
     def call(self, timeout: float | None = None) -> LeaseCall:
         """Begin a call about leases."""
@@ -104,6 +165,25 @@ class Leasing:
         return self.call(timeout).put(named, write) if named else write(timeout)
 
 
+async def await_callback(result: Awaitable[object], name: str) -> None:
+    """Await the result of an `async def` callback, and log its exception."""
+    try:
+        await result
+    except Exception:
+        _logger.exception("the on_lost callback of %s raised an exception", name)
+
+
+@contextmanager
+def logging_failure(*, unless: bool) -> Iterator[None]:
+    """Log a failed release at the end of a block instead of raising it, so that the block's own exception survives."""
+    try:
+        yield
+    except OstrakaError as failure:
+        if unless:
+            raise
+        _logger.warning("the release at the end of a `with` block failed: %s", failure)
+
+
 def _held_or_id(lease: Any) -> Held | int:
     lease = getattr(lease, "_inner", lease)  # of its twin for threads
     if isinstance(lease, Lease) and not lease._is_foreign:
@@ -112,37 +192,45 @@ def _held_or_id(lease: Any) -> Held | int:
 
 
 class Lease:
-    """A lease: keys put with it go when it ends. Made by `Client.lease`.
+    """A lease, whose keys are deleted when it ends. Get one from `Client.lease`.
 
+    The client renews the lease in the background until it is revoked or the client is closed.
+
+    Example:
         async with client.lease(ttl=10) as lease:
             await client.put("workers/7", "here", lease=lease)
 
-    It is renewed in the background until it is left or revoked, or this process ends."""
+    Entering the block grants the lease, and leaving it revokes the lease. If the block raises an exception, a failure
+    to revoke is logged instead of raised.
+    """
 
     def __init__(self, leasing: Leasing, lease: int | None, ttl: float, on_lost: Lost | None, near: bytes) -> None:
+        """Use `Client.lease` instead."""
         self._leasing = leasing
         self._is_foreign = lease is not None
-        """Whether it was granted elsewhere, and nobody knows here yet which shards have it."""
+        """Whether the lease was granted elsewhere, and this client has not yet found its shards."""
         self._ttl = ttl_of(ttl)
-        """That it is granted with."""
-        self._held = Held(lease or leasing.draw(), near, self._ttl, lambda: on_lost and on_lost(self))
+        self._on_lost = on_lost
+        self._held = Held(lease or leasing.draw(), near, self._ttl, lambda: None)
+        self._site: CallSite | None = None
+        """The call that granted the lease, until the lease is revoked."""
 
     def __repr__(self) -> str:
         return f"<ostraka lease {self.id}>"
 
     @property
     def id(self) -> int:
-        """Its number."""
+        """The lease's id. Another process can pass it as `lease=` or to `Client.lease`."""
         return self._held.id
 
     @property
     def ttl(self) -> float:
-        """Seconds that it lives without being renewed."""
+        """The number of seconds for which the lease lives after a renewal."""
         return self._held.ttl
 
     @property
     def lost(self) -> bool:
-        """Whether it has ended without being revoked here, as far as this client can tell."""
+        """Whether the lease has ended other than by this object's `revoke`, as far as the client knows."""
         return bool(self._held.renewed_at) and not self._held.is_believed(self._leasing.clock.now())
 
     async def __aenter__(self) -> Self:
@@ -152,43 +240,90 @@ class Lease:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self.revoke()
+        with logging_failure(unless=error is None):
+            await self.revoke()
 
     async def grant(self, *, renew: bool = True, timeout: float | None = None) -> None:
-        """Begin it, and renew it from now on unless `renew` is False. `with` does this."""
-        call, before = self._leasing.call(timeout), self._held
-        held = await call.find(self.id, before.on_lost) if self._is_foreign or before.renewed_at else None
-        if held is None or not await call.renew(held, ms_of(self._ttl)):
-            held = Held(self.id, before.key, self._ttl, before.on_lost)
-            await call.grant(held)
-        self._leasing.keeper.drop(before)
-        self._held, self._is_foreign = held, False
-        if renew:
-            self._leasing.keeper.keep(held)
+        """Start the lease, or reset its TTL if it already exists.
+
+        The lease is renewed until it is revoked, even if the program keeps no reference to it.
+
+        Args:
+            renew: If false, do not renew the lease in the background.
+            timeout: The time limit of this call in seconds. The default is the client's timeout.
+
+        Raises:
+            Retryable: The cluster was unavailable, and the lease was not granted.
+            OutcomeUnknown: No response arrived. If the lease was granted, it is not renewed and expires.
+        """
+        await self._grant(CallSite(), renew, timeout)
 
     async def renew(self) -> float:
-        """Give it its whole time to live again; returns the seconds left, 0 if it has ended. A lease that was granted
-        to be renewed needs no such call."""
+        """Reset the remaining time to the TTL. This is needed only after `grant(renew=False)`.
+
+        Returns:
+            The remaining time in seconds, or 0 if the lease has ended.
+
+        Raises:
+            Retryable, OutcomeUnknown: The cluster was unavailable. It is safe to call this method again.
+        """
         call = self._leasing.call()
-        return await call.renew(self._held) if await self._is_found(call) else 0.0
+        left = await call.renew(self._held) if await self._is_found(call) else 0.0
+        if not left and self._site is not None:
+            self._leasing.keeper.lose(self._held)
+        return left
 
     async def revoke(self) -> bool:
-        """End it now, and delete its keys; returns whether there was one."""
+        """End the lease and delete its keys. The revocation continues if the call is cancelled.
+
+        Returns:
+            True if the lease existed.
+
+        Raises:
+            Retryable, OutcomeUnknown: The cluster was unavailable. The lease is no longer renewed, and expires.
+        """
+        was_granted, self._site, self._held.holder = self._site is not None, None, None
         self._leasing.keeper.drop(self._held)
         call = self._leasing.call()
         revoked = await self._is_found(call) and await self._leasing.to_its_end(call.revoke(self._held))
+        if was_granted and not revoked:
+            self._leasing.keeper.lose(self._held)
         if not self.lost:
             self._held.renewed_at = 0.0
         return revoked
 
+    async def _grant(self, site: CallSite, renew: bool = True, timeout: float | None = None) -> None:
+        leasing, before = self._leasing, self._held
+        call = leasing.call(timeout)
+        held = await call.find(self.id) if self._is_foreign or before.renewed_at else None
+        if held is None or not await call.renew(held, ms_of(self._ttl)):
+            held = Held(self.id, before.key, self._ttl, before.on_lost)
+            await call.grant(held)
+        leasing.keeper.drop(before)
+        held.on_lost = leasing.reporter(self._on_lost, self, f"lease {self.id}", is_renewed=renew)
+        held.in_use, held.holder = site.is_open or held.in_use, site
+        self._held, self._is_foreign, self._site = held, False, site
+        if leasing.is_closed:
+            leasing.keeper.lose(held)
+        elif renew:
+            leasing.keeper.keep(held)
+        elif self._on_lost is not None:
+            leasing.keeper.watch(held)
+
+    async def _undo(self, site: CallSite) -> None:
+        """Stop renewing the lease if an interrupted call has granted it. An older lease keeps its keys for its TTL."""
+        if self._site is site:
+            self._site = self._held.holder = None
+            self._leasing.keeper.drop(self._held)
+
     async def _is_found(self, call: LeaseCall) -> bool:
-        if self._is_foreign and (held := await call.find(self.id, self._held.on_lost)):
+        if self._is_foreign and (held := await call.find(self.id)):
             self._held, self._is_foreign = held, False
         return not self._is_foreign
 
 
 async def describe(leasing: Leasing, name: bytes, after_revision: int = 0) -> LockInfo:
-    """What the cluster knows of a lock; with a revision, once it changed later, or after a while."""
+    """Return the state of a lock. With a revision, first wait up to `WAIT_S` for a later change."""
     command = Command()
     command.locks.name, command.locks.after_revision = name, after_revision
     timeout = WAIT_S if after_revision else leasing.timeout

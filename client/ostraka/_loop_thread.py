@@ -23,6 +23,7 @@ import atexit
 import contextvars
 import os
 import threading
+import weakref
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final, Generic, TypeVar
@@ -52,7 +53,19 @@ def called_here() -> Iterator[None]:
 
 
 class Portal:
-    """A synchronous client's way into the loop thread, which it enters with its first call."""
+    """A synchronous client's access to the loop thread.
+
+    The client shares its portal with its locks, leases, scans and transactions. The client is closed when the last of
+    them has been garbage collected."""
+
+    def __init__(self, close_client: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        link = _Link(close_client)
+        self.run, self.start, self.close = link.run, link.start, link.close
+        weakref.finalize(self, link.start_closing).atexit = False  # `_close_all` closes it at exit, and waits.
+
+
+class _Link:
+    """The state of a portal. The loop thread references it from the first call until the client is closed."""
 
     def __init__(self, close_client: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """`close_client` ends every call of the client; it is run on the loop, once, unless there never was a call."""
@@ -77,6 +90,14 @@ class Portal:
                 thread.withdraw(call)
             raise
         return call.result()
+
+    def start(self, coroutine: Coroutine[Any, Any, object]) -> None:
+        """Run a coroutine after this thread's earlier calls, without waiting. Do nothing if the client is closed."""
+        if not process.is_lost():
+            with self._lock:
+                if self._thread is not None and not self._closed:
+                    return self._thread.submit(Call(coroutine))
+        coroutine.close()
 
     def close(self) -> None:
         """Close the client and leave the thread, which ends with its last client. Harmless when repeated."""
@@ -107,7 +128,7 @@ class Portal:
             process.check_threads()
             self._thread = _enter(self)
         if self._thread.current:
-            raise RuntimeError("a call on the client's own loop thread would wait for itself for ever")
+            raise RuntimeError("a call from the client's background thread would wait for itself: use another thread")
         return self._thread
 
     async def _leave(self, thread: LoopThread) -> None:
@@ -162,7 +183,7 @@ class LoopThread:
     """A thread that runs an event loop, from when it is made until the last portal has left."""
 
     def __init__(self) -> None:
-        self.portals: set[Portal] = set()
+        self.portals: set[_Link] = set()
         self._loop = asyncio.new_event_loop()
         self._stop = asyncio.Event()
         self._thread = threading.Thread(target=self._main, name=THREAD_NAME, daemon=True)
@@ -186,7 +207,7 @@ class LoopThread:
         with suppress(RuntimeError):
             self._loop.call_soon_threadsafe(call.cancel)
 
-    def leave(self, portal: Portal) -> None:
+    def leave(self, portal: _Link) -> None:
         """End the thread if this was the last portal. On the loop."""
         global _shared
         with _lock:
@@ -218,12 +239,13 @@ class LoopThread:
 
 
 _lock = threading.RLock()  # a finalizer or signal handler may come upon its own thread within
+_is_exiting = False
 _shared: LoopThread | None = None
 _lost: LoopThread | None = None
 """That of the parent of a forked process. Kept: what it holds of gRPC would crash on its way to the garbage."""
 
 
-def _enter(portal: Portal) -> LoopThread:
+def _enter(portal: _Link) -> LoopThread:
     """The thread that runs until this portal, and all others, have left."""
     global _shared
     process.mark_used()
@@ -234,7 +256,14 @@ def _enter(portal: Portal) -> LoopThread:
         return _shared
 
 
+def is_exiting() -> bool:
+    """Return whether the interpreter is exiting and has begun to close the remaining clients."""
+    return _is_exiting
+
+
 def _close_all() -> None:
+    global _is_exiting
+    _is_exiting = True
     for portal in [] if _shared is None else list(_shared.portals):
         portal.close()
 

@@ -244,6 +244,13 @@ class LockError(Permanent, ValueError):
     what = "lock error"
     remedy = "Nothing was changed."
 
+    def __init__(self, why: str, lock_name: str | None = None, *, detail: pb.ErrorDetail | None = None) -> None:
+        super().__init__(why, detail=detail)
+        self.lock_name = lock_name
+        """The name of the lock."""
+        self.message = why
+        """The same as `why`, under the name that redis-py uses."""
+
 
 class LockNotOwnedError(LockError):
     """The lock was held, and is lost: another one may have it."""

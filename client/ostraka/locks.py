@@ -1,68 +1,61 @@
-"""Locks for asyncio. `ostraka.Client` has the same for threads.
+"""Distributed locks for asyncio. `ostraka.sync_locks` provides the same locks for threads.
 
     async with client.lock("orders/17") as lock:
         await client.put("orders/17/state", "paid", fence=lock)
 
-A lock is held while its holder lives: the client renews it in the background. It can still be lost, when the process
-was stopped for too long or could not reach the cluster. What must not happen then belongs into a write with `fence=`,
-which the cluster refuses to whoever lost the lock. docs/locks.md has the whole story.
+The client renews a held lock in the background. The lock can still be lost if the process is paused for too long or
+cannot reach the cluster. Pass `fence=lock` to a write to make the cluster reject it in that case. docs/locks.md is the
+user guide, and DESIGN.md lists the rules of ownership.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextvars
-import logging
 import math
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from types import TracebackType
 from typing import Final, Self
 
+from ostraka._call_site import CallSite
 from ostraka._codec import as_bytes, ms_of, ttl_of
 from ostraka._held import Held
-from ostraka._leasing import DEFAULT_TTL_S, WAIT_S, Leasing, Lost, describe
+from ostraka._leasing import DEFAULT_TTL_S, RETRY_PAUSE_S, WAIT_S, Hold, Leasing, Lost, describe, logging_failure
 from ostraka._loop_thread import caller
-from ostraka.errors import (
-    ClientClosed,
-    LockError,
-    LockNotOwnedError,
-    OutcomeUnknown,
-    Retryable,
-)
+from ostraka.errors import LockError, LockNotOwnedError, OstrakaError, OutcomeUnknown, Permanent, Retryable
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.lock_pb2 import AcquireResponse, LockInfo
 
-AGAIN_S: Final = 0.05
-"""Between two tries to wait, where no node can be asked."""
 SLACK_S: Final = 0.25
-"""More than a wait takes, for its answer to come."""
+"""The time that a request may take beyond `blocking_timeout`."""
+FIRST_REQUEST_S: Final = 1.0
+"""The minimum time for the first request, so that a very short `blocking_timeout` can still acquire a free lock."""
 CONFIRMED_BELOW: Final = 0.5
-"""Of the time to live: a grant of which less is sure to be left is confirmed by a renewal."""
+"""A grant is confirmed by a renewal if less than this fraction of its TTL is known to remain."""
 
-_inherited: contextvars.ContextVar[tuple[_Hold, ...]] = contextvars.ContextVar("ostraka_holds", default=())
-"""What a task held, and those that started it, goes along into the tasks that it starts."""
-
-_logger: Final = logging.getLogger("ostraka")
-
-
-class _Hold:
-    """One owner's hold on a lock."""
-
-    def __init__(self, owner: object, held: Held, token: int) -> None:
-        self.owner = owner
-        self.held = held
-        self.token = token
+_inherited: contextvars.ContextVar[tuple[Hold, ...]] = contextvars.ContextVar("ostraka_holds", default=())
+"""The holds of the current task and of the tasks that started it."""
 
 
 class Lock:
-    """A lock on a name, for one holder at a time in the whole cluster. Made by `Client.lock`.
+    """A named lock that has at most one holder in the whole cluster. Get one from `Client.lock`.
 
-    Whoever waits is served in turn. One object may be shared: each task (or thread) that acquires it is an owner of its
-    own, unless `thread_local` is False. The tasks that an owner starts may use its lock, so `asyncio.gather` and
-    `wait_for` do what they should. Its methods and errors are those of redis-py's locks."""
+    Waiters get the lock in the order of their requests. One object can be shared: each thread or task that acquires it
+    is a separate owner, unless `thread_local` is false. With asyncio, tasks that an owner starts can use its lock.
+    `bool(lock)` is true while the caller holds the lock, as far as the client knows.
+
+    Example:
+        async with client.lock("orders/17", blocking_timeout=5) as lock:
+            await client.put("orders/17/state", "paid", fence=lock)
+
+    Entering the block raises `LockError` if the lock is not acquired in time. Leaving it raises the same exceptions as
+    `release`, unless the block itself raised an exception or `raise_on_release_error` is false.
+
+    Attributes:
+        sleep, blocking, blocking_timeout, thread_local, raise_on_release_error: The arguments of `Client.lock`.
+    """
 
     def __init__(
         self,
@@ -77,138 +70,221 @@ class Lock:
         renew: bool,
         label: str,
         on_lost: Lost | None,
+        sleep: float | None = None,
     ) -> None:
+        """Use `Client.lock` instead."""
         self._leasing = leasing
         self._name = as_bytes(name)
         if not self._name:
-            raise ValueError("the name of a lock is empty")
-        self._ttl = DEFAULT_TTL_S if timeout is None else ttl_of(timeout)
-        self._blocking = blocking
-        self._blocking_timeout = blocking_timeout
-        self._per_task = thread_local
-        self._raises = raise_on_release_error
+            raise ValueError("the name of a lock must not be empty")
+        self.timeout = timeout
+        self.sleep = sleep
+        self.blocking = blocking
+        self.blocking_timeout = blocking_timeout
+        self.thread_local = thread_local
+        self.raise_on_release_error = raise_on_release_error
         self._renew = renew
         self._label = label
         self._on_lost = on_lost
         self._value = b""
-        self._holds: dict[object, _Hold] = {}
+        self._holds: dict[object, Hold] = {}
+        """The latest hold of each owner, until it is released."""
+        self._blocks: list[Hold] = []
+        """The holds of the blocks that have been entered and not yet left, oldest first."""
 
     def __repr__(self) -> str:
         return f"<ostraka lock {self.name!r}{', held' if self else ''}>"
 
     def __bool__(self) -> bool:
-        """Whether this task (or thread) holds it, as far as this client can tell."""
+        """Return whether the caller holds the lock, as far as the client knows. This sends no request."""
         hold = self._find()
         return hold is not None and self._is_believed(hold)
 
     @property
     def name(self) -> str:
-        """What it is called."""
+        """The name of the lock."""
         return self._name.decode(errors="backslashreplace")
 
     @property
+    def timeout(self) -> float:
+        """The lock's TTL in seconds. A new value applies from the next `acquire` or `reacquire`."""
+        return self._ttl
+
+    @timeout.setter
+    def timeout(self, seconds: float | None) -> None:
+        self._ttl = DEFAULT_TTL_S if seconds is None else ttl_of(seconds, "timeout")
+
+    @property
     def token(self) -> int:
-        """The fencing token: it rises with every holder. Raises LockError where the lock is not held here."""
+        """The fencing token, which is higher than that of every earlier holder.
+
+        Raises:
+            LockError: The caller has not acquired the lock.
+        """
         return self._hold().token
 
     @property
     def fence(self) -> tuple[bytes, int]:
-        """Name and token, for `fence=`. Raises LockNotOwnedError once the lock is lost."""
+        """The name and the fencing token, which can be passed as `fence=`, even in another process.
+
+        Raises:
+            LockError: The caller has not acquired the lock.
+            LockNotOwnedError: The lock was lost.
+        """
         hold = self._hold()
         if not self._is_believed(hold):
-            raise LockNotOwnedError(f"lock {self.name!r} was lost: its lease was not renewed in time")
+            raise self._error("was lost", LockNotOwnedError)
         return self._name, hold.token
 
     async def __aenter__(self) -> Self:
-        if not await self.acquire():
-            raise LockError(f"lock {self.name!r} was not free within the time specified")
+        await self._enter(CallSite(is_block=True))
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        try:
-            await self.release()
-        except LockError as lost:
-            if self._raises and error is None:
-                raise
-            _logger.warning("%s", lost)
+        with logging_failure(unless=self.raise_on_release_error and error is None):
+            await self._leave(CallSite())
 
     async def acquire(
-        self, blocking: bool | None = None, blocking_timeout: float | None = None, *, sleep: float | None = None
+        self,
+        blocking: bool | None = None,
+        blocking_timeout: float | None = None,
+        token: bytes | str | None = None,
+        *,
+        sleep: float | None = None,
     ) -> bool:
-        """Acquire the lock; whether that was done. Waits for it, for `blocking_timeout` seconds at most if that is
-        given, unless `blocking` is False. Both are the constructor's by default. `sleep` is there for redis-py's sake:
-        nobody polls."""
-        me, now = self._me(), self._leasing.clock.now()
-        blocking = self._blocking if blocking is None else blocking
-        patience = self._blocking_timeout if blocking_timeout is None else blocking_timeout
-        patience = None if patience is None else _checked(patience, "blocking_timeout")
-        hold = self._holds.get(me)
-        if hold is not None and self._is_believed(hold):
-            if not blocking:
-                return False
-            raise LockError(f"lock {self.name!r} is held by the caller already, who would wait for itself")
-        return await self._acquire(me, blocking, math.inf if patience is None else now + max(0.0, patience))
+        """Acquire the lock. A blocking call keeps trying during an outage, for as long as `blocking_timeout` allows.
+
+        The lock stays held until it is released, even if the program keeps no reference to it. If the call is cancelled
+        or interrupted, the lock is not held.
+
+        Args:
+            blocking: If false, do not wait for another holder. The default is the lock's `blocking`.
+            blocking_timeout: The maximum number of seconds to wait. With 0 or less, the call makes one attempt. The
+                default is the lock's `blocking_timeout`.
+            token: Identifies this holder in listings, in place of the lock's `label`. It is not the fencing token.
+            sleep: Accepted for compatibility with redis-py. It has no effect, because waiters do not poll.
+
+        Returns:
+            True if the lock was acquired, or False if it was not free in time.
+
+        Raises:
+            LockError: The caller already holds the lock and would wait for itself.
+            Retryable: The cluster was unavailable until the time ran out.
+            OutcomeUnknown: The request got no response in time. If it was granted, the lock is released or expires.
+        """
+        return await self._acquire(CallSite(), blocking, blocking_timeout, token)
 
     async def release(self) -> None:
-        """Give it to the next one. Raises LockError where the caller has not acquired it, LockNotOwnedError where it
-        was lost. Goes on when the caller is cancelled."""
-        hold = self._find()
-        if hold is None:
-            raise LockError(f"lock {self.name!r} is not held here: it cannot be released")
-        del self._holds[hold.owner]
-        _inherited.set(tuple(each for each in _inherited.get() if each is not hold))
-        self._leasing.keeper.drop(hold.held)
-        try:
-            released = await self._release(hold.held.id)
-        except asyncio.CancelledError:
-            self._leasing.begin(self._release(hold.held.id))
-            raise
-        if not released:
-            raise LockNotOwnedError(f"lock {self.name!r} was lost before it was released")
+        """Release the lock, which passes to the next waiter. The release continues if the call is cancelled.
+
+        Raises:
+            LockError: The caller has not acquired the lock.
+            LockNotOwnedError: The lock was lost before this call.
+            Retryable, OutcomeUnknown: The cluster was unavailable. The lock is no longer renewed, and expires.
+        """
+        await self._give_back(self._find())
 
     async def extend(self, additional_time: float, replace_ttl: bool = False) -> bool:
-        """Add so many seconds to what is left until the lock is lost, or replace that. Raises LockNotOwnedError."""
-        return await self._prolong(ms_of(_checked(additional_time, "additional_time")), add=not replace_ttl)
+        """Extend the time that remains until the lock expires.
+
+        Args:
+            additional_time: The number of seconds to add.
+            replace_ttl: If true, set the remaining time to `additional_time` instead of adding to it.
+
+        Returns:
+            Always True.
+
+        Raises:
+            LockError: The caller has not acquired the lock.
+            LockNotOwnedError: The lock was lost.
+        """
+        if not additional_time >= 0:
+            raise ValueError(f"additional_time must be 0 or more seconds; got {additional_time}")
+        return await self._prolong(ms_of(additional_time), add=not replace_ttl)
 
     async def reacquire(self) -> bool:
-        """Set what is left back to the lock's `timeout`. Raises LockNotOwnedError."""
+        """Reset the time that remains until the lock expires to the lock's `timeout`.
+
+        Returns:
+            Always True.
+
+        Raises:
+            LockError: The caller has not acquired the lock.
+            LockNotOwnedError: The lock was lost.
+        """
         return await self._prolong(ms_of(self._ttl), add=False)
 
     async def locked(self) -> bool:
-        """Whether anybody holds it."""
+        """Ask the cluster whether anyone holds the lock.
+
+        Raises:
+            Retryable: The cluster did not respond within the client's timeout.
+        """
         return (await self.info()).HasField("holder")
 
     async def owned(self) -> bool:
-        """Whether the caller holds it, as the cluster says."""
+        """Ask the cluster whether the caller holds the lock.
+
+        Raises:
+            Retryable: The cluster did not respond within the client's timeout.
+        """
         hold = self._find()
         return hold is not None and (await self.info()).holder.token == hold.token
 
     async def contenders(self) -> list[str]:
-        """Who holds it and who waits, in order: their labels, or host:pid."""
+        """List the holder and the first 100 waiters.
+
+        Returns:
+            The label of each one, or its `host:pid`, starting with the holder.
+
+        Raises:
+            Retryable: The cluster did not respond within the client's timeout.
+        """
         info = await self.info()
         owners = [*([info.holder] if info.HasField("holder") else []), *info.waiters]
         return [each.by.label or f"{each.by.host}:{each.by.pid}" for each in owners]
 
     async def release_by_force(self, reason: str = "") -> bool:
-        """Take the lock from whoever holds it: the next renewal tells, and fenced writes are refused at once. Returns
-        whether anybody held it. The leader's node logs it with the `reason`."""
+        """Release the lock, regardless of who holds it.
+
+        The former holder's fenced writes are rejected immediately. It learns of the loss at its next renewal.
+
+        Args:
+            reason: A text for the log of the node that leads the lock's shard.
+
+        Returns:
+            True if the lock was held.
+
+        Raises:
+            Retryable: The cluster was unavailable, and the lock was not released.
+            OutcomeUnknown: No response arrived, so the lock may have been released.
+        """
         return await self._release(0, reason)
 
     async def info(self) -> LockInfo:
-        """All that the cluster tells of it."""
+        """Describe the lock.
+
+        Returns:
+            An `ostraka.v1.LockInfo` message with the holder, the waiters and the most recent holders.
+
+        Raises:
+            Retryable: The cluster did not respond within the client's timeout.
+        """
         return await describe(self._leasing, self._name)
 
-    # -- inside
+    # -- ownership
 
     def _me(self) -> object:
-        """Whose hold it is: the calling thread's, or task's."""
-        return (caller.get() or _task()) if self._per_task else None
+        """Return the owner on whose behalf the caller acts."""
+        return _actor() if self.thread_local else None
 
-    def _find(self) -> _Hold | None:
-        """The caller's. For a task also what was held around it when it was started, or was acquired by a task that has
-        ended since: gather and wait_for run what they are given in tasks of their own."""
+    def _find(self) -> Hold | None:
+        """Return the caller's hold.
+
+        A task also finds a hold of the task that started it, or of a task that has ended, because `gather` and
+        `wait_for` run their arguments in separate tasks."""
         me = self._me()
         hold = self._holds.get(me)
         if hold is None and isinstance(me, asyncio.Task):
@@ -217,92 +293,131 @@ class Lock:
             hold = next(around, None) or next(left, None)
         return hold
 
-    def _hold(self) -> _Hold:
-        hold = self._find()
+    def _hold(self) -> Hold:
+        """Return the caller's hold, or else that of the only open block if it may have moved to the caller's thread."""
+        hold, blocks = self._find(), self._blocks[:]
+        if hold is None and len(blocks) == 1 and blocks[0].site.can_move and not blocks[0].is_released:
+            hold = blocks[0]
         if hold is None:
-            raise LockError(f"lock {self.name!r} is not held here: acquire it first")
+            raise self._error("is not held by this thread or task: acquire it first")
         return hold
 
-    def _is_believed(self, hold: _Hold) -> bool:
+    def _is_believed(self, hold: Hold) -> bool:
         return not self._leasing.is_closed and hold.held.is_believed(self._leasing.clock.now())
 
-    async def _acquire(self, me: object, blocking: bool, deadline: float) -> bool:
-        """Ask for it under one id after the other: one that the cluster has forgotten is not used again."""
-        leasing = self._leasing
-        while True:
-            leasing.check_open()
-            owner, sent_at = leasing.draw(), leasing.clock.now()
-            leasing.waiting[owner] = self._release
-            try:
-                answer = await self._ask(owner, blocking)
-                left = answer.remaining_ms / 1000
-                while answer.position and leasing.clock.now() < deadline:
-                    sent_at = leasing.clock.now()
-                    answer = await self._wait(owner, min(WAIT_S, deadline - sent_at), answer)
-                    left = (answer.waited_ms + answer.remaining_ms) / 1000
-                held = await self._granted(owner, sent_at, left) if answer.token else None
-            except BaseException as error:
-                if isinstance(error, asyncio.CancelledError | OutcomeUnknown | Retryable):
-                    leasing.begin(self._release(owner))
-                raise
-            finally:
-                del leasing.waiting[owner]
-            if held is not None:
-                if self._begin(me, held, answer.token):
-                    return True
-                await leasing.to_its_end(self._release(owner))  # the answer came when it may have been lost again
-                continue
-            if answer.position:
-                await leasing.to_its_end(self._release(owner))
-                return False
-            if not blocking:
-                return False
+    def _error(self, problem: str, kind: type[LockError] = LockError) -> LockError:
+        return kind(f"lock {self.name!r} {problem}", lock_name=self.name)
 
-    async def _ask(self, owner: int, blocking: bool) -> AcquireResponse:
-        command = Command()
-        request = command.acquire
-        request.name, request.owner, request.ttl_ms, request.no_wait = self._name, owner, ms_of(self._ttl), not blocking
-        request.by.CopyFrom(self._leasing.who(self._label))
-        request.value = self._value
-        return (await self._leasing.write(command, self._name)).acquire
+    def _check_not_own(self, site: CallSite, *, has_limit: bool) -> None:
+        """Raise LockError if the caller would wait for a hold that nobody else is going to release."""
+        own = self._holds.get(self._me())
+        hold = own if own is not None and self._is_believed(own) else self._leasing.holds.get(self._name)
+        if hold is None or hold.is_released or not self._is_believed(hold) or not hold.is_in_use():
+            return
+        if hold.actor is not _actor():
+            return
+        if not hold.site.is_block:
+            is_stuck = hold is own or hold.owner is not None
+        elif isinstance(hold.actor, asyncio.Task) and not hold.site.is_in_generator:
+            is_stuck = True
+        else:
+            is_stuck = hold.site.encloses(site)
+        if is_stuck and (not has_limit or (hold is own and self.thread_local)):
+            raise self._error("is already held by this thread or task, which would wait for itself: release it first")
 
-    async def _wait(self, owner: int, seconds: float, before: AcquireResponse) -> AcquireResponse:
-        """Until the turn has come, or for so long."""
-        command = Command()
-        command.wait.name, command.wait.owner = self._name, owner
-        try:
-            reply = await self._leasing.caller.call(
-                command.SerializeToString(), self._name, write=False, timeout=max(seconds, SLACK_S)
-            )
-        except ClientClosed:
-            raise
-        except Retryable:  # the place in the queue stays, for a while
-            await self._leasing.clock.sleep(AGAIN_S)
-            return before
-        return reply.acquire
+    # -- acquiring
 
-    async def _granted(self, owner: int, sent_at: float, left: float) -> Held:
-        """The lease of a grant. An answer may prove little of its time: it counts the wait at the last leader only,
-        and the margin for clocks grows with the wait. Then a renewal tells what is left."""
-        held = Held(owner, self._name, self._ttl, partial(self._on_lost, self) if self._on_lost else _nothing)
-        held.renewed(sent_at, left)
-        if not held.is_believed(self._leasing.clock.now() + self._ttl * CONFIRMED_BELOW):
-            with suppress(OutcomeUnknown, Retryable):  # what the answer proves still holds
-                await self._leasing.call(min(self._ttl, self._leasing.timeout)).renew(held)
-        return held
+    async def _enter(self, site: CallSite) -> None:
+        if not await self._acquire(site):
+            raise self._error("was not free within the time specified")
 
-    def _begin(self, me: object, held: Held, token: int) -> bool:
-        """The lock was granted: hold it, unless its time is over already."""
-        held.in_use = _life_of(me, self)
-        hold = _Hold(me, held, token)
-        if not self._is_believed(hold):
+    async def _acquire(
+        self, site: CallSite, blocking: bool | None = None, limit: float | None = None, token: bytes | str | None = None
+    ) -> bool:
+        blocking = self.blocking if blocking is None else blocking
+        limit = self.blocking_timeout if limit is None else limit
+        limit = math.inf if limit is None else limit
+        if math.isnan(limit):
+            raise ValueError("blocking_timeout must be a number of seconds; got nan")
+        if blocking:
+            self._check_not_own(site, has_limit=limit < math.inf)
+        elif (own := self._holds.get(self._me())) is not None and self._is_believed(own):
             return False
+        label = self._label if token is None else as_bytes(token).decode(errors="backslashreplace")
+        acquisition = _Acquisition(self, label, limit if blocking else 0.0, queues=blocking)
+        try:
+            if (grant := await acquisition.run()) is None:
+                return False
+            self._begin(site, *grant)
+        except BaseException:
+            acquisition.withdraw()
+            await self._undo(site)
+            raise
+        return True
+
+    def _begin(self, site: CallSite, held: Held, token: int) -> None:
+        """Record a grant, and start to renew it."""
+        leasing, me = self._leasing, self._me()
+        hold = Hold(me, _actor(), held, token, site)
+        held.in_use = site.is_open or _life_of(me, self)
+        held.on_lost = leasing.reporter(self._on_lost, self, f"lock {self.name!r}", is_renewed=self._renew)
         self._holds[me] = hold
+        if site.is_block:
+            self._blocks = [*(each for each in self._blocks if each.is_in_use()), hold]
         if isinstance(me, asyncio.Task):
             _inherited.set((*(each for each in _inherited.get() if each.held.is_believed(held.renewed_at)), hold))
         if self._renew:
-            self._leasing.keeper.keep(held)
-        return True
+            leasing.holds[self._name] = held.holder = hold
+            leasing.keeper.keep(held)
+        elif self._on_lost is not None:
+            leasing.keeper.watch(held)
+
+    async def _undo(self, site: CallSite) -> None:
+        """Release in the background whatever an interrupted call has acquired. This never suspends."""
+        self._blocks = [each for each in self._blocks if each.site is not site]
+        for hold in [each for each in self._holds.values() if each.site is site]:
+            self._forget(hold)
+            self._leasing.begin(self._release(hold.held.id))
+
+    # -- releasing
+
+    async def _leave(self, site: CallSite) -> None:
+        """Release the hold of the block that is being left, which another thread or task may have entered."""
+        newest_first, own = self._blocks[::-1], self._find()
+        hold = (
+            next((each for each in newest_first if each.site.frame == site.frame), None)
+            or next((each for each in newest_first if each.actor is _actor()), None)
+            or own
+            or next(iter(self._blocks), None)
+        )
+        self._blocks = [each for each in self._blocks if each is not hold]
+        if hold is not None and hold.is_released:  # The block released the lock, and may have acquired it again.
+            hold = own if own is not None and not own.site.is_block else None
+        await self._give_back(hold)
+
+    async def _give_back(self, hold: Hold | None) -> None:
+        if hold is None:
+            raise self._error("cannot be released, because it is not held by this thread or task")
+        try:
+            self._forget(hold)
+            released = await self._release(hold.held.id)
+        except OstrakaError:
+            raise
+        except BaseException:
+            self._forget(hold)
+            self._leasing.begin(self._release(hold.held.id))
+            raise
+        if not released:
+            self._leasing.keeper.lose(hold.held)
+            raise self._error("was lost before it was released", LockNotOwnedError)
+
+    def _forget(self, hold: Hold) -> None:
+        """Stop renewing a hold that is about to be released."""
+        hold.is_released, hold.held.holder = True, None
+        self._leasing.keeper.drop(hold.held)
+        if self._holds.get(hold.owner) is hold:
+            del self._holds[hold.owner]
+        _inherited.set(tuple(each for each in _inherited.get() if each is not hold))
 
     async def _release(self, owner: int, reason: str = "", timeout: float | None = None) -> bool:
         command = Command()
@@ -311,31 +426,132 @@ class Lock:
         return (await self._leasing.write(command, self._name, timeout)).release.released
 
     async def _prolong(self, ttl_ms: int, *, add: bool) -> bool:
-        held = self._hold().held  # once it was reported lost nothing renews it, though the cluster may still have it
+        hold = self._hold()
+        held = hold.held  # A lock that was reported lost stays lost, even if the cluster still has it.
         if held.is_lost or not await self._leasing.call().renew(held, ttl_ms, add=add) or held.is_lost:
-            raise LockNotOwnedError(f"lock {self.name!r} was lost: it cannot be extended")
+            if not hold.is_released:
+                self._leasing.keeper.lose(held)
+            raise self._error("cannot be extended, because it was lost", LockNotOwnedError)
         return True
 
 
-def _task() -> object:
+class _Acquisition:
+    """The requests of one call of `acquire`.
+
+    Each attempt uses a new owner id, because the cluster may be about to remove an owner that has been absent. If an
+    attempt may have left its id in the queue or holding the lock, that id is released before the next attempt."""
+
+    def __init__(self, lock: Lock, label: str, limit: float, *, queues: bool) -> None:
+        self._lock = lock
+        self._leasing = lock._leasing
+        self._clock = lock._leasing.clock
+        self._ttl = lock.timeout
+        self._label = label
+        self._queues = queues
+        self._deadline = self._clock.now() + max(0.0, limit)
+        self._request_s_min = FIRST_REQUEST_S if limit > 0 else math.inf
+        self._owner = 0
+        """The id that the cluster may know, or 0."""
+
+    async def run(self) -> tuple[Held, int] | None:
+        """Return the lease and the token of a grant, or None if the lock was not free in time."""
+        failure: OstrakaError | None = None
+        while True:
+            self._leasing.check_open()
+            try:
+                if self._owner:
+                    await self._lock._release(self._owner, timeout=self._request_s())
+                    self._owner, failure = 0, None
+                if grant := await self._attempt():
+                    return grant
+                failure = None
+            except (Retryable, OutcomeUnknown) as error:
+                failure = failure if isinstance(failure, OutcomeUnknown) else error
+                await self._leasing.caller.pause(min(self._deadline, self._clock.now() + RETRY_PAUSE_S))
+            self._request_s_min = SLACK_S
+            if self._clock.now() >= self._deadline:
+                break
+        if failure is not None:
+            raise failure
+        if (leaving := self.withdraw()) is not None:
+            await self._leasing.caller.pause(self._clock.now() + SLACK_S, leaving)
+        return None
+
+    def withdraw(self) -> asyncio.Task[bool] | None:
+        """Start to leave the queue, or to release the lock if it was granted in the meantime."""
+        owner, self._owner = self._owner, 0
+        return self._leasing.begin(self._lock._release(owner)) if owner and not self._leasing.is_closed else None
+
+    def _request_s(self) -> float:
+        return min(self._leasing.timeout, max(self._deadline - self._clock.now(), self._request_s_min))
+
+    async def _attempt(self) -> tuple[Held, int] | None:
+        owner = self._owner = self._leasing.draw()
+        sent_at = self._clock.now()
+        self._leasing.waiting[owner] = self._lock._release
+        try:
+            response = await self._request()
+            left = response.remaining_ms / 1000
+            while response.position and self._clock.now() < self._deadline:
+                sent_at = self._clock.now()
+                response = await self._wait(min(WAIT_S, self._deadline - sent_at)) or response
+                left = (response.waited_ms + response.remaining_ms) / 1000
+            held = await self._confirm(sent_at, left) if response.token else None
+        finally:
+            del self._leasing.waiting[owner]
+        self._leasing.check_open()
+        if held is not None and held.is_believed(self._clock.now()):
+            return held, response.token
+        if not response.token and not response.position:
+            self._owner = 0
+        return None
+
+    async def _request(self) -> AcquireResponse:
+        command, lock = Command(), self._lock
+        request = command.acquire
+        request.name, request.owner, request.value = lock._name, self._owner, lock._value
+        request.ttl_ms, request.no_wait = ms_of(self._ttl), not self._queues
+        request.by.CopyFrom(self._leasing.who(self._label))
+        try:
+            return (await self._leasing.write(command, lock._name, self._request_s())).acquire
+        except (Retryable, Permanent):  # The request was definitely not applied.
+            self._owner = 0
+            raise
+
+    async def _wait(self, seconds: float) -> AcquireResponse | None:
+        """Wait in the queue for up to `seconds`. Return None if the cluster is unavailable."""
+        command, name = Command(), self._lock._name
+        command.wait.name, command.wait.owner = name, self._owner
+        try:
+            timeout = max(seconds, SLACK_S)
+            reply = await self._leasing.caller.call(command.SerializeToString(), name, write=False, timeout=timeout)
+        except Retryable:  # The cluster keeps the place in the queue for a while.
+            await self._clock.sleep(RETRY_PAUSE_S)
+            return None
+        return reply.acquire
+
+    async def _confirm(self, sent_at: float, left: float) -> Held:
+        """Return the lease of a grant, after renewing it if the response proves too little remaining time.
+
+        A response counts only the wait at the latest leader, and the margin for clock drift grows with the wait."""
+        held = Held(self._owner, self._lock._name, self._ttl, lambda: None)
+        held.renewed(sent_at, left)
+        if not held.is_believed(self._clock.now() + self._ttl * CONFIRMED_BELOW):
+            with suppress(OutcomeUnknown, Retryable):  # The time that the response proves is still valid.
+                await self._leasing.call(min(self._ttl, self._request_s())).renew(held)
+        return held
+
+
+def _actor() -> object:
+    """Return the thread or task that makes the current call."""
     try:
-        return asyncio.current_task()
+        return caller.get() or asyncio.current_task()
     except RuntimeError:
         return None
 
 
-def _checked(seconds: float, name: str) -> float:
-    if not seconds >= 0:
-        raise ValueError(f"{name} is {seconds}; it must be 0 or more")
-    return seconds
-
-
-def _nothing() -> None:
-    """Nobody wants to be told."""
-
-
 def _life_of(owner: object, lock: Lock) -> Callable[[], bool]:
-    """Whether anybody can still release what a task or thread holds."""
+    """Return a function that tells whether the owner's hold can still be released."""
     if isinstance(owner, asyncio.Task):
         its_lock = weakref.ref(lock)
         return lambda: not owner.done() or its_lock() is not None

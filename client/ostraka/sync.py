@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import functools
 import inspect
-import weakref
 from collections.abc import Callable, Coroutine, Iterator
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, cast, overload
@@ -24,7 +23,7 @@ from ostraka._scan import Scan
 from ostraka._transactional import Decorated
 from ostraka.balancing import Balancing
 from ostraka.position import Position
-from ostraka.sync_locks import Election, Lease, Lock, in_a_thread
+from ostraka.sync_locks import Election, Lease, Lock, documented_like, in_a_thread
 from ostraka.sync_transactions import Transaction, transact
 from ostraka.values import KeyValue
 
@@ -58,6 +57,7 @@ def _waiting(
 ) -> Callable[Concatenate[Client, Parameters], Result]:
     """The method of the asyncio client, waited for in the calling thread."""
 
+    @documented_like(method)
     @functools.wraps(method)
     def call(self: Client, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
         return self._portal.run(method(self._client, *args, **kwargs))
@@ -101,6 +101,7 @@ def _iterating(
 ) -> Callable[Concatenate[Client, Parameters], Rows]:
     """The method of the asyncio client that gives a scan, as an iterator whose pages are waited for."""
 
+    @documented_like(method)
     @functools.wraps(method)
     def call(self: Client, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Rows:
         return Rows(self._portal, method(self._client, *args, **kwargs))
@@ -114,6 +115,7 @@ def _making(
 ) -> Callable[Concatenate[Client, Parameters], Made]:
     """The method of the asyncio client that gives an object, whose twin for threads it gives here."""
 
+    @documented_like(method)
     @functools.wraps(method)
     def call(self: Client, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Made:
         made: Made
@@ -146,7 +148,6 @@ class Client(Named):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._client = aio.Client(*args, **kwargs)
         self._portal = Portal(self._client.close)
-        weakref.finalize(self, self._portal.start_closing).atexit = False  # the loop thread sees to that, and waits
 
     def __repr__(self) -> str:
         return f"<ostraka.Client of {self._client._name}>"

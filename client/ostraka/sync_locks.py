@@ -1,29 +1,107 @@
-"""Leases, locks and elections for threads: those of `ostraka.locks`, run by the client's loop thread.
+"""Leases, locks and elections for threads. They wrap the asyncio classes, which run on the client's loop thread.
 
-There is one implementation. Each thread that acquires a lock is an owner of its own.
+A signal handler can raise an exception between any two instructions of the calling thread, but never on the loop
+thread. Therefore all state changes happen on the loop thread, and each method that acquires or releases something has
+one `try` statement around its whole body. Its handler asks the loop thread to undo the acquisition, or to complete the
+release. `_BlockExit` covers an exception that arrives before `__exit__` has reached its `try` statement.
 """
 
 from __future__ import annotations
 
+import asyncio
 import functools
+import inspect
+import logging
+import re
 import threading
+import weakref
 from collections.abc import Callable, Coroutine, Iterator
 from types import TracebackType
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar
 
 from ostraka import _leasing, election, locks
-from ostraka._loop_thread import Portal, called_here
+from ostraka._call_site import CallSite
+from ostraka._leasing import await_callback, logging_failure
+from ostraka._loop_thread import Portal, called_here, is_exiting
 
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
 Inner = TypeVar("Inner")
-Outer = TypeVar("Outer", bound="_Run[Any]")
+Documented = TypeVar("Documented")
+
+_logger: Final = logging.getLogger("ostraka")
+_latest: Final = threading.local()
+"""Its attribute `exit` is a weak reference to the `__exit__` method that this thread has looked up last."""
+
+
+def documented_like(original: object) -> Callable[[Documented], Documented]:
+    """Copy the docstring of an asyncio class or method, with its examples rewritten for threads."""
+
+    def decorate(twin: Documented) -> Documented:
+        twin.__doc__ = original.__doc__ and re.sub(r"\bawait |\basync (?=with |for )", "", original.__doc__)
+        return twin
+
+    return decorate
+
+
+def in_a_thread(on_lost: Callable[[Any], object] | None, of: Callable[[], object]) -> Callable[[Any], object] | None:
+    """Wrap `on_lost` so that it runs in a new thread, where it can block and call the client."""
+    if on_lost is None:
+        return None
+
+    def run(subject: object) -> None:
+        try:
+            if inspect.isawaitable(result := on_lost(subject)):
+                asyncio.run(await_callback(result, repr(subject)))
+        except Exception:
+            _logger.exception("the on_lost callback of %r raised an exception", subject)
+
+    def start(_: object) -> None:
+        if not is_exiting():  # A program that ends while it holds a lock has not lost it.
+            threading.Thread(target=run, args=(of(),), name="ostraka-on-lost", daemon=True).start()
+
+    return start
+
+
+class _BlockExit:
+    """Decorates `__exit__`, so that `__enter__` can find out when its `with` statement has ended.
+
+    The statement looks up `__exit__` before it calls `__enter__`, and references the result until it ends."""
+
+    def __init__(self, method: Callable[..., None]) -> None:
+        self._method = method
+
+    def __get__(self, instance: object, owner: type | None = None) -> Callable[..., None]:
+        if instance is None:
+            return self._method
+        bound = functools.partial(self._method, instance)
+        _latest.exit = weakref.ref(bound)
+        return bound
+
+
+if TYPE_CHECKING:
+
+    def _block_exit(method: Documented) -> Documented: ...
+
+else:
+    _block_exit = _BlockExit
+
+
+class _Once:
+    """A release that is executed once, although it is submitted again if the calling thread is interrupted."""
+
+    def __init__(self, release: Callable[..., Coroutine[Any, Any, Any]], *arguments: object) -> None:
+        self._pending = [functools.partial(release, *arguments)]
+
+    async def run(self) -> Any:
+        return await self._pending.pop()() if self._pending else None
 
 
 class _Run(Generic[Inner]):
-    """An object of `ostraka.locks`, whose methods block the calling thread here."""
+    """Wraps an asyncio object, and blocks the calling thread while its methods run."""
 
     def __init__(self, portal: Portal, inner: Inner) -> None:
+        """Use `Client.lock`, `Client.lease` or `Client.election` instead."""
         self._portal = portal
         self._inner = inner
 
@@ -31,12 +109,21 @@ class _Run(Generic[Inner]):
         with called_here():
             return repr(self._inner)
 
+    def _block_is_open(self) -> Callable[[], bool]:
+        """Return a function that tells whether the block which is being entered can still be left.
+
+        Without a `with` statement, as in an ExitStack, that is the case for as long as this object is reachable."""
+        bound = vars(_latest).pop("exit", lambda: None)()
+        anchor = weakref.ref(bound if bound is not None and bound.args[0] is self else self)
+        return lambda: anchor() is not None
+
 
 def _waiting(
     method: Callable[Concatenate[Any, Parameters], Coroutine[Any, Any, Result]],
 ) -> Callable[Concatenate[_Run[Any], Parameters], Result]:
-    """The asyncio method, waited for in the calling thread."""
+    """Return a blocking version of an asyncio method."""
 
+    @documented_like(method)
     @functools.wraps(method)
     def call(self: _Run[Any], /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
         return self._portal.run(method(self._inner, *args, **kwargs))
@@ -44,58 +131,119 @@ def _waiting(
     return call
 
 
-def in_a_thread(on_lost: Callable[[Any], object] | None, of: Callable[[], object]) -> Callable[[Any], object] | None:
-    """`on_lost` may make calls, for which the loop thread must be free."""
-    if on_lost is None:
-        return None
-    return lambda _: threading.Thread(target=on_lost, args=(of(),), name="ostraka-on-lost", daemon=True).start()
+def _releasing(method: Callable[[Any], Coroutine[Any, Any, Result]]) -> Callable[[_Run[Any]], Result]:
+    """Return a blocking version of a method that releases something. An interrupted call still releases it."""
+
+    @documented_like(method)
+    @functools.wraps(method)
+    def call(self: _Run[Any]) -> Any:
+        release = None
+        try:
+            release = _Once(method, self._inner)
+            return self._portal.run(release.run())
+        except BaseException:
+            self._portal.start((release or _Once(method, self._inner)).run())
+            raise
+
+    return call
 
 
+def _forwarded(name: str) -> Any:
+    """Return a property that reads and writes an attribute of the wrapped lock."""
+    return property(
+        lambda self: getattr(self._inner, name),
+        lambda self, value: setattr(self._inner, name, value),
+        doc=f"The `{name}` argument of `Client.lock`.",
+    )
+
+
+@documented_like(_leasing.Lease)
 class Lease(_Run[_leasing.Lease]):
-    """A lease: keys put with it go when it ends. Made by `Client.lease`.
-
-        with client.lease(ttl=10) as lease:
-            client.put("workers/7", "here", lease=lease)
-
-    It is renewed in the background until it is left or revoked, or this process ends."""
-
-    grant = _waiting(_leasing.Lease.grant)
     renew = _waiting(_leasing.Lease.renew)
-    revoke = _waiting(_leasing.Lease.revoke)
+    revoke = _releasing(_leasing.Lease.revoke)
+
+    @documented_like(_leasing.Lease.grant)
+    def grant(self, *, renew: bool = True, timeout: float | None = None) -> None:
+        site = CallSite()
+        try:
+            site.keeps_alive = self._portal
+            return self._portal.run(self._inner._grant(site, renew, timeout))
+        except BaseException:
+            self._portal.start(self._inner._undo(site))
+            raise
 
     @property
+    @documented_like(_leasing.Lease.id)
     def id(self) -> int:
-        """Its number."""
         return self._inner.id
 
     @property
+    @documented_like(_leasing.Lease.ttl)
     def ttl(self) -> float:
-        """Seconds that it lives without being renewed."""
         return self._inner.ttl
 
     @property
+    @documented_like(_leasing.Lease.lost)
     def lost(self) -> bool:
-        """Whether it has ended without being revoked here, as far as this client can tell."""
         return self._inner.lost
 
     def __enter__(self) -> Self:
-        self.grant()
-        return self
+        site = CallSite(is_block=True, is_open=self._block_is_open())
+        try:
+            self._portal.run(self._inner._grant(site))
+            return self
+        except BaseException:
+            self._portal.start(self._inner._undo(site))
+            raise
 
+    @_block_exit
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self.revoke()
+        with logging_failure(unless=error is None):
+            self.revoke()
 
 
-class Lock(_Run[locks.Lock]):
-    """A lock on a name, for one holder at a time in the whole cluster. Made by `Client.lock`.
+class _Locking(_Run[Inner]):
+    """The `with` block of a lock or an election."""
 
-    Whoever waits is served in turn. One object may be shared: each thread that acquires it is an owner of its own,
-    unless `thread_local` is False. Its methods and errors are those of redis-py's locks."""
+    @property
+    def _lock(self) -> locks.Lock:
+        inner = self._inner
+        assert isinstance(inner, locks.Lock | election.Election)
+        return inner if isinstance(inner, locks.Lock) else inner.lock
 
-    acquire = _waiting(locks.Lock.acquire)
-    release = _waiting(locks.Lock.release)
+    def __bool__(self) -> bool:
+        """Return whether the caller holds the lock or the leadership, as far as the client knows."""
+        with called_here():
+            return bool(self._inner)
+
+    def __enter__(self) -> Self:
+        site = CallSite(is_block=True, is_open=self._block_is_open())
+        try:
+            self._portal.run(self._lock._enter(site))
+            return self
+        except BaseException:
+            self._portal.start(self._lock._undo(site))
+            raise
+
+    @_block_exit
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        release = None
+        try:
+            release = _Once(self._lock._leave, CallSite())
+            with logging_failure(unless=self._lock.raise_on_release_error and error is None):
+                self._portal.run(release.run())
+        except BaseException:
+            self._portal.start((release or _Once(self._lock._leave, CallSite())).run())
+            raise
+
+
+@documented_like(locks.Lock)
+class Lock(_Locking[locks.Lock]):
+    release = _releasing(locks.Lock.release)
     extend = _waiting(locks.Lock.extend)
     reacquire = _waiting(locks.Lock.reacquire)
     locked = _waiting(locks.Lock.locked)
@@ -103,77 +251,79 @@ class Lock(_Run[locks.Lock]):
     contenders = _waiting(locks.Lock.contenders)
     info = _waiting(locks.Lock.info)
     release_by_force = _waiting(locks.Lock.release_by_force)
-    _enter = _waiting(locks.Lock.__aenter__)
-    _exit = _waiting(locks.Lock.__aexit__)
 
-    def __bool__(self) -> bool:
-        """Whether this thread holds it, as far as this client can tell."""
-        with called_here():
-            return bool(self._inner)
+    timeout: float = _forwarded("timeout")
+    sleep: float | None = _forwarded("sleep")
+    blocking: bool = _forwarded("blocking")
+    blocking_timeout: float | None = _forwarded("blocking_timeout")
+    thread_local: bool = _forwarded("thread_local")
+    raise_on_release_error: bool = _forwarded("raise_on_release_error")
+
+    @documented_like(locks.Lock.acquire)
+    def acquire(
+        self,
+        blocking: bool | None = None,
+        blocking_timeout: float | None = None,
+        *more: Any,
+        sleep: float | None = None,
+        token: bytes | str | None = None,
+    ) -> bool:
+        if len(more) > 2:
+            raise TypeError(f"acquire() takes at most 4 positional arguments; got {2 + len(more)}")
+        if more:  # The order of redis-py's synchronous lock is sleep, blocking, blocking_timeout, token.
+            blocking = None if blocking_timeout is None else bool(blocking_timeout)
+            blocking_timeout, token = (*more, token)[:2]
+        site = CallSite()
+        try:
+            site.keeps_alive = self._portal
+            return self._portal.run(self._inner._acquire(site, blocking, blocking_timeout, token))
+        except BaseException:
+            self._portal.start(self._inner._undo(site))
+            raise
 
     @property
+    @documented_like(locks.Lock.name)
     def name(self) -> str:
-        """What it is called."""
         return self._inner.name
 
     @property
+    @documented_like(locks.Lock.token)
     def token(self) -> int:
-        """The fencing token: it rises with every holder. Raises LockError where the lock is not held here."""
         with called_here():
             return self._inner.token
 
     @property
+    @documented_like(locks.Lock.fence)
     def fence(self) -> tuple[bytes, int]:
-        """Name and token, for `fence=`. Raises LockNotOwnedError once the lock is lost."""
         with called_here():
             return self._inner.fence
 
-    def __enter__(self) -> Self:
-        self._enter()
-        return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._exit(kind, error, trace)
-
-
-class Election(_Run[election.Election]):
-    """One leader at a time among all who campaign under a name. Made by `Client.election`.
-
-        with client.election("scheduler", value="host-1") as leadership:
-            ...
-
-    It is a lock that shows a value."""
-
-    campaign = _waiting(election.Election.campaign)
+@documented_like(election.Election)
+class Election(_Locking[election.Election]):
     proclaim = _waiting(election.Election.proclaim)
-    resign = _waiting(election.Election.resign)
+    resign = _releasing(election.Election.resign)
     leader = _waiting(election.Election.leader)
     _next = _waiting(election.Election.next_leader)
 
     @property
     def lock(self) -> Lock:
-        """What the leader holds: for `fence=`, `token`, and whether this is the leader."""
+        """The lock that the leader holds. Pass it as `fence=`, or read its `token`."""
         return Lock(self._portal, self._inner.lock)
 
-    def __bool__(self) -> bool:
-        """Whether the caller leads, as far as this client can tell."""
-        with called_here():
-            return bool(self._inner)
+    @documented_like(election.Election.campaign)
+    def campaign(self, value: bytes | str | None = None) -> None:
+        site = CallSite()
+        try:
+            site.keeps_alive = self._portal
+            return self._portal.run(self._inner._campaign(site, value))
+        except BaseException:
+            self._portal.start(self._lock._undo(site))
+            raise
 
+    @documented_like(election.Election.observe)
     def observe(self) -> Iterator[bytes | None]:
-        """The leader's value now, and again whenever the leader or the value changes; None while nobody leads."""
         seen = 0
         while True:
             seen, value = self._next(seen)
             yield value
-
-    def __enter__(self) -> Self:
-        self.campaign()
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.lock.__exit__(kind, error, trace)

@@ -14,10 +14,10 @@ from ostraka.aio import Client
 @pytest.mark.parametrize(
     ("arguments", "error", "why"),
     [
-        ({"ttl": "5s"}, TypeError, "a number of seconds, not '5s'"),
-        ({"ttl": True}, TypeError, "not True"),
-        ({"ttl": 0}, ValueError, "0.1 seconds to 366 days, not 0 s"),
-        ({"ttl": math.nan}, ValueError, "not nan"),
+        ({"ttl": "5s"}, TypeError, "ttl must be a number of seconds; got '5s'"),
+        ({"ttl": True}, TypeError, "got True"),
+        ({"ttl": 0}, ValueError, "^ttl must be between 0.1 seconds and 366 days; got 0$"),
+        ({"ttl": math.nan}, ValueError, "got nan"),
         ({"ttl": 1, "lease": 1}, ValueError, "ttl and lease are both given"),
         ({"lease": "x"}, TypeError, "or its id, not 'x'"),
         ({"fence": "door"}, TypeError, "a lock that you hold, or a pair of name and token, not"),
@@ -32,11 +32,11 @@ def test_a_put(arguments: Any, error: type[Exception], why: str) -> None:
 
 def test_a_lock() -> None:
     client = Client("127.0.0.1:1")
-    with pytest.raises(TypeError, match="not '5s'"):
+    with pytest.raises(TypeError, match="timeout must be a number of seconds; got '5s'"):
         client.lock("door", "5s")
-    with pytest.raises(ValueError, match="the name of a lock is empty"):
+    with pytest.raises(ValueError, match="the name of a lock must not be empty"):
         client.lock("")
-    with pytest.raises(ValueError, match="blocking_timeout is nan"):
+    with pytest.raises(ValueError, match="blocking_timeout must be a number"):
         asyncio.run(client.lock("door").acquire(blocking_timeout=math.nan))
-    with pytest.raises(ValueError, match="additional_time is -1"):
+    with pytest.raises(ValueError, match="additional_time must be 0 or more seconds; got -1"):
         asyncio.run(client.lock("door").extend(-1))

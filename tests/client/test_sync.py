@@ -54,7 +54,8 @@ def test_its_methods_take_and_say_the_same(name: str) -> None:
         assert list(inspect.signature(ours).parameters) == list(signature.parameters)
     else:
         assert inspect.signature(ours) == signature
-    assert inspect.getdoc(ours) == inspect.getdoc(theirs)
+    expected = (inspect.getdoc(theirs) or "").replace("await ", "").replace("async with", "with")
+    assert inspect.getdoc(ours) == expected.replace("async for", "for")
     assert ours.__doc__
     assert not inspect.iscoroutinefunction(ours)
 

@@ -96,7 +96,8 @@ def test_a_holder_that_was_stopped_past_its_time_is_refused(cluster: Cluster) ->
                 await client.put("room", "theirs", fence=lock)
                 stopped.send_signal(signal.SIGCONT)
                 told = await asyncio.to_thread(output, stopped, "\n")
-                assert told.splitlines() == ["LockNotOwnedError", Fenced.__name__]
+                logged = "lock 'door' was lost and is no longer renewed"
+                assert told.replace(logged, "").split() == ["LockNotOwnedError", Fenced.__name__]
                 found = await client.get("room")
                 assert found is not None and found.value == b"theirs"
 

@@ -38,7 +38,7 @@ KEPT: Mapping[str, Set[str]] = {
     "_writer.Writer": set(),
     "_writer.Session": {"client", "shard", "key", "_next", "_lowest"},
     "connection.Connection": {"address", "_expiry_at", "_retiring"},
-    "_leasing.Leasing": {"timeout"},
+    "_leasing.Leasing": {"timeout", "holds"},
 }
 """By module and class: times, names, settings, and what only ever rises."""
 

@@ -26,7 +26,7 @@ def test_a_lock_behaves_as_redis_pys():
         with pytest.raises(LockError, match="within the time"):
             async with other.lock("door", blocking_timeout=0.1):
                 pytest.fail("the body runs without the lock")
-        with pytest.raises(LockError, match="held by the caller already"):
+        with pytest.raises(LockError, match="already held by this thread or task"):
             await lock.acquire()
         assert await lock.extend(10)
         left = (await lock.info()).holder.remaining_ms
@@ -40,7 +40,7 @@ def test_a_lock_behaves_as_redis_pys():
         assert lock and await lock.owned(), "it is renewed by its new time"
         await lock.release()
         assert not await lock.locked()
-        with pytest.raises(LockError, match="not held here"):
+        with pytest.raises(LockError, match="not held by this thread or task"):
             await lock.release()
         with pytest.raises(ZeroDivisionError):
             async with one.lock("door"):

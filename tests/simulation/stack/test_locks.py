@@ -217,7 +217,7 @@ def test_nobody_believes_to_hold_what_another_one_holds(seed):
                     assert len(held) <= 1, "two believe to hold it"
                 believing.remove(lock)
                 if random.random() < 0.2:  # forgets it, as if killed
-                    lock._leasing.keeper.drop(lock._holds.popitem()[1].held)
+                    lock._forget(*lock._holds.values())
                     continue
                 try:
                     await lock.release()

@@ -1,0 +1,70 @@
+"""Records where a program acquires or releases a lock, in order to follow `with` blocks across threads and tasks.
+
+A thread does not identify a block. FastAPI, for example, enters a generator's block on one pool thread, runs other
+requests on that thread, and leaves the block on another. A block is identified by the stack frame that contains it.
+Frames are recorded by identity and never referenced, because a reference would keep their local variables alive.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from types import CodeType, FrameType
+from typing import Final
+
+_GENERATOR: Final = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
+_ENTERING: Final = frozenset({"__enter__", "__aenter__", "enter_context", "enter_async_context"})
+"""Functions that enter a block on behalf of their caller."""
+
+_FrameId = tuple[int, CodeType]
+
+
+class CallSite:
+    """One call that acquires or releases a lock or lease. Create it directly in the public method."""
+
+    def __init__(self, *, is_block: bool = False, is_open: Callable[[], bool] | None = None) -> None:
+        """`is_block` is true for a call that enters a block. `is_open` returns whether that block can still be left."""
+        self.is_block = is_block
+        self.is_open = is_open
+        self.keeps_alive: object = None
+        """An object that must live for as long as the acquired lock or lease is renewed."""
+        frame = inspect.currentframe()
+        for _ in range(2):  # Skip this method and the public method.
+            frame = frame and (frame.f_back or frame)
+        assert frame is not None
+        self.frame = _identify(frame)
+        scope = _scope_of(frame)
+        self.can_move = is_block and (scope is not frame or _is_generator(frame))
+        """Whether the block is entered by a generator or a wrapper, so that it may continue on another thread."""
+        self.is_in_generator = _is_generator(scope)
+        self._scope = _identify(scope)
+        # A function that fills an ExitStack in a loop nests blocks at one instruction.
+        self._entered_at = -1 if "enter_context" in scope.f_code.co_names else scope.f_lasti
+        self._stack: dict[_FrameId, int] = {}
+        while frame is not None:
+            self._stack[_identify(frame)] = frame.f_lasti
+            frame = frame.f_back
+
+    def encloses(self, other: CallSite) -> bool:
+        """Return whether `other` is called from inside the block that this call entered.
+
+        The function that entered the block must be on the other call's stack, and must have moved on since. If it is
+        at the same instruction again, it is the loop of a worker thread that has started an unrelated job."""
+        return other._stack.get(self._scope, self._entered_at) != self._entered_at
+
+
+def _scope_of(frame: FrameType) -> FrameType:
+    """Return the frame on whose behalf `frame` enters a block, skipping wrappers such as `contextmanager`."""
+    while (outer := frame.f_back) is not None:
+        if not (frame.f_code.co_name in _ENTERING or (_is_generator(frame) and outer.f_code.co_name in _ENTERING)):
+            break
+        frame = outer
+    return frame
+
+
+def _is_generator(frame: FrameType) -> bool:
+    return bool(frame.f_code.co_flags & _GENERATOR)
+
+
+def _identify(frame: FrameType) -> _FrameId:
+    return id(frame), frame.f_code
