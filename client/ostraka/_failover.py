@@ -4,7 +4,8 @@ Elapsed time alone cannot tell a frozen leader from a slow one, and resending to
 an attempt is overdue, the client asks its node for the shard leaders. If that node does not respond, or knows no
 leader, the client asks a second node, the witness. An attempt is abandoned only on one of these findings:
 
-1. A node reports another leader than the one that the client knew when it sent the attempt.
+1. A node reports another leader than the one that the client knew when it sent the attempt. This does not apply if
+   the node that the client took for the leader says so itself: it is running, and it forwards the command.
 2. The attempt's node knows no leader for the shard, but the witness does.
 3. The attempt's node has sent nothing since it was asked, but a witness that was asked `SILENT_S` later has responded.
 
@@ -155,6 +156,9 @@ class Failover:
             leader = "" if attempt.key is None else leaders.of(attempt.key)
             if attempt.address == source:
                 attempt.node_lacks_leader = attempt.key is not None and not leader
+            if attempt.command and attempt.key is not None and leader and attempt.address == source == attempt.leader:
+                self._router.led_by(attempt.key, leader)
+                attempt.leader = leader
             attempt.leader = attempt.leader or leader
             is_bypassed = attempt.node_lacks_leader and leader != attempt.address
             if attempt.key is not None and leader and (leader != attempt.leader or is_bypassed):

@@ -241,6 +241,6 @@ def test_refusals_of_reads_over_shards_say_what_to_do_instead() -> None:
 
         with pytest.raises(TooLarge, match="129 compares") as too_large:
             await client.transact(read_much)
-        assert "once for each shard" in too_large.value.__notes__[0]
+        assert "once per shard" in too_large.value.__notes__[0]
 
     run(scenario)
