@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from datetime import datetime
 from ipaddress import ip_address
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
@@ -32,7 +32,13 @@ class Wanted(NamedTuple):
     hosts: tuple[str, ...] = ()
 
 
-class NamedHosts(click.ParamType[Wanted]):
+if TYPE_CHECKING:
+    _HostsType = click.ParamType[Wanted]
+else:  # ParamType is generic only from click 8.4 on.
+    _HostsType = click.ParamType
+
+
+class NamedHosts(_HostsType):
     """Parses a name with optional hosts, such as `n1=db1.example,10.0.0.1`."""
 
     name = "name"

@@ -70,7 +70,8 @@ class Loaded:
 @click.option(
     "--token-floor",
     "floor",
-    type=token_floor.TokenFloor(),
+    type=token_floor.from_option,
+    metavar="FLOOR",
     help="Make future fencing tokens greater than this number. Use `legacy` for a dump written by a release of feature "
     "level 9, or 0 to leave tokens unchanged. [default: the contents of FILE.token-floor]",
 )

@@ -34,17 +34,13 @@ _START_OF_2026_MS: Final = 1_767_225_600_000
 _LEGACY_REVISION_BITS: Final = 44
 
 
-class TokenFloor(click.ParamType):
-    """A token floor on the command line: a number, or the word `legacy`."""
-
-    name = "floor"
-
-    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        text = str(value).strip()
-        floor = legacy_floor(SystemWallClock().unix_ms()) if text.lower() == "legacy" else _parsed(text)
-        if floor is None:
-            self.fail(f"expected `legacy` or a whole number from 0 to 2^63 - 1; got {text!r}", param, ctx)
-        return floor
+def from_option(text: str) -> int:
+    """Parse a token floor from the command line: a number, or the word `legacy`. Raises ValueError."""
+    text = text.strip()
+    floor = legacy_floor(SystemWallClock().unix_ms()) if text.lower() == "legacy" else _parsed(text)
+    if floor is None:
+        raise ValueError(f"expected `legacy` or a whole number from 0 to 2^63 - 1; got {text!r:.100}")
+    return floor
 
 
 def legacy_floor(unix_ms: int) -> int:
