@@ -6,7 +6,6 @@ The command stays in the caller's process group and session, so it can use the t
 from __future__ import annotations
 
 import asyncio
-import errno
 import os
 import signal
 import subprocess
@@ -65,7 +64,7 @@ class Child(ABC):
 
 def start(command: Sequence[str], environment: Mapping[str, str], mask: Collection[int]) -> Child:
     """Start `command` with the best tracking that the platform offers. Raises OSError if no process can be created."""
-    if sys.platform == "linux" and hasattr(signal, "SIGCHLD"):
+    if supervisor.is_available():
         return SupervisedChild(command, environment, mask)
     return PolledChild(command, environment)
 
@@ -75,8 +74,6 @@ class SupervisedChild(Child):
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str], mask: Collection[int]) -> None:
         super().__init__()
-        if not os.path.exists("/proc/self/stat"):
-            raise OSError(errno.ENOTSUP, "/proc is not mounted, so its processes could not be tracked")
         self._reports, writer = os.pipe()
         try:
             os.set_inheritable(writer, True)

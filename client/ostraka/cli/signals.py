@@ -15,6 +15,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import NamedTuple, Self
 
+from ostraka.cli import supervisor
+
 
 def _numbers(names: str) -> frozenset[int]:
     return frozenset(getattr(signal, name) for name in names.split() if hasattr(signal, name))
@@ -49,7 +51,7 @@ class Signals:
     def __init__(self) -> None:
         self.receiver: Callable[[Received], object] = self._cancel
         self.original_mask: set[int] = set()
-        self._uses_sigwait = sys.platform == "linux" and hasattr(signal, "pthread_sigmask")
+        self._uses_sigwait = supervisor.is_available()  # Only a supervisor restores the command's signal mask.
         self._handlers = {number: signal.getsignal(number) for number in signal.valid_signals() - _NEVER_TAKEN}
         self._taken = {int(number) for number, handler in self._handlers.items() if handler is not signal.SIG_IGN}
         self._received: set[Received] = set()

@@ -34,6 +34,11 @@ _ADDED_VARIABLES = {b"GRPC_VERBOSITY": b"NONE", b"GRPC_ENABLE_FORK_SUPPORT": b"0
 """The defaults that the command line and the SDK add to the environment of their own process."""
 
 
+def is_available() -> bool:
+    """Return whether a supervisor can be used, which requires Linux with /proc mounted."""
+    return sys.platform == "linux" and hasattr(signal, "SIGCHLD") and os.path.exists("/proc/self/stat")
+
+
 def command_line(report: int, mask: Collection[int], command: Sequence[str]) -> list[str]:
     """Return the arguments that start a supervisor, which runs `command` with the signals in `mask` blocked."""
     packages = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
