@@ -3,19 +3,33 @@
 1. An object built from files is rebuilt when one of the files changes. The new object applies to new connections.
 2. If the files are unreadable or do not match, the previous object stays in use. This is necessary because a
    certificate and its key are two files, which cannot be replaced atomically.
+3. gRPC's TLS library accepts less than OpenSSL, and does not say why a handshake failed. Key types that it cannot use
+   are therefore rejected when the files are read, and it is never given an expired CA next to a valid one of that name.
 """
 
 from __future__ import annotations
 
 import codecs
 import logging
+import math
 import os
 import re
 import ssl
+import sys
+from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Generic, NamedTuple, TypeAlias, TypeVar
+
+from ostraka.clock import WallClock
+from ostraka.parsing.x509 import Certificate, certificates
+
+KEY_TYPES: Final = ("ECDSA P-256", "ECDSA P-384", "RSA")
+"""The key types with which gRPC can complete a handshake."""
+CA_KEY_TYPES: Final = (*KEY_TYPES, "ECDSA P-224", "ECDSA P-521", "Ed25519")
+"""The key types whose signatures on certificates gRPC can verify."""
 
 _logger: Final = logging.getLogger("ostraka")
 
@@ -64,6 +78,41 @@ class Pem(NamedTuple):
     key: bytes
 
 
+class GrpcCredentials(Generic[Made]):
+    """Caches the gRPC credentials that `make` builds from PEM files, and keeps them current.
+
+    If several CAs have the same name, gRPC tries only one of them, even if that one has expired. Such a CA is therefore
+    left out while another one of its name is valid, and the credentials are rebuilt whenever that selection can change.
+    """
+
+    def __init__(self, pem: MadeOfFiles[Pem], make: Callable[[Pem], Made], wall: WallClock) -> None:
+        self._pem = pem
+        self._make = make
+        self._wall = wall
+        self._build(pem.get())
+
+    def get(self) -> Made:
+        """Return the credentials for a new connection. This is the same object until they change."""
+        pem = self._pem.get()
+        if pem is not self._source or self._wall.unix_ms() / 1000 >= self._rebuild_at:
+            self._build(pem)
+        return self._made
+
+    def _build(self, pem: Pem) -> None:
+        now, cas = self._wall.unix_ms() / 1000, certificates(pem.ca)
+        names = Counter(ca.subject for ca in cas)
+        namesakes = [ca for ca in cas if names[ca.subject] > 1]
+        valid = [ca for ca in namesakes if ca.not_before <= now < ca.not_after]
+        selected = pem.ca
+        for ca in namesakes:
+            if ca not in valid and any(other.subject == ca.subject for other in valid):
+                selected = selected.replace(ca.pem, b"")
+        changes = (time for ca in namesakes for time in (ca.not_before, ca.not_after) if time > now)
+        self._made = self._make(pem._replace(ca=selected))
+        self._source: Pem = pem
+        self._rebuild_at: float = min(changes, default=math.inf)
+
+
 @dataclass(frozen=True, slots=True)
 class Tls:
     """The TLS settings of a client: the CAs that it trusts and, optionally, its own certificate and private key.
@@ -72,7 +121,7 @@ class Tls:
     """
 
     ca: Path | None = None
-    """The CA certificates used to verify nodes. By default, the system's trusted CAs are used."""
+    """The CA certificates used to verify nodes. By default, the system's CAs and those bundled with gRPC."""
     cert: Path | None = None
     """The client certificate, for nodes that require one."""
     key: Path | None = None
@@ -91,9 +140,76 @@ class Tls:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         if self.ca is not None:
             trust(context, self.ca)
+            _check_ca_key_types(self.ca)
         if self.cert is not None and self.key is not None:
             show(context, self.cert, self.key)
         return Pem(*(b"" if file is None else _read(file) for file in (self.ca, self.cert, self.key)))
+
+
+def default_ca_paths(bundled: Path) -> list[Path]:
+    """Return the files and directories whose CAs a client trusts if it has no `ca`. They need not exist.
+
+    These are gRPC's `bundled` file and OpenSSL's default file and directory, which SSL_CERT_FILE and SSL_CERT_DIR
+    override. A program may set GRPC_DEFAULT_SSL_ROOTS_FILE_PATH in order to trust fewer CAs, so that file replaces all
+    defaults, and only locations that are named by a variable are added to it.
+    """
+    openssl, own = ssl.get_default_verify_paths(), _grpc_roots_file()
+    file = os.environ.get(openssl.openssl_cafile_env, "" if own else openssl.openssl_cafile)
+    directories = os.environ.get(openssl.openssl_capath_env, "" if own else openssl.openssl_capath)
+    return [own or bundled, *(Path(each) for each in (file, *directories.split(os.pathsep)) if each)]
+
+
+def default_cas(paths: Sequence[Path]) -> bytes:
+    """Return the CAs in `default_ca_paths` and in the Windows certificate store as PEM, without duplicates."""
+    found: list[Certificate] = []
+    for file in (file for path in paths for file in _ca_files(path)):
+        with suppress(OSError):
+            found += certificates(file.read_bytes())
+    if sys.platform == "win32" and _grpc_roots_file() is None:
+        for der in ssl.create_default_context().get_ca_certs(binary_form=True):
+            found += certificates(ssl.DER_cert_to_PEM_cert(der).encode())
+    return b"\n".join({b"".join(ca.pem.split()): ca.pem for ca in found}.values())
+
+
+def _grpc_roots_file() -> Path | None:
+    """Return the file that replaces gRPC's bundled CAs. Like gRPC, ignore it if it is unreadable or empty."""
+    file = Path(os.environ.get("GRPC_DEFAULT_SSL_ROOTS_FILE_PATH", ""))
+    with suppress(OSError):
+        if file.read_bytes():
+            return file
+    return None
+
+
+def _ca_files(path: Path) -> list[Path]:
+    """Return a file itself, or the files of a directory that OpenSSL trusts: those named by `openssl rehash`."""
+    try:
+        return sorted(each for each in path.iterdir() if re.fullmatch(r"[0-9a-f]{8}\.\d+", each.name))
+    except OSError:
+        return [path]
+
+
+def _check_ca_key_types(file: Path) -> None:
+    """Raise CertificateError if gRPC can use none of the CAs in `file`. A bundle may contain some that it cannot."""
+    cas = certificates(_read(file))
+    if cas and not any(ca.key_type in CA_KEY_TYPES for ca in cas):
+        raise _unsupported(f"the CA in {file}", cas[0])
+
+
+def _check_key_types(file: Path) -> None:
+    """Raise CertificateError if gRPC cannot use the certificate in `file`, or an intermediate CA that follows it."""
+    chain = certificates(_read(file))
+    if chain and chain[0].key_type not in KEY_TYPES:
+        raise _unsupported(f"the certificate in {file}", chain[0])
+    for ca in chain[1:]:
+        if ca.key_type not in CA_KEY_TYPES:
+            raise _unsupported(f"an intermediate CA in {file}", ca)
+
+
+def _unsupported(what: str, certificate: Certificate) -> CertificateError:
+    return CertificateError(
+        f"{what} has a key type that gRPC does not support ({certificate.key_type}); "
+        "replace it with one that has an ECDSA P-256, ECDSA P-384 or RSA key"
+    )
 
 
 def _read(file: Path) -> bytes:
@@ -125,6 +241,7 @@ def show(context: ssl.SSLContext, cert: Path, key: Path) -> None:
         raise CertificateError(
             f"{key} is protected by a password, which is not supported: decrypt it with `openssl pkey`"
         )
+    _check_key_types(cert)
     try:
         context.load_cert_chain(cert, key, password=lambda: b"")  # Stop OpenSSL from prompting for a password.
     except ssl.SSLError as error:
@@ -132,6 +249,8 @@ def show(context: ssl.SSLContext, cert: Path, key: Path) -> None:
             raise CertificateError(
                 f"{key} is not the key of the certificate in {cert}; use the matching private key"
             ) from error
+        if error.reason == "EE_KEY_TOO_SMALL":
+            raise CertificateError(f"the RSA key in {key} is too short; use at least 2048 bits") from error
         raise CertificateError(
             f"{cert} and {key} are not a valid certificate and private key: {error.reason}"
         ) from error

@@ -72,5 +72,5 @@ def test_a_kind_of_key_that_grpc_does_not_know_is_refused(tmp_path: Path) -> Non
     certs = made(tmp_path, "n1")
     command = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=n1 -keyout n1.key -out n1.crt"
     subprocess.run(command.split(), cwd=certs, check=True, capture_output=True)
-    with pytest.raises(CertificateError, match=r"gRPC does not take the kind of key that .*n1\.crt is for"):
+    with pytest.raises(CertificateError, match=r"n1\.crt has a key type that gRPC does not support \(Ed25519\)"):
         Certificates(settings(certs))

@@ -7,15 +7,15 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass, field
-from functools import partial
+from pathlib import Path
 from typing import Final
 
 import grpc
 from google.protobuf.message import DecodeError
 
-from ostraka.clock import BootClock, Clock
+from ostraka.clock import BootClock, Clock, SystemWallClock
 from ostraka.errors import Status, to_wire
-from ostraka.tls import MadeOfFiles, Tls, why_not_connected
+from ostraka.tls import GrpcCredentials, MadeOfFiles, Pem, Tls, default_ca_paths, default_cas, why_not_connected
 from ostraka.transport import CONNECT_ATTEMPT_S, DETAIL_KEY, EXCHANGE, TransportError, process
 from ostraka.v1.common_pb2 import REASON_UNSPECIFIED, ErrorDetail
 from ostraka.v1.exchange_pb2 import Error
@@ -53,6 +53,9 @@ OPTIONS: Final = (
 _BREAKS: Final = frozenset((Status.CANCELLED, Status.UNKNOWN, Status.INTERNAL))
 # What grpc says of a call whose node may never have been reached.
 _UNREACHED: Final = frozenset((Status.UNAVAILABLE, Status.DEADLINE_EXCEEDED))
+
+BUNDLED_CAS: Final = Path(grpc.__file__).parent / "_cython" / "_credentials" / "roots.pem"
+"""The CAs that gRPC trusts by default. It has no API for adding others to them."""
 
 CHANNEL_SECONDS_MIN: Final = 0.5
 """A channel is not replaced sooner, so that a node that is down does not cost a look-up of its name for each call."""
@@ -110,7 +113,7 @@ class GrpcTransport:
         """`tls`: None for connections in plain text. Raises CertificateError."""
         self._clock = BootClock() if clock is None else clock
         self._tls = tls
-        self._credentials = None if tls is None else MadeOfFiles(tls.files, partial(_credentials, tls))
+        self._credentials = None if tls is None else _credentials(tls)
         self._channels: dict[str, _Channel] = {}
 
     async def open(self, address: str) -> GrpcStream:
@@ -184,10 +187,17 @@ class GrpcTransport:
             del self._channels[address]
 
 
-def _credentials(tls: Tls) -> grpc.ChannelCredentials:
-    """Of the files as they are. Raises CertificateError."""
-    pem = tls.read()
-    return grpc.ssl_channel_credentials(pem.ca or None, pem.key or None, pem.cert or None)
+def _credentials(tls: Tls) -> GrpcCredentials[grpc.ChannelCredentials]:
+    """Return credentials that follow the files of `tls`, or else the default CAs. Raises CertificateError."""
+    defaults = default_ca_paths(BUNDLED_CAS) if tls.ca is None else []
+
+    def read() -> Pem:
+        return tls.read()._replace(ca=default_cas(defaults)) if defaults else tls.read()
+
+    def make(pem: Pem) -> grpc.ChannelCredentials:
+        return grpc.ssl_channel_credentials(pem.ca or None, pem.key or None, pem.cert or None)
+
+    return GrpcCredentials(MadeOfFiles([*tls.files, *defaults], read), make, SystemWallClock())
 
 
 def _cancelled_by_caller() -> bool:

@@ -8,7 +8,8 @@ from collections.abc import Callable
 
 import grpc
 
-from ostraka.tls import MadeOfFiles, Tls
+from ostraka.clock import SystemWallClock
+from ostraka.tls import GrpcCredentials, MadeOfFiles, Pem, Tls
 from ostraka_server.config import Address, Limits
 from ostraka_server.rpc.handlers import Wrapper, add_wrapped
 from ostraka_server.rpc.rpc_limit import RpcLimit
@@ -69,18 +70,20 @@ def new_server(limits: Limits, add: Callable[[grpc.aio.Server], object], *wrappe
 
 
 def _credentials(certificates: Certificates) -> grpc.ServerCredentials:
-    """For one port of clients. What changes in the files holds for each connection from then on."""
+    """Return the credentials for one client port. Changed files apply to all later connections."""
     shown, authorities = certificates.as_client, certificates.client_authorities
 
-    def read() -> grpc.ServerCertificateConfiguration:
-        own, roots = shown.read(), b"\n".join(Tls(authority).read().ca for authority in authorities)
-        return grpc.ssl_server_certificate_configuration([(own.key, own.cert)], roots or None)
+    def read() -> Pem:
+        return shown.read()._replace(ca=b"\n".join(Tls(authority).read().ca for authority in authorities))
 
-    present = MadeOfFiles([*shown.files, *authorities], read)
+    def make(pem: Pem) -> grpc.ServerCertificateConfiguration:
+        return grpc.ssl_server_certificate_configuration([(pem.key, pem.cert)], pem.ca or None)
+
+    present = GrpcCredentials(MadeOfFiles([*shown.files, *authorities], read), make, SystemWallClock())
     used = present.get()
 
     def changed() -> grpc.ServerCertificateConfiguration | None:
-        """Asked for each connection; None where the port has it already, which is cheaper by far."""
+        """gRPC calls this for each connection. None keeps the current configuration, which is much cheaper."""
         nonlocal used
         before, used = used, present.get()
         return None if used is before else used

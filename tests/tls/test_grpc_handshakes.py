@@ -1,0 +1,224 @@
+"""Which key types and CA files work with gRPC, checked by real handshakes with a local server."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import ssl
+import subprocess
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from ostraka import aio
+from ostraka.errors import Status
+from ostraka.parsing.x509 import certificates
+from ostraka.tls import CertificateError, GrpcCredentials, MadeOfFiles, Tls
+from ostraka.transport import TransportError
+from ostraka.transport import grpc as grpc_transport
+from ostraka_server import config
+from ostraka_server.rpc.server import listen, new_server
+from ostraka_server.tls.certificates import Certificates
+from tests.certificates import authority, made
+
+EC = "ec -pkeyopt ec_paramgen_curve:"
+NEW_KEY = {
+    "RSA": "rsa:2048",
+    "ECDSA P-256": EC + "P-256",
+    "ECDSA P-384": EC + "P-384",
+    "ECDSA P-224": EC + "P-224",
+    "ECDSA P-521": EC + "P-521",
+    "Ed25519": "ed25519",
+    "Ed448": "ed448",
+    "RSA-PSS": "rsa-pss",
+    "ECDSA secp256k1": EC + "secp256k1",
+    "ECDSA brainpoolP256r1": EC + "brainpoolP256r1",
+    "ECDSA with explicit curve parameters": EC + "P-256 -pkeyopt ec_param_enc:explicit",
+}
+TYPES = list(NEW_KEY)
+FOR_HANDSHAKES, FOR_CAS = TYPES[:3], TYPES[:6]
+GRPC_ROOTS = "GRPC_DEFAULT_SSL_ROOTS_FILE_PATH"
+
+
+def issue(directory: Path, name: str, new_key: str) -> None:
+    """Write NAME.crt and NAME.key. The name "ca" gives a root CA, which signs all others."""
+    command = f"openssl req -x509 -newkey {new_key} -nodes -subj /CN={name} -keyout {name}.key -out {name}.crt"
+    if name != "ca":
+        command += " -CA ca.crt -CAkey ca.key -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
+    subprocess.run(command.split(), cwd=directory, check=True, capture_output=True)
+
+
+def node(certs: Path, **others: Path) -> Certificates:
+    return Certificates(config.Tls(ca=certs / "ca.crt", cert=certs / "n1.crt", key=certs / "n1.key", **others))
+
+
+def mutual(certs: Path) -> Tls:
+    return Tls(certs / "ca.crt", certs / "n1.crt", certs / "n1.key")
+
+
+def connects(server_certificates: Certificates, client: Tls) -> bool:
+    async def attempt() -> bool:
+        server, transport = new_server(config.Limits(), lambda _: None), grpc_transport.GrpcTransport(tls=client)
+        address = listen(server, config.Address("127.0.0.1", 0), certificates=server_certificates)
+        await server.start()
+        try:
+            with pytest.raises(TransportError) as failed:
+                await transport.unary(str(address), "/test.Service/Missing", b"", 30.0)
+        finally:
+            await transport.close()
+            await server.stop(None)
+        return failed.value.error.code == Status.UNIMPLEMENTED
+
+    return asyncio.run(attempt())
+
+
+@pytest.fixture
+def certs(tmp_path: Path) -> Path:
+    return made(tmp_path / "certs", "n1")
+
+
+@pytest.mark.parametrize(
+    ("of_ca", "own"),
+    [*((each, "ECDSA P-256") for each in FOR_CAS), *(("ECDSA P-256", each) for each in FOR_HANDSHAKES)],
+)
+def test_every_accepted_key_type_works_for_nodes_and_clients(tmp_path: Path, of_ca: str, own: str) -> None:
+    issue(tmp_path, "ca", NEW_KEY[of_ca])
+    issue(tmp_path, "n1", NEW_KEY[own])
+    assert connects(node(tmp_path, client_ca=tmp_path / "ca.crt"), mutual(tmp_path))
+
+
+@pytest.mark.parametrize("key_type", TYPES[len(FOR_HANDSHAKES) :])
+def test_other_key_types_are_rejected_by_name_at_startup_and_on_renewal(
+    certs: Path, key_type: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    running = node(certs)
+    before = running.replicas.get(), running.http.get(), running.expiry()
+    issue(certs, "n1", NEW_KEY[key_type])
+    message = rf"n1\.crt has a key type that gRPC does not support \({key_type}\)"
+    with pytest.raises(CertificateError, match=message):
+        node(certs)
+    with pytest.raises(CertificateError, match=message):
+        aio.Client("db1", cert=certs / "n1.crt", key=certs / "n1.key")
+    assert (running.replicas.get(), running.http.get(), running.expiry()) == before
+    assert f"({key_type})" in caplog.text
+
+
+@pytest.mark.parametrize("key_type", TYPES[len(FOR_CAS) :])
+def test_an_unsupported_ca_is_rejected_unless_it_is_one_of_several(certs: Path, tmp_path: Path, key_type: str) -> None:
+    issue(tmp_path, "ca", NEW_KEY[key_type])
+    unsupported = (tmp_path / "ca.crt").read_bytes()
+    with pytest.raises(CertificateError, match=rf"the CA in .*\({key_type}\)"):
+        Tls(tmp_path / "ca.crt").read()
+    (tmp_path / "ca.crt").write_bytes(unsupported + (certs / "ca.crt").read_bytes())
+    assert connects(node(certs), Tls(tmp_path / "ca.crt"))
+    (certs / "n1.crt").write_bytes((certs / "n1.crt").read_bytes() + unsupported)
+    with pytest.raises(CertificateError, match=rf"an intermediate CA in .*\({key_type}\)"):
+        node(certs)
+
+
+def reissued_ca(certs: Path, from_day: int, to_day: int) -> bytes:
+    """Return the CA's certificate with the same name and key, but valid between other days, counted from today."""
+    ca, now = authority(certs), datetime.now(UTC)
+    name, period = ca.certificate.subject, (now + timedelta(from_day), now + timedelta(to_day))
+    extensions = list(ca.certificate.extensions)
+    builder = x509.CertificateBuilder(name, name, ca.key.public_key(), x509.random_serial_number(), *period, extensions)
+    return builder.sign(ca.key, hashes.SHA256()).public_bytes(Encoding.PEM)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("days", [(-9, -1), (1, 9)], ids=["expired", "not yet valid"])
+def test_an_invalid_copy_of_a_ca_does_not_hide_the_valid_one(certs: Path, days: tuple[int, int], order: int) -> None:
+    copies = [(certs / "ca.crt").read_bytes(), reissued_ca(certs, *days)]
+    (certs / "ca.crt").write_bytes(b"".join(copies[::order]))
+    assert connects(node(certs, client_ca=certs / "ca.crt"), mutual(certs))
+
+
+def test_an_expired_ca_alone_is_not_trusted(certs: Path) -> None:
+    (certs / "old.crt").write_bytes(reissued_ca(certs, -9, -1))
+    assert not connects(node(certs), Tls(certs / "old.crt"))
+
+
+def test_the_selection_of_cas_follows_the_clock(certs: Path) -> None:
+    old, new = reissued_ca(certs, -9, 3), reissued_ca(certs, 1, 9)
+    tls, today, day = Tls(certs / "both.crt"), datetime.now(UTC).timestamp(), 0
+    (certs / "both.crt").write_bytes(old + new)
+    wall = SimpleNamespace(unix_ms=lambda: 1000 * (today + day * 86_400))
+    credentials = GrpcCredentials(MadeOfFiles(tls.files, tls.read), lambda pem: pem.ca.split(), wall)
+    for day, expected in ((0, old), (2, old + new), (4, new)):
+        assert credentials.get() == expected.split(), day
+        assert credentials.get() is credentials.get()
+
+
+@pytest.fixture
+def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Point the default CA locations at a directory in which only bundled.pem exists, with an unrelated CA."""
+    for variable in ("SSL_CERT_FILE", "SSL_CERT_DIR", GRPC_ROOTS):
+        monkeypatch.delenv(variable, raising=False)
+    root = made(tmp_path / "machine", "unrelated")
+    shutil.copy(root / "ca.crt", root / "bundled.pem")
+    paths = ssl.get_default_verify_paths()._replace(openssl_cafile=f"{root}/cert.pem", openssl_capath=f"{root}/certs")
+    monkeypatch.setattr(ssl, "get_default_verify_paths", lambda: paths)
+    monkeypatch.setattr(grpc_transport, "BUNDLED_CAS", root / "bundled.pem")
+    return root
+
+
+@pytest.mark.parametrize(
+    ("file", "variables", "trusted"),
+    [
+        ("cert.pem", {}, True),
+        ("certs/0123abcd.0", {}, True),
+        ("certs/not-hashed.crt", {}, False),
+        ("bundled.pem", {}, True),
+        ("bundled.pem", {"SSL_CERT_FILE": "ca.crt"}, True),
+        ("bundled.pem", {GRPC_ROOTS: "missing"}, True),
+        ("own.pem", {}, False),
+        ("own.pem", {"SSL_CERT_FILE": "own.pem"}, True),
+        ("cert.pem", {"SSL_CERT_FILE": "ca.crt"}, False),
+        ("own/0123abcd.0", {"SSL_CERT_DIR": f"missing{os.pathsep}own"}, True),
+        ("own.pem", {GRPC_ROOTS: "own.pem"}, True),
+        ("own.pem", {GRPC_ROOTS: "ca.crt", "SSL_CERT_FILE": "own.pem"}, True),
+        ("cert.pem", {GRPC_ROOTS: "ca.crt"}, False),
+        ("bundled.pem", {GRPC_ROOTS: "ca.crt"}, False),
+    ],
+)
+def test_the_cas_that_are_trusted_by_default(
+    certs: Path, machine: Path, monkeypatch: pytest.MonkeyPatch, file: str, variables: dict[str, str], trusted: bool
+) -> None:
+    monkeypatch.chdir(machine)
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    (machine / file).parent.mkdir(exist_ok=True)
+    shutil.copy(certs / "ca.crt", machine / file)
+    assert connects(node(certs), Tls()) is trusted
+
+
+def test_an_explicit_ca_replaces_the_defaults(certs: Path, machine: Path) -> None:
+    shutil.copy(certs / "ca.crt", machine / "cert.pem")
+    assert not connects(node(certs), Tls(machine / "ca.crt"))
+
+
+@pytest.mark.filterwarnings("ignore:Parsed a serial number")
+def test_the_cas_bundled_with_grpc_are_found_and_read_correctly() -> None:
+    pem = grpc_transport.BUNDLED_CAS.read_bytes()
+    expected = [
+        (ca.not_valid_before_utc.timestamp(), ca.not_valid_after_utc.timestamp())
+        for ca in x509.load_pem_x509_certificates(pem)
+    ]
+    assert len(expected) > 50
+    assert [(ca.not_before, ca.not_after) for ca in certificates(pem)] == expected
+
+
+def test_a_damaged_certificate_is_skipped_without_affecting_the_next(certs: Path) -> None:
+    pem = (certs / "ca.crt").read_text()
+    der, intact = ssl.PEM_cert_to_DER_cert(pem), certificates(pem.encode())
+    for at in range(len(der)):
+        assert certificates((ssl.DER_cert_to_PEM_cert(der[:at]) + pem).encode()) == intact
+        for byte in (b"\x00", b"\x80", b"\xff"):
+            changed = ssl.DER_cert_to_PEM_cert(der[:at] + byte + der[at + 1 :])
+            assert certificates((changed + pem).encode())[-1:] == intact
