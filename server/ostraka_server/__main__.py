@@ -1,6 +1,11 @@
-"""`python -m ostraka_server --config node.toml`: a node without the command line's extra."""
+"""Runs one node. `python -m ostraka_server --config node.toml` works without the `cli` extra."""
 
+# ruff: noqa: E402
 from __future__ import annotations
+
+from ostraka.init_process import exit_on_sigterm
+
+exit_on_sigterm()  # This precedes the other imports, which take most of the startup time.
 
 import argparse
 import asyncio
@@ -36,15 +41,15 @@ OK = 0
 FAILED = 1
 USAGE = 2
 REFUSED = 4
-"""The node must not run as it is: its configuration, ports or data directory have to be put right first."""
+"""The node cannot run until its configuration, ports or data directory are corrected."""
 
 
 def run(config: Config) -> int:
-    """Run a node until SIGTERM or SIGINT; the process's exit code."""
+    """Run a node until it receives SIGTERM or SIGINT, and return the exit code for the process."""
     logging_setup.configure(config.logging.level, config.logging.format)
     try:
         import uvloop
-    except ImportError:  # not on every platform
+    except ImportError:  # uvloop is not available on every platform.
         runner = asyncio.Runner()
     else:
         runner = asyncio.Runner(loop_factory=uvloop.new_event_loop)
@@ -58,12 +63,12 @@ def run(config: Config) -> int:
     return OK
 
 
-def _tell_directory(config: Config) -> None:
-    """Relative paths depend on where the node was started, and some look as if they meant another directory."""
+def _log_data_directory(config: Config) -> None:
+    """Log the absolute path, because a relative path or an unexpanded `~` may not mean the intended directory."""
     where = str(config.data_dir.absolute())
     log.info("starting", extra=fields(node=config.node, data_dir=where))
     if reason := literal_reason(config.data_dir):
-        what = "data_dir is taken literally, since that directory exists: better move it, and set its new path"
+        what = "data_dir is used literally because that directory exists: move the directory and update data_dir"
         log.warning(what, extra=fields(data_dir=where, though=reason))
 
 
@@ -71,32 +76,35 @@ async def _run(config: Config) -> None:
     configured, config = config.limits.connections_max, with_room_for_connections(config)
     certificates = Certificates(config.tls) if config.tls.cert else None
     node = Node(config, this_machine(config, certificates))
-    _spare_the_collector()
+    _tune_garbage_collector()
     loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signal_number, node.stop)
-    _tell_directory(config)  # not before the signals: a first line says that the node can be stopped
+    _log_data_directory(config)  # The first log line implies that the signal handlers are installed.
     if config.limits.connections_max != configured:
         warn_of_few(configured, config.limits.connections_max)
     if certificates is not None and certificates.expiry() * 1000 < SystemWallClock().unix_ms():
-        what = "this node's certificate has expired, so others refuse it: replace tls.cert and tls.key"
+        what = "this node's certificate has expired, so clients and peers will reject it: replace tls.cert and tls.key"
         log.error(what, extra=fields(cert=str(config.tls.cert)))
     for address in config.open_to_others:
-        what = "WHOEVER REACHES THIS PORT CAN READ AND CHANGE EVERYTHING: it speaks plain text, set tls.cert"
+        what = "ANYONE WHO CAN REACH THIS PORT CAN READ AND CHANGE ALL DATA: set tls.cert to enable TLS"
         log.warning(what, extra=fields(port=str(address)))
     await node.run(MachinePorts(node, certificates))
 
 
-def _spare_the_collector() -> None:
-    """A node makes little garbage in cycles, but keeps very many rows: going through them all, again and again, was a
-    fifth of its processor time."""
+def _tune_garbage_collector() -> None:
+    """Make the cyclic garbage collector run rarely.
+
+    A node creates few reference cycles but keeps many rows in memory. With the default thresholds, scanning those rows
+    takes about 20 % of its CPU time.
+    """
     gc.collect()
     gc.freeze()
     gc.set_threshold(100_000, 50, 1000)
 
 
 def main() -> int:
-    """The command's entry."""
+    """Parse the command line, run the node, and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m ostraka_server", description="Run one Ostraka node.")
     parser.add_argument("--config", type=path, metavar="FILE", help="TOML file with the node's settings")
     arguments = parser.parse_args()

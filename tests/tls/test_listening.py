@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 import ssl
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
@@ -93,9 +94,9 @@ def test_who_has_a_certificate_is_heard_and_others_are_told_of(
     with caplog.at_level(logging.WARNING, "ostraka.tls"):
         run(loop, connect())
     reasons = [record.fields["why"] for record in caplog.records]  # type: ignore[attr-defined]
-    assert reasons[0] == "it shows no certificate"
+    assert reasons[0] == "it presented no certificate"
     assert "unable to get local issuer certificate" in reasons[1] or "self-signed" in reasons[1]
-    assert reasons[2] == "its certificate is refused: certificate has expired"
+    assert reasons[2] == "its certificate was rejected: certificate has expired"
     assert len(reasons) == 4
 
 
@@ -134,3 +135,39 @@ def test_connections_that_never_begin_do_not_add_up(
                 writer.close()
 
     run(loop, connect())
+
+
+@LOOPS
+@pytest.mark.parametrize("secure", [False, True])
+@pytest.mark.parametrize("wildcard", ["0.0.0.0", "::"])
+def test_a_wildcard_address_accepts_ipv4_and_ipv6(
+    loop: Callable[[], asyncio.AbstractEventLoop], wildcard: str, secure: bool, tmp_path: Path
+) -> None:
+    certificates = of(made(tmp_path, "n1"), "n1")
+    accepting, connecting = (certificates.replicas, certificates.to_replicas.get()) if secure else (None, None)
+
+    async def connect() -> None:
+        server = await listen(Echo, Address(wildcard, 0), accepting)
+        port = server.sockets[0].getsockname()[1]
+        try:
+            assert [await echoed((host, port), connecting) for host in ("127.0.0.1", "::1")] == [b"hello"] * 2
+            with pytest.raises(OSError, match="in use"):
+                await listen(Echo, Address(wildcard, port), accepting)
+        finally:
+            server.close()
+
+    run(loop, connect())
+
+
+@pytest.mark.parametrize("has_ipv6", [False, True], ids=["no IPv6", "IPv6 port in use"])
+def test_a_wildcard_address_works_without_ipv6(has_ipv6: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def connect() -> None:
+        with socket.create_server(("::", 0), family=socket.AF_INET6, dualstack_ipv6=True) as probe:
+            port = probe.getsockname()[1]  # It is free in both families.
+        monkeypatch.setattr(socket, "has_dualstack_ipv6", lambda: has_ipv6)
+        with socket.create_server(("::1", port), family=socket.AF_INET6):
+            server = await listen(Echo, Address("0.0.0.0", port), None)
+            assert await echoed(("127.0.0.1", port), None) == b"hello"
+            server.close()
+
+    run(asyncio.new_event_loop, connect())

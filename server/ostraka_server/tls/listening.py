@@ -1,6 +1,7 @@
-"""Ports that speak TLS: a connection is heard of once its handshake is done, and told of where that fails.
+"""Listens on the replica and HTTP ports, with or without TLS.
 
-asyncio's own server would keep the certificates that it began with, and let handshakes fail in silence.
+A TLS connection is passed to its protocol after the handshake, and a failed handshake is logged. asyncio's own TLS
+server is not used, because it keeps its initial certificates and does not report failed handshakes.
 """
 
 from __future__ import annotations
@@ -20,19 +21,19 @@ from ostraka_server.logging_setup import Told, fields
 
 HANDSHAKE_TIMEOUT_S: Final = 5.0
 HANDSHAKES_MAX: Final = 64
-"""Connections that may be in their handshake at once, on one port; more are closed."""
+"""The maximum number of concurrent handshakes on one port. Further connections are closed."""
 PAUSE_S: Final = 1.0
-"""After a connection could not be taken, as where too many files are open."""
+"""The pause after a failure to accept a connection, for example because too many files are open."""
 
 log = logging.getLogger("ostraka.tls")
 
 
 class Server(Protocol):
-    """Takes connections on one address, until it is closed. Those that were taken go on."""
+    """Accepts connections on one address until it is closed. Closing it leaves established connections open."""
 
     @property
     def sockets(self) -> tuple[socket.socket, ...]:
-        """On which it listens."""
+        """The listening sockets."""
 
     def close(self) -> None: ...
 
@@ -40,14 +41,31 @@ class Server(Protocol):
 async def listen(
     make: Callable[[], asyncio.Protocol], address: Address, contexts: MadeOfFiles[ssl.SSLContext] | None
 ) -> Server:
-    """Have `make` take each connection; with contexts, once it is a TLS one. Raises OSError."""
-    loop = asyncio.get_running_loop()
+    """Listen on `address`, and call `make` to create the protocol of each connection. Raises OSError.
+
+    With `contexts`, connections use TLS. As on the gRPC port, 0.0.0.0 and :: both include IPv4 and IPv6.
+    """
+    loop, serving = asyncio.get_running_loop(), contexts is None
+    if (dual_stack := _dual_stack_socket(address)) is not None:
+        bound = await loop.create_server(make, sock=dual_stack, start_serving=serving)
+    else:
+        bound = await loop.create_server(make, address.host, address.port, start_serving=serving)
     if contexts is None:
-        return await loop.create_server(make, address.host, address.port)
-    bound = await loop.create_server(asyncio.Protocol, address.host, address.port, start_serving=False)
+        return bound
     server = _SecureServer(make, contexts, [socket.socket(fileno=os.dup(each.fileno())) for each in bound.sockets])
     bound.close()
     return server
+
+
+def _dual_stack_socket(address: Address) -> socket.socket | None:
+    """Bind one socket for IPv4 and IPv6 if `address` is a wildcard. Return None to use the address as it is."""
+    if address.host not in ("0.0.0.0", "::") or not socket.has_dualstack_ipv6():
+        return None
+    try:
+        return socket.create_server(("::", address.port), family=socket.AF_INET6, dualstack_ipv6=True)
+    except OSError as error:  # The port may be in use only in the other address family.
+        log.warning("cannot listen on both IPv4 and IPv6", extra=fields(address=str(address), why=error.strerror))
+        return None
 
 
 class _SecureServer:
@@ -77,48 +95,48 @@ class _SecureServer:
         loop = asyncio.get_running_loop()
         while True:
             try:
-                taken, _ = await loop.sock_accept(listening)
+                accepted, _ = await loop.sock_accept(listening)
             except OSError as error:
-                log.warning("cannot take a connection", extra=fields(why=str(error)))
+                log.warning("cannot accept a connection", extra=fields(why=str(error)))
                 await BootClock().sleep(PAUSE_S)
                 continue
             if len(self._handshakes) >= HANDSHAKES_MAX:
-                taken.close()
+                accepted.close()
                 continue
-            handshake = loop.create_task(self._secure(taken))
+            handshake = loop.create_task(self._secure(accepted))
             self._handshakes.add(handshake)
             handshake.add_done_callback(self._handshakes.discard)
 
-    async def _secure(self, taken: socket.socket) -> None:
+    async def _secure(self, accepted: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         try:
-            peer = taken.getpeername()
+            peer = accepted.getpeername()
             await loop.connect_accepted_socket(
-                self._make, taken, ssl=self._contexts.get(), ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
+                self._make, accepted, ssl=self._contexts.get(), ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
             )
         except ssl.SSLError as error:
             if self._told.is_due(str(peer[0]), why := reason(error)):
-                log.warning("connection refused", extra=fields(peer=str(peer), why=why))
+                log.warning("TLS handshake failed", extra=fields(peer=str(peer), why=why))
         except OSError:
-            taken.close()  # it was given up by the other side: a probe
+            accepted.close()  # The peer closed the connection, as a TCP health check does.
 
 
 def reason(error: ssl.SSLError) -> str:
-    """Why a handshake failed, in plain words where the certificate was the reason."""
+    """Explain why a handshake failed. In the result, "it" is the peer."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"its certificate is refused: {error.verify_message}"
+        return f"its certificate was rejected: {error.verify_message}"
     return _REASONS.get(error.reason, str(error.reason).lower().replace("_", " "))
 
 
 _REASONS: Final = {
-    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it shows no certificate",
-    "HTTP_REQUEST": "it does not speak TLS",
-    "WRONG_VERSION_NUMBER": "it does not speak TLS",
-    "UNSUPPORTED_PROTOCOL": "it speaks an older TLS than 1.2",
-    "TLSV1_ALERT_UNKNOWN_CA": "it does not know the authority of this node's certificate",
-    "TLSV1_ALERT_PROTOCOL_VERSION": "it speaks an older TLS than 1.2",
-    "SSLV3_ALERT_BAD_CERTIFICATE": "it refuses this node's certificate",
-    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "it takes this node's certificate for expired",
-    "SSLV3_ALERT_CERTIFICATE_UNKNOWN": "it refuses this node's certificate",
-    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "it asks for a certificate",
+    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it presented no certificate",
+    "HTTP_REQUEST": "it does not use TLS",
+    "WRONG_VERSION_NUMBER": "it does not use TLS",
+    "UNSUPPORTED_PROTOCOL": "it uses a TLS version older than 1.2",
+    "TLSV1_ALERT_UNKNOWN_CA": "it does not trust the CA that signed this node's certificate",
+    "TLSV1_ALERT_PROTOCOL_VERSION": "it uses a TLS version older than 1.2",
+    "SSLV3_ALERT_BAD_CERTIFICATE": "it rejected this node's certificate",
+    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "it rejected this node's certificate as expired",
+    "SSLV3_ALERT_CERTIFICATE_UNKNOWN": "it rejected this node's certificate",
+    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "it requires a client certificate",
 }
