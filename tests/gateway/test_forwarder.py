@@ -7,6 +7,7 @@ import pytest
 from ostraka.errors import Status
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Command
+from ostraka_server.calls import refusals
 from ostraka_server.calls.call import Call
 from ostraka_server.gateway.forwarder import Forwarder
 from tests.client.fake_cluster import FakeCluster, failing, silent
@@ -208,3 +209,22 @@ def test_the_address_that_clients_use(node: str) -> None:
         assert Onward(clock).forwarder.address(node) == f"a{node[1]}:1"
 
     check()
+
+
+@virtual_time
+async def test_a_cancellation_reaches_the_leader_and_the_outcome_stays_unknown(clock: VirtualClock) -> None:
+    onward = Onward(clock)
+    leader = onward.cluster.named("n1")
+    leader.behaviour = silent
+    sent, other = onward.forward(put(b"sent")), onward.forward(put(b"other"))
+    await turns(20)
+    unsent = onward.forward(put(b"unsent"))
+    for call in (sent, unsent):
+        call.answer(refusals.withdrawn())
+        onward.forwarder.withdraw(call)
+    await turns(20)
+    assert [call.command for call in leader.calls] == [sent.parsed, other.parsed]
+    assert [each for frame in leader.frames for each in frame.cancel] == [leader.calls[0].id]
+    assert (sent.error.code, sent.error.detail.surely_not_done) == (Status.CANCELLED, False)
+    assert not other.replies and not onward.retried
+    await onward.forwarder.close()

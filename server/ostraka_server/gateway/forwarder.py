@@ -52,7 +52,7 @@ class Forwarder:
         self._transport = OneCluster(transport)
         self._connections = ConnectionPool(self._transport, clock, on_failure=_log_failure)
         self._background = Background()
-        self._in_flight: dict[_Forwarded, None] = {}
+        self._in_flight: dict[Call, _Forwarded] = {}
         self._timer: Timer | None = None
         self.calls = 0
         """Passed on, since the start; one that was tried again counts again."""
@@ -73,14 +73,23 @@ class Forwarder:
         self.calls += call.size
         self._background.start(self._forward(call, node, retry, leader))
 
+    def withdraw(self, call: Call) -> None:
+        """Cancel `call` at the node to which it was forwarded, if any. Its caller must already have a reply.
+
+        That node treats it like a cancellation by its own client, so a write may still take effect."""
+        if (forwarded := self._in_flight.get(call)) is not None:
+            forwarded.connection.abandon(forwarded.pending, refusals.withdrawn().error)
+
     async def _forward(
         self, call: Call, node: str, retry: Callable[[Call], None], leader: Callable[[], str | None]
     ) -> None:
         first = node
         for _ in range(HINTS_AT_ONCE):
+            if call.is_answered:
+                return
             connection = self._connections.to(self._addresses[node])
             pending = connection.send(call.command, call.deadline, forwarded=True)
-            reply = await self._reply_to(_Forwarded(connection, pending, leader, (None, first, node)))
+            reply = await self._reply_to(call, _Forwarded(connection, pending, leader, (None, first, node)))
             error = reply.error
             if error.detail.reason != Reason.NOT_LEADER or error.detail.leader_node not in self._addresses:
                 break
@@ -96,8 +105,8 @@ class Forwarder:
         else:
             call.answer(reply)
 
-    async def _reply_to(self, forwarded: _Forwarded) -> Reply:
-        self._in_flight[forwarded] = None
+    async def _reply_to(self, call: Call, forwarded: _Forwarded) -> Reply:
+        self._in_flight[call] = forwarded
         if self._timer is None:
             self._timer = self._clock.call_at(self._clock.now() + CHECK_INTERVAL_S, self._abandon_superseded)
         try:
@@ -106,13 +115,13 @@ class Forwarder:
             forwarded.connection.withdraw(forwarded.pending)
             raise
         finally:
-            del self._in_flight[forwarded]
+            del self._in_flight[call]
 
     def _abandon_superseded(self) -> None:
         """End the calls that still wait for a former leader, which may be frozen."""
         now = self._clock.now()
         self._timer = self._clock.call_at(now + CHECK_INTERVAL_S, self._abandon_superseded) if self._in_flight else None
-        for each in self._in_flight:
+        for each in self._in_flight.values():
             if (leader := each.leader()) in each.expected:
                 each.abandon_at = inf
             elif now >= each.abandon_at:

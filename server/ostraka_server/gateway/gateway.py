@@ -218,8 +218,9 @@ class Gateway:
         return refusal
 
     def withdraw(self, call: Call) -> None:
-        """The caller does not want the answer any more. A write that is not proposed yet is dropped."""
+        """Cancel a call, here or at the node to which it was forwarded. A write that is not yet proposed is dropped."""
         call.answer(refusals.withdrawn())
+        self._forwarder.withdraw(call)
 
     def begin(self, call: Call) -> None:
         """Have a call carried out, wherever that is. One that the node makes itself needs nothing else."""

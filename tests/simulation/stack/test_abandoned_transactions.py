@@ -9,6 +9,8 @@ import pytest
 
 from ostraka.errors import DeadlineExceeded, OutcomeUnknown
 from ostraka.txn import Get, Put, Range
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.kv_pb2 import PutRequest
 from tests.simulation.stack.cluster import Cluster, run
 from tests.simulation.stack.injectors.messages import Withholder
 from tests.simulation.stack.test_spread_transactions import nothing_is_left, three_shards
@@ -127,5 +129,26 @@ def test_claims_are_released_whenever_a_request_ends_in_a_healthy_cluster(name: 
             await cluster.sleep(RELEASED_WITHIN_S)
             assert not staged(cluster), step
             await check_atomic(client, not_applied=not_applied)
+
+    run(scenario)
+
+
+def test_claims_are_released_when_a_forwarded_request_is_cancelled() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client, withholder = await prepared(cluster), Withholder(cluster)
+        await reset(cluster, client)
+        host = next(node for node in cluster.nodes if not node.up.replicas.router.group_of(b"a").leads)
+        gateway, command, replies = host.up.node.gateway, Command(), []
+        for key in KEYS:
+            command.txn.then.add(put=PutRequest(key=key.encode(), value=b"new"))
+        rule = withholder.withhold("stage", b"z", replies=True)
+        call = host.process.call(lambda: gateway.submit(command.SerializeToString(), 30_000, replies.append))
+        await cluster.sleep(TIMEOUT_S)
+        assert rule.held and staged(cluster) and not replies
+        host.process.call(lambda: gateway.withdraw(call))
+        await cluster.sleep(RELEASED_WITHIN_S)
+        assert not staged(cluster)
+        withholder.release(rule)
+        await check_atomic(client, not_applied=True)
 
     run(scenario)
