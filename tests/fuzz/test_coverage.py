@@ -26,6 +26,7 @@ OWN_BYTES = {
     "ostraka._failover:_is_long_poll",
     "store.blocks:Block.__init__",
     "calls.leasing_responses:_fill_owner",
+    "node.load:OrcaLoad.report",
     "node.overview:Overview._locks",
     "gateway.spread_gets:SpreadGets._take",
 }

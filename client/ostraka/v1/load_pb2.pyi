@@ -26,6 +26,9 @@ class LoadReport(_message.Message):
 
     Unary calls return it in the trailer `endpoint-load-metrics-bin`, an Exchange stream includes it in its frames, and
     /xds.service.orca.v3.OpenRcaService/StreamCoreMetrics streams it.
+
+    The trailer and the ORCA stream are meant for gRPC's balancers. There, the rates count only unary calls, and
+    `application_utilization` is max(cpu, queue) * max(1, lag, sync), so that it rises with the node's share of calls.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -65,7 +68,7 @@ class LoadReport(_message.Message):
     """The overall utilization. The node is saturated at 1."""
     @_builtins.property
     def utilization(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
-        """The components `cpu`, `queue`, `lag` and `sync`. `application_utilization` is their maximum."""
+        """The components `cpu`, `queue`, `lag` and `sync`. In Exchange frames, `application_utilization` is their maximum."""
 
     def __init__(
         self,

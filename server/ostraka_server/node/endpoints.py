@@ -14,6 +14,7 @@ from ostraka_server.logging_setup import fields
 from ostraka_server.metrics.registry import Metrics
 from ostraka_server.node import metric_definitions
 from ostraka_server.node.call_samples import CallSamples
+from ostraka_server.node.load import OrcaLoad
 from ostraka_server.node.node import Node
 from ostraka_server.node.overview import Overview
 from ostraka_server.node.replicas import Replicas
@@ -37,7 +38,8 @@ class MachinePorts:
         self._node = node
         self._health = Health(SERVICES, node.status.is_healthy)
         node.reporter.listeners.append(self._health.refresh)
-        self._rpcs = RpcCounter(clock, node.load)
+        load = OrcaLoad(node.load, clock, lambda: self._rpcs.unary_rpcs())
+        self._rpcs: RpcCounter = RpcCounter(clock, load)
         services = node.services
         add = partial(
             add_services,
@@ -48,7 +50,7 @@ class MachinePorts:
             exchange=services.exchange,
             cluster=services.cluster,
             health=self._health,
-            load=LoadService(node.load, clock),
+            load=LoadService(load, clock),
             reflection=node.config.reflection,
         )
         self._servers = [rpc_server.new_server(node.config.limits, add, self._rpcs.wrap)]

@@ -6,7 +6,7 @@ behind what is decided) and its disk. Measured at most every `MEASURED_S`, and o
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from ostraka.clock import Clock
 from ostraka.errors import Status
@@ -98,3 +98,35 @@ class Load:
         syncing = self._syncing.measure(taken.total, seconds)
         syncs = self._syncs.measure(sum(taken.counts), seconds)
         return syncing / syncs / SLOW_SYNC_S if syncs >= 1 else 0.0  # too few say nothing
+
+
+class OrcaLoad:
+    """Adapts a node's load report to gRPC's `weighted_round_robin`, which weights a node by requests/s / utilization.
+
+    The policy is a feedback loop, because a node's request rate follows its weight. It settles only if the rate counts
+    the requests that the policy distributes, and if the utilization rises with that rate. DESIGN.md has the derivation.
+    """
+
+    def __init__(self, load: Load, clock: Clock, unary_rpcs: Callable[[], Mapping[int, int]]) -> None:
+        """`unary_rpcs` returns the number of unary RPCs that the node has completed so far, by status code."""
+        self.number = 0
+        """The number of the `Load` report from which the latest report was made."""
+        self._load = load
+        self._clock = clock
+        self._unary_rpcs = unary_rpcs
+        self._measured_at = clock.now()
+        self._requests, self._errors = _Rate(), _Rate()
+        self._report = b""
+
+    def report(self) -> bytes:
+        """Return a serialized `LoadReport`."""
+        measured = self._load.report()
+        if self.number != self._load.number:
+            now, rpcs, report = self._clock.now(), self._unary_rpcs(), LoadReport.FromString(measured)
+            seconds, parts = max(1e-3, now - self._measured_at), report.utilization
+            report.rps_fractional = self._requests.measure(sum(rpcs.values()), seconds)
+            report.eps = self._errors.measure(sum(rpcs.get(code, 0) for code in OF_THE_NODE), seconds)
+            report.application_utilization = max(parts["cpu"], parts["queue"]) * max(1.0, parts["lag"], parts["sync"])
+            self._report = report.SerializeToString(deterministic=True)
+            self.number, self._measured_at = self._load.number, now
+        return self._report

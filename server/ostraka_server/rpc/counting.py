@@ -48,6 +48,10 @@ class RpcCounter:
         """By `/package.Service/Method`, as soon as one was called."""
         return self._methods
 
+    def unary_rpcs(self) -> Counter[int]:
+        """Return the number of completed unary RPCs of all methods, by status code."""
+        return sum((rpcs.handled for rpcs in self._methods.values() if rpcs.kind == "unary"), Counter())
+
     def wrap(self, method: str, handler: Handler) -> Handler:
         """A `Wrapper`."""
         rpcs = self._methods[method] = Rpcs(kind_of(handler))
