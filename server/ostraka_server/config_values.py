@@ -85,7 +85,7 @@ def is_loopback(host: str) -> bool:
 def parse_keys(raw: object) -> tuple[bytes, ...]:
     texts = addresses.several(raw) if isinstance(raw, str) else raw
     if not isinstance(texts, list) or not all(isinstance(each, str) and each for each in texts):
-        raise ValueError(f"{raw!r} is no list of keys: write KEY,... or a list of non-empty strings")
+        raise ValueError(f"expected KEY,... or a list of non-empty strings, got {raw!r}")
     return tuple(sorted({each.encode() for each in texts}))
 
 

@@ -36,7 +36,7 @@ def test_keys_are_taken_as_they_are(tmp_path: Path) -> None:
 
 
 def test_an_empty_key_is_refused_by_name(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"split_at: .* is no list of keys"):
+    with pytest.raises(ConfigError, match=r"split_at: expected KEY,\.\.\. or a list of non-empty strings"):
         configured(tmp_path, "b", "")
 
 

@@ -109,7 +109,10 @@ async def test_where_a_shard_begins_already_nothing_is_done(clock: VirtualClock)
 async def test_a_key_that_is_another_shards_by_now_is_to_be_asked_for_there(clock: VirtualClock) -> None:
     splitting = Splitting(clock)
     await splitting.split(1, b"m")
-    assert await splitting.refused(1, b"t") == (Reason.WRONG_SHARD, "shard 1 does not have b't' any more: try again")
+    assert await splitting.refused(1, b"t") == (
+        Reason.WRONG_SHARD,
+        "shard 1 no longer contains the key b't': try again",
+    )
     assert (await splitting.refused(2, b"a"))[0] == Reason.WRONG_SHARD
 
 
@@ -187,7 +190,7 @@ async def test_there_are_no_more_shards_than_a_log_takes(clock: VirtualClock) ->
     splitting.hosted |= dict.fromkeys(range(2, SHARDS_MAX + 1), system)
     reason, message = await splitting.refused(1, b"m")
     assert reason == Reason.TOO_LARGE
-    assert f"SHARDS_MAX shards already, {SHARDS_MAX}" in message
+    assert f"already has {SHARDS_MAX} shards" in message
 
 
 @virtual_time

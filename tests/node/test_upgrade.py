@@ -160,7 +160,7 @@ def test_what_a_group_waits_for_is_said_by_name(connected: bool) -> None:
         node = Node(clock, NEW, OLD)
         if not connected:
             node.connections.heard.clear()
-        old, gone = "n3 knows feature levels up to 4 only", "n2 is not connected"
+        old, gone = "n3 supports only feature levels up to 4", "n2 is not connected"
         assert node.upgrade.waits_for(node.group) == ([old] if connected else [gone, old])
         node.levels.hear("n3", NEW)
         node.connections.heard = {"n2", "n3"}

@@ -150,7 +150,7 @@ def test_where_the_disk_has_no_room_for_a_copy_a_split_is_refused_and_costs_no_w
         splitter = Splitter(CONFIG, clock)
         splitter._hosted, splitter._next_number = node.replicas.hosted, lambda group: NEW
         refusal = await splitter.split(FIRST_GROUP, b"m", clock.now() + 5)
-        assert "give space" in refusal.error.message
+        assert "free some space" in refusal.error.message
         assert not (await node.call(put(b"z", b""))).HasField("error")
         assert list(node.replicas.hosted) == [SYSTEM_GROUP, FIRST_GROUP]
         await node.kill()

@@ -11,6 +11,7 @@ import logging
 from collections.abc import Awaitable
 from typing import NamedTuple, Protocol
 
+from ostraka.transport.identity import OneCluster
 from ostraka_server.config import Config
 from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import Gateway
@@ -74,8 +75,8 @@ class Node:
         clock, clients = surroundings.clock, surroundings.clients
         others = {m.node: m for m in config.members if m.node != config.node}
         self.config = config
-        self.transport = clients
-        """To the other nodes, as clients reach them."""
+        self.transport = OneCluster(clients)
+        """The transport to the client ports of the other nodes. It rejects responses from another cluster."""
         self._surroundings = surroundings
         self._stop = asyncio.Event()
         self._failed = asyncio.Event()
@@ -97,8 +98,9 @@ class Node:
         self.links = Links(config.node, others, surroundings.wall.unix_ms(), self.peers, clock)
         self.reporter = Reporter(self.peers, self.links, clock)
         self.status = NodeStatus(config, self.peers, self.links, self.handshake, clock)
+        self.transport.cluster = self.status.cluster
         self.splitter = Splitter(config, clock)
-        self.spreader = Spreader(clients, addresses, clock, config.paxos.election_timeout_ms / 1000)
+        self.spreader = Spreader(self.transport, addresses, clock, config.paxos.election_timeout_ms / 1000)
         self.upgrade = Upgrade(config, self.handshake.levels, self.peers, clock)
         self.load = Load(self.gateway, clock, surroundings.cpu_seconds, config.paxos.window_entries)
         self.services = Services(
@@ -150,6 +152,7 @@ class Node:
     async def _serve(self, ports: Ports) -> None:
         """Run the groups until the node is stopped, then hand over and put everything away."""
         replicas = Replicas(self.config, self.handshake.announcement, self.gateway, self._surroundings, self.peers)
+        self.transport.cluster = replicas.cluster  # A cluster that has just been formed had no id before.
         await replicas.open()
         self.handshake.serve(replicas.log, replicas.driver)
         if self._failure is not None:

@@ -30,7 +30,7 @@ def with_room_for_connections(config: Config) -> Config:
 
 
 def warn_of_few(wanted: int, connections_max: int) -> None:
-    """Say that the node takes fewer connections than configured, and what to do about it."""
-    remedy = "raise the hard limit of open files: LimitNOFILE= of systemd, --ulimit nofile= of a container, ulimit -Hn"
+    """Say that the node takes the limit on open files allows fewer connections than configured, and what to do about it."""
+    remedy = "raise the hard limit with LimitNOFILE= (systemd), --ulimit nofile= (Docker) or ulimit -Hn"
     told = fields(connections_max=connections_max, configured=wanted, remedy=remedy)
-    log.warning("fewer connections than configured", extra=told)
+    log.warning("the limit on open files allows fewer connections than configured", extra=told)

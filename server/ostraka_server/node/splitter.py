@@ -106,7 +106,7 @@ class Splitter:
                 return True
             if self._told.get(number) != (why := result.error.message):
                 self._told[number] = why
-                log.warning("shard not split", extra=fields(group=number, why=why))
+                log.warning("cannot split shard", extra=fields(group=number, why=why))
         return False
 
     def _refuse(self, hosted: HostedGroup, at: bytes | None) -> Reply | None:
@@ -116,15 +116,17 @@ class Splitter:
         if group.machine.level < Level.SHARDS:
             return refusals.needs_upgrade("a split", Level.SHARDS)
         if at is not None and not group.machine.domain.has(at):
-            return refusals.wrong_shard(f"shard {group.shard} does not have {at!r} any more: try again")
+            return refusals.wrong_shard(f"shard {group.shard} no longer contains the key {at!r}: try again")
         if at is not None and len(at) > (most := self._config.limits.key_bytes_max):
-            return refusals.too_large(f"a key of {len(at)} bytes is over key_bytes_max, {most}")
+            return refusals.too_large(f"the split key has {len(at)} bytes, but limits.key_bytes_max is {most}")
         if len(self._hosted) > SHARDS_MAX:  # one of them is the system group
-            return refusals.too_large(f"there are SHARDS_MAX shards already, {SHARDS_MAX}: no setting raises that")
+            return refusals.too_large(
+                f"the cluster already has {SHARDS_MAX} shards, which is the fixed maximum (SHARDS_MAX)"
+            )
         if not hosted.has_room_to_split:
             return refusals.too_large(
-                f"a new shard begins with a copy of the store of shard {group.shard}, {hosted.store_bytes} bytes, and "
-                "the disk has no room for that: give space"
+                f"a split copies the store of shard {group.shard} ({hosted.store_bytes} bytes), and the disk does not "
+                "have enough space: free some space or enlarge the volume"
             )
         return None
 
@@ -132,7 +134,7 @@ class Splitter:
         group, domain = hosted.group, hosted.group.machine.domain
         if not group.own.split(number, at):
             return refusals.no_leader(group.shard)
-        log.info("shard is split", extra=fields(group=group.id, new=number))
+        log.info("splitting shard", extra=fields(group=group.id, new=number))
         while group.leads and not any(birth.group == number for birth in domain.births):
             await self._clock.sleep(POLL_S)
         birth = next((birth for birth in domain.births if birth.group == number), None)

@@ -103,7 +103,7 @@ class Spreader:
             self._declined.pop(node, None)
             return
         if node not in self._declined:
-            log.warning("a node takes no shards", extra=fields(node=node, why=why))
+            log.warning("cannot transfer a shard's leadership to another node", extra=fields(node=node, why=why))
         self._declined[node] = self._clock.now()
 
     async def _declines(self, node: str) -> str | None:
@@ -111,15 +111,17 @@ class Spreader:
         try:
             status = await STATUS.call(self._transport, self._addresses[node], StatusRequest(), LOOK_S)
         except TransportError as failed:
-            return f"it cannot be asked at its client address, {self._addresses[node]}: {failed}"
-        return "its disk is full, or shards were taken from it by hand" if status.declines_shards else None
+            return f"the status request to its client address {self._addresses[node]} failed: {failed}"
+        if status.declines_shards:
+            return "its disk is full, or an operator recently transferred leadership away from it"
+        return None
 
     def _was_late(self, late_s: float, groups: Iterable[Group]) -> None:
         led = [lead for group in groups if (lead := group.replica.leadership) and group.replica.others]
         self._late_looks += 1
         if led and self._late_looks >= self._tolerated:
             self._tolerated = 2 * self._late_looks
-            what = "this node is too slow to lead, and has others take over: see whether it lacks processor time"
+            what = "this node is too slow to lead and is giving up leadership: check whether it has enough CPU"
             log.warning(what, extra=fields(behind_ms=round(1000 * late_s), groups=len(led)))
             for lead in led:
                 lead.give_way()

@@ -97,7 +97,7 @@ class Upgrade:
 
     def _obstacle(self, node: str, known: Known) -> str:
         if 0 < known.level < self.goal:
-            return f"knows feature levels up to {known.level} only"
+            return f"supports only feature levels up to {known.level}"
         return "" if node == self._own or self._peers.hears(node) else "is not connected"
 
     def _look(self, group: Group) -> None:
@@ -108,4 +108,4 @@ class Upgrade:
         if level > max(self._levels.formed_with, self._levels.asked) and self._clock.now() < self._due_at:
             return
         if all(node == self._own or self._peers.hears(node) for node in self._nodes) and group.own.raise_level(level):
-            log.info("feature level rises", extra=fields(group=group.id, to=level))
+            log.info("raising the feature level", extra=fields(group=group.id, to=level))

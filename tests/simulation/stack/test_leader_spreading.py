@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
+from ostraka.v1.cluster_pb2 import StatusResponse
 from ostraka_server.gateway.layout import SYSTEM_GROUP
 from ostraka_server.node import spreader
 from tests.simulation.stack.cluster import Cluster, run
@@ -107,5 +110,23 @@ def test_a_drained_node_that_is_given_a_shard_gets_its_share_again():
         await client.transfer_leader(shard, drained.name)
         await shared_by(cluster, cluster.nodes)
         assert not (await client.status(drained.address)).declines_shards
+
+    run(scenario)
+
+
+def test_a_status_from_another_cluster_is_not_used(monkeypatch):
+    async def foreign(*_):
+        return StatusResponse(header={"cluster": 7}).SerializeToString()
+
+    async def scenario(cluster: Cluster) -> None:
+        client, leader = cluster.client(), cluster.must_lead
+        assert all(host.up.node.transport.cluster == host.up.replicas.cluster for host in cluster.nodes)
+        with monkeypatch.context() as patch:
+            patch.setattr(leader.up.node.transport, "_transport", SimpleNamespace(unary=foreign))
+            for key in "bc":
+                await client.split(key)
+            await cluster.sleep(5.0)
+            assert len(led_by(leader)) == 3
+        await cluster.until(lambda: len(led_by(leader)) == 1, 2 * spreader.DECLINED_S)
 
     run(scenario)
