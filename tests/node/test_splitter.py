@@ -199,7 +199,7 @@ async def test_a_shard_whose_copy_finds_no_room_on_the_disk_stays_whole(clock: V
     splitting.hosted[1].store_bytes, splitting.hosted[1].has_room_to_split = 5000, False
     reason, message = await splitting.refused(1, b"m")
     assert reason == Reason.TOO_LARGE
-    assert "the store of shard 1, 5000 bytes, and the disk has no room" in message
+    assert "the store of shard 1 (5000 bytes), and the disk does not have enough space" in message
     assert splitting.starts == [b""]
 
 

@@ -30,7 +30,7 @@ def with_room_for_connections(config: Config) -> Config:
 
 
 def warn_of_few(wanted: int, connections_max: int) -> None:
-    """Say that the node takes the limit on open files allows fewer connections than configured, and what to do about it."""
+    """Warn that the node accepts fewer connections than configured, and name the remedy."""
     remedy = "raise the hard limit with LimitNOFILE= (systemd), --ulimit nofile= (Docker) or ulimit -Hn"
     told = fields(connections_max=connections_max, configured=wanted, remedy=remedy)
     log.warning("the limit on open files allows fewer connections than configured", extra=told)
