@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import grpc
 import pytest
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
-from grpc_health.v1.health_pb2_grpc import HealthStub, add_HealthServicer_to_server
+from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from ostraka_server.rpc.health import NODE, NOT_SERVING, SERVING, UNKNOWN, Health
 from tests.rpc.cluster import Cluster
@@ -80,7 +80,7 @@ def test_a_node_that_retires_serves_nothing() -> None:
 @asynccontextmanager
 async def client(health: Health) -> AsyncIterator[HealthStub]:
     async with (
-        serving(lambda server: add_HealthServicer_to_server(health, server)) as address,
+        serving(lambda server: server.add_generic_rpc_handlers((health.handler(),))) as address,
         grpc.aio.insecure_channel(address) as channel,
     ):
         yield HealthStub(channel)

@@ -69,6 +69,19 @@ class Health:
             return UNKNOWN
         return SERVING if serving and not self._retired else NOT_SERVING
 
+    def handler(self) -> grpc.GenericRpcHandler:
+        """Return the handler for Check and Watch. Other methods fail with UNIMPLEMENTED.
+
+        The generated `add_HealthServicer_to_server` is not used. It requires every method that the installed version
+        of grpcio-health-checking defines, and newer versions define more.
+        """
+        codec = (HealthCheckRequest.FromString, HealthCheckResponse.SerializeToString)
+        methods: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
+            "Check": grpc.unary_unary_rpc_method_handler(self.Check, *codec),
+            "Watch": grpc.unary_stream_rpc_method_handler(self.Watch, *codec),
+        }
+        return grpc.method_handlers_generic_handler("grpc.health.v1.Health", methods)
+
     async def Check(self, request: HealthCheckRequest, context: Any) -> HealthCheckResponse:
         status = self.status(request.service)
         if status == UNKNOWN:

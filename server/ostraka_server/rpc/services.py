@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import grpc
 from grpc_health.v1 import health_pb2
-from grpc_health.v1.health_pb2_grpc import add_HealthServicer_to_server
 
 from ostraka.v1 import cluster_pb2, exchange_pb2, kv_pb2, lease_pb2, lock_pb2, session_pb2
 from ostraka.v1.cluster_pb2_grpc import add_ClusterServicer_to_server
@@ -48,7 +47,7 @@ def add_services(
     add_SessionServicer_to_server(session, server)
     server.add_generic_rpc_handlers((exchange.handler(),))
     add_ClusterServicer_to_server(cluster, server)
-    add_HealthServicer_to_server(health, server)
+    server.add_generic_rpc_handlers((health.handler(),))
     server.add_generic_rpc_handlers((load.handler(),))
     if reflection:
         add_reflection(server, (*_FILES, health_pb2.DESCRIPTOR))
