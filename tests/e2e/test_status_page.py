@@ -3,9 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import signal
 import urllib.request
+from collections.abc import Iterator
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from importlib.resources import files
 from pathlib import Path
+from threading import Thread
 
 import pytest
 from selenium.webdriver import Chrome
@@ -59,7 +65,8 @@ def test_the_page_shows_the_cluster_and_sees_a_node_die(tmp_path: Path) -> None:
                     cluster["n3"].start()
                     await until_shown(page, "Healthy: 3 of 3 nodes are serving")
                     cluster["n1"].kill()
-                    await until_shown(page, "This node has not responded for")
+                    await until_shown(page, "This node is not responding.")
+                    await until_shown(page, "Outdated: the data below was reported by n1")
 
     asyncio.run(look())
 
@@ -82,6 +89,110 @@ def test_the_page_fits_a_phone_and_tells_a_screen_reader_what_is_what(tmp_path: 
                     assert column.get_attribute("scope") == "col"
 
     asyncio.run(look())
+
+
+SCRIPTED = """
+window.clocks = {wall: 0, monotonic: 0};
+Date.now = () => clocks.wall;
+performance.now = () => clocks.monotonic;
+window.setTimeout = () => 1;
+window.setInterval = (callback) => { window.tick = callback; };
+window.fetch = () => new Promise((resolve) => {
+  window.respond = (text) => resolve({ok: true, json: async () => JSON.parse(text)});
+});
+"""
+"""Puts the page's clocks, timers and requests under the control of the test."""
+SAMPLES = [{"length_ms": 5000, "calls_per_s": rate, "p99_ms": 3.2, "cpu": 0.41} for rate in (10, 1300, 700)]
+NODE = {"node": "n1", "address": "ostraka-0.ostraka.ostraka.svc:7401", "state": "serving", "samples": SAMPLES}
+SHARD = {"shard": 1, "start": "k" * 200, "leader": "ostraka-0", "keys": 12_345_678, "bytes": 10**10}
+DOCUMENT = {
+    "cluster": "shop",
+    "node": "n1",
+    "problems": [],
+    "nodes": [NODE],
+    "shards": [SHARD | {"writes_per_s": 10, "reads_per_s": 54_321, "behind": {"n2": 12_345, "n3": None}}],
+    "locks": {"held": 1, "waiting": 0, "list": [{"name": "n" * 99, "holder": "h" * 99, "held_ms": 5, "waiting": 0}]},
+    "transactions": {"count": 1, "list": [{"id": "f" * 32, "shard": 1, "key": "k", "state": "staged", "age_ms": 5}]},
+}
+
+
+@pytest.fixture(scope="module")
+def scripted_browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Chrome, str]]:
+    """A phone-sized browser that runs SCRIPTED, and the URL of the page's static files."""
+    handler = partial(SimpleHTTPRequestHandler, directory=str(files("ostraka_server.http") / "static"))
+    with ThreadingHTTPServer((HOST, 0), handler) as server, browser(tmp_path_factory.mktemp("scripted")) as page:
+        Thread(target=server.serve_forever, daemon=True).start()
+        size = {"width": 360, "height": 800, "deviceScaleFactor": 1, "mobile": True}
+        page.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
+        page.execute_cdp_cmd("Page.addScriptToEvaluateOnNewDocument", {"source": SCRIPTED})
+        yield page, f"http://{HOST}:{server.server_port}/status.html"
+        server.shutdown()
+
+
+@pytest.fixture
+def scripted(scripted_browser: tuple[Chrome, str]) -> Chrome:
+    """The page after it has received DOCUMENT."""
+    page, url = scripted_browser
+    page.get(url)
+    respond(page)
+    assert is_current(page)
+    return page
+
+
+def respond(page: Chrome, **changes: object) -> None:
+    """Complete the page's pending request."""
+    page.execute_script("respond(arguments[0])", json.dumps(DOCUMENT | changes))
+
+
+def is_current(page: Chrome) -> bool:
+    """Whether the page presents its data as current. The verdict and the notice must agree."""
+    text = page.find_element(By.TAG_NAME, "body").text
+    assert ("Healthy" in text) != ("Outdated" in text), text
+    return "Healthy" in text
+
+
+@pytest.mark.parametrize("sleep", ["clocks.wall += 7000", "clocks.monotonic += 7000; clocks.wall -= 60000"])
+@pytest.mark.parametrize(
+    "event",
+    [
+        "tick()",
+        "document.dispatchEvent(new Event('visibilitychange'))",
+        "document.dispatchEvent(new Event('resume'))",
+        "window.dispatchEvent(new Event('pageshow'))",
+    ],
+)
+def test_old_data_is_marked_before_any_request_completes(scripted: Chrome, sleep: str, event: str) -> None:
+    scripted.execute_script(f"{sleep}; {event}")
+    assert not is_current(scripted)
+
+
+def test_a_response_that_was_requested_before_a_sleep_is_not_current(scripted: Chrome) -> None:
+    wake_up = "document.dispatchEvent(new Event('visibilitychange'))"
+    scripted.execute_script(f"{wake_up}; clocks.wall += 3600000")
+    respond(scripted)
+    assert not is_current(scripted)
+    assert "60 min ago" in scripted.find_element(By.ID, "source").text
+    scripted.execute_script(wake_up)
+    respond(scripted)
+    assert is_current(scripted)
+
+
+def test_the_locks_of_a_node_that_is_not_ready_are_marked(scripted: Chrome) -> None:
+    scripted.execute_script("refresh()")
+    respond(scripted, nodes=[NODE | {"state": "starting"}], problems=["n1 is not ready."])
+    assert "may be outdated" in scripted.find_element(By.ID, "locks-count").text
+
+
+def test_charts_have_a_scale_and_lag_has_a_unit(scripted: Chrome) -> None:
+    scales = [each.text for each in scripted.find_elements(By.CLASS_NAME, "scale")]
+    assert scales == ["2,000\n0", "5 ms\n0", "50 %\n0"]
+    assert "The charts cover the last 15 s." in scripted.find_element(By.ID, "nodes").text
+    assert scripted.find_element(By.CLASS_NAME, "lag").text == "n2: 12,345 entries, n3: unknown"
+
+
+def test_no_table_needs_horizontal_scrolling_on_a_phone(scripted: Chrome) -> None:
+    overflow = "return [...document.querySelectorAll('html, .scroll')].map((e) => e.scrollWidth - e.clientWidth)"
+    assert scripted.execute_script(overflow) == [0, 0, 0, 0]
 
 
 def test_the_page_is_light_and_asks_nobody_else(tmp_path: Path) -> None:

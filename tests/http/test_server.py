@@ -122,6 +122,36 @@ def test_a_request_that_comes_in_pieces_is_answered_once_and_the_connection_clos
     asyncio.run(main())
 
 
+@pytest.mark.parametrize("ending", ["result", "exception", "deadline"])
+def test_an_asynchronous_handler_delays_or_breaks_only_its_own_connection(ending: str) -> None:
+    async def main() -> None:
+        clock, started, result = ManualClock(), asyncio.Event(), asyncio.Future[Page]()
+
+        async def slow() -> Page:
+            started.set()
+            return await result
+
+        async with listening(HttpServer({"/slow": slow, "/readyz": lambda: PAGE}, clock)) as connect:
+            reader, writer = await connect()
+            writer.write(b"GET /slow HTTP/1.1\r\n\r\n")
+            writer.write_eof()
+            await started.wait()
+            other_reader, other_writer = await connect()
+            other_writer.write(b"GET /readyz HTTP/1.1\r\n\r\n")
+            expected = await got(other_reader)
+            assert expected.endswith(PAGE.body)
+            if ending == "result":
+                result.set_result(PAGE)
+            elif ending == "exception":
+                result.set_exception(RuntimeError("a bug in the handler"))
+            else:
+                clock.advance(CONNECTION_S)
+            assert await got(reader) == (expected if ending == "result" else b"")
+            assert result.cancelled() == (ending == "deadline")
+
+    asyncio.run(main())
+
+
 def test_a_head_without_end_is_refused() -> None:
     async def main() -> None:
         async with listening(server()) as connect:

@@ -1,17 +1,20 @@
-"""What the status page is told: of this node at once, of the others once they have answered."""
+"""The data of the status page is current, for this node and for the others."""
 
 from __future__ import annotations
 
+import asyncio
 import json
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from ostraka.v1 import kv_pb2, lock_pb2
 from ostraka.v1.cluster_pb2 import CallSample, ReplicaStatus, StatusResponse
-from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.exchange_pb2 import Command, Error
 from ostraka_server.levels import HIGHEST
-from ostraka_server.node.overview import Overview, shown
+from ostraka_server.node.overview import POLL_SHARED_S, Overview, shown
+from ostraka_server.node.status import MemberView
 from tests.metered_node import MeteredNode
 from tests.rpc.cluster import Wire
 
@@ -30,7 +33,7 @@ def own(node: MeteredNode) -> StatusResponse:
 def document(node: MeteredNode) -> Any:
     """As the browser gets it."""
     overview = Overview(node.status, lambda: own(node), node.gateway, Wire(), node.clock)
-    return json.loads(json.dumps(overview.document()))
+    return json.loads(json.dumps(asyncio.run(overview.document())))
 
 
 def test_a_cluster_that_serves_has_no_problems() -> None:
@@ -43,6 +46,46 @@ def test_a_cluster_that_serves_has_no_problems() -> None:
     assert only["samples"][0]["calls_per_s"] == 2
     (shard,) = told["shards"]
     assert (shard["leader"], shard["start"], shard["behind"]) == ("n1", "", {"n1": 0})
+
+
+def with_a_second_node(node: MeteredNode, wire: Wire) -> Overview:
+    """Return an overview of a cluster that also has the node n2, whose responses come from `wire`."""
+    members = [*node.status.members, MemberView("n2", "h:5", "h:6", "h:7", {}, True, "")]
+    view = SimpleNamespace(name="n1", cluster_name="c", groups=node.status.groups, members=members)
+    return Overview(view, lambda: own(node), node.gateway, wire, node.clock)
+
+
+def test_the_first_request_after_a_pause_reports_the_current_state() -> None:
+    async def visit() -> None:
+        for response, state, problems in [
+            (StatusResponse(ready=True).SerializeToString(), "serving", []),
+            (Error(code=4, message="timed out"), "silent", ["n2 is not responding."]),
+            (StatusResponse(ready=False).SerializeToString(), "starting", ["n2 is not ready."]),
+        ]:
+            wire.answer = response
+            found = await overview.document()
+            assert (found["nodes"][1]["state"], found["problems"]) == (state, problems)
+            node.clock.advance(POLL_SHARED_S)
+
+    node, wire = MeteredNode(), Wire()
+    node.serve()
+    overview = with_a_second_node(node, wire)
+    asyncio.run(visit())
+
+
+def test_concurrent_requests_share_one_poll_even_if_the_first_is_cancelled() -> None:
+    async def visit() -> None:
+        first, *others = (asyncio.create_task(overview.document()) for _ in range(5))
+        asyncio.get_running_loop().call_soon(first.cancel)
+        assert [found["problems"] for found in await asyncio.gather(*others)] == [[]] * 4
+        assert first.cancelled()
+
+    node, wire = MeteredNode(), Wire()
+    node.serve()
+    wire.answer = StatusResponse(ready=True).SerializeToString()
+    overview = with_a_second_node(node, wire)
+    asyncio.run(visit())
+    assert len(wire.calls) == 1
 
 
 def test_a_cluster_that_is_not_formed_says_so() -> None:

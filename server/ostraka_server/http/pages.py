@@ -1,4 +1,4 @@
-"""What the node shows over HTTP: /metrics, /healthz, /readyz."""
+"""The HTTP endpoints /metrics, /healthz and /readyz."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from http import HTTPStatus
 
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.readiness import lacking
-from ostraka_server.http.server import Page
+from ostraka_server.http.server import Handler, Page
 
 PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
 
 
 def pages(
     gateway: Gateway, metrics: Callable[[], bytes], link_problems: Callable[[], Sequence[str]]
-) -> dict[str, Callable[[], Page]]:
+) -> dict[str, Handler]:
     """Return the pages by path. `metrics` returns Prometheus's text format; `link_problems` is `Links.problems`."""
     return {
         "/metrics": lambda: Page(HTTPStatus.OK, PROMETHEUS_TEXT, metrics()),
@@ -25,7 +25,7 @@ def pages(
 
 
 def healthy() -> Page:
-    """The process lives, and its loop gets round to answering: nothing else is claimed."""
+    """Return 200. This shows only that the process is alive and its event loop is running."""
     return _json(HTTPStatus.OK, {"alive": True})
 
 

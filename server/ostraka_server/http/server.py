@@ -1,14 +1,14 @@
-"""A small HTTP/1.1 server for pages that a machine or a person looks at now and then: one request a connection.
+"""A small HTTP/1.1 server for metrics, probes and the status page. Each connection serves one request.
 
-It runs on the node's own loop. So a page is read from state that nothing changes meanwhile, and a node whose loop
-is stuck does not answer, which is what a health check asks about. No page waits for anything.
+It runs on the node's event loop. Handlers therefore read consistent state, and a node whose loop is blocked fails its
+health check. A handler may be asynchronous; it is cancelled if the connection's deadline passes.
 """
 
 from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from http import HTTPStatus
 from typing import NamedTuple, cast
@@ -23,7 +23,7 @@ REQUEST_BYTES_MAX = 8 << 10
 """Request line and headers."""
 
 CONNECTION_S = 5.0
-"""From connect to the last byte of the answer; then the connection is dropped."""
+"""The deadline for a whole connection, from accepting it to sending the last byte."""
 
 CONNECTIONS_MAX = 64
 
@@ -32,23 +32,26 @@ _METHODS = ("GET", "HEAD")
 
 
 class Page(NamedTuple):
-    """An answer."""
+    """An HTTP response."""
 
     status: HTTPStatus
     content_type: str
     body: bytes
 
 
+Handler = Callable[[], Page | Awaitable[Page]]
+
+
 class HttpServer:
-    """Serves each of `pages`, by path, with what its function returns."""
+    """Serves GET and HEAD requests with the handler that `pages` has for their path."""
 
     def __init__(
         self,
-        pages: Mapping[str, Callable[[], Page]],
+        pages: Mapping[str, Handler],
         clock: Clock,
         contexts: MadeOfFiles[ssl.SSLContext] | None = None,
     ) -> None:
-        """`contexts`: for HTTPS."""
+        """If `contexts` is given, the server uses HTTPS."""
         self.open: set[_Connection] = set()
         self.clock = clock
         self._pages = pages
@@ -56,7 +59,7 @@ class HttpServer:
         self._server: listening.Server | None = None
 
     async def listen(self, address: Address) -> Address:
-        """Take connections; the address with the port that was taken. Raises PortTaken."""
+        """Start accepting connections, and return the bound address. Raises PortTaken."""
         try:
             self._server = await listening.listen(partial(_Connection, self), address, self._contexts)
         except OSError as error:
@@ -66,14 +69,14 @@ class HttpServer:
         return Address(address.host, self._server.sockets[0].getsockname()[1])
 
     def close(self) -> None:
-        """Drop everything."""
+        """Stop listening, and abort all connections."""
         if self._server is not None:
             self._server.close()
         for connection in tuple(self.open):
             connection.abort()
 
-    def answer(self, head: bytes) -> bytes:
-        """The response to a request, of which `head` is everything up to the empty line."""
+    def answer(self, head: bytes) -> bytes | asyncio.Task[bytes]:
+        """Return the response to a request line and headers. For an asynchronous handler, return a task instead."""
         request_line, _, _ = head.partition(b"\r\n")
         words = request_line.decode("latin-1").split(" ")
         if len(words) != 3 or not words[2].startswith("HTTP/1."):
@@ -83,11 +86,18 @@ class HttpServer:
             return _response(_plain(HTTPStatus.METHOD_NOT_ALLOWED), allow=", ".join(_METHODS))
         make = self._pages.get(target.partition("?")[0])
         page = make() if make is not None else _plain(HTTPStatus.NOT_FOUND, f"here are {', '.join(self._pages)}")
-        return _response(page, with_body=method == "GET")
+        respond = partial(_response, with_body=method == "GET")
+        if isinstance(page, Page):
+            return respond(page)
+
+        async def respond_later() -> bytes:
+            return respond(await page)
+
+        return asyncio.create_task(respond_later())
 
 
 class _Connection(asyncio.Protocol):
-    """One client's."""
+    """Reads one request and writes its response."""
 
     def __init__(self, server: HttpServer) -> None:
         self._server = server
@@ -95,9 +105,10 @@ class _Connection(asyncio.Protocol):
         self._answered = False
         self._transport: asyncio.Transport | None = None
         self._timer: Timer | None = None
+        self._pending: asyncio.Task[bytes] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is none by inheritance
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transports do not inherit from it.
         if len(self._server.open) >= CONNECTIONS_MAX:
             return self._transport.abort()
         self._server.open.add(self)
@@ -108,21 +119,41 @@ class _Connection(asyncio.Protocol):
         self._server.open.discard(self)
         if self._timer is not None:
             self._timer.cancel()
+        if self._pending is not None:
+            self._pending.cancel()
 
     def data_received(self, data: bytes) -> None:
-        if self._answered:
+        if self._answered or self._pending is not None:
             return
         self._received += data
         head, end, _ = self._received.partition(_END_OF_HEAD)
         if end and len(head) <= REQUEST_BYTES_MAX:
-            self._answer(self._server.answer(head)).close()  # once it is written
+            response = self._server.answer(head)
+            if isinstance(response, bytes):
+                self._answer(response).close()  # Closing flushes the response first.
+            else:
+                self._pending = response
+                response.add_done_callback(self._answer_when_done)
         elif len(self._received) > REQUEST_BYTES_MAX:
             answered = self._answer(_response(_plain(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)))
-            if answered.can_write_eof():  # not closed: with bytes unread, that would reset it and lose the answer
+            if answered.can_write_eof():  # Closing with unread bytes would reset the connection and lose the response.
                 answered.write_eof()
 
+    def eof_received(self) -> bool:
+        """Keep the connection open if a client half-closes it while waiting. TLS does not support that."""
+        assert self._transport is not None
+        return self._pending is not None and self._transport.can_write_eof()
+
+    def _answer_when_done(self, task: asyncio.Task[bytes]) -> None:
+        assert self._transport is not None
+        try:
+            if not task.cancelled() and not self._transport.is_closing():
+                self._answer(task.result())  # The event loop logs a handler's exception.
+        finally:
+            self._transport.close()
+
     def abort(self) -> None:
-        """Drop it."""
+        """Close the connection immediately."""
         if self._transport is not None:
             self._transport.abort()
 

@@ -1,4 +1,4 @@
-"""How a node's calls went lately: what the status page draws, without a Prometheus."""
+"""Recent request rates, latencies and CPU use of a node, which the status page plots without Prometheus."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SAMPLES_MAX = 120
 
 
 class CallSamples:
-    """The latest, the oldest first."""
+    """The most recent samples, oldest first."""
 
     def __init__(self, tally: Tally, clock: Clock, cpu_seconds: Callable[[], float]) -> None:
         self._tally = tally
@@ -29,13 +29,13 @@ class CallSamples:
         return iter(self._samples)
 
     async def run(self) -> None:
-        """Take them, for ever."""
+        """Take a sample every `LENGTH_S` seconds until cancelled."""
         while True:
             await self._clock.sleep(LENGTH_S)
             self.take()
 
     def take(self) -> None:
-        """One of what was counted since the last."""
+        """Record a sample that covers the time since the previous one."""
         before, now = self._before, self._totals()
         self._before = now
         length, answered, failed, cpu, *counts = (new - old for new, old in zip(now, before, strict=True))

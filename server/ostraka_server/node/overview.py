@@ -1,10 +1,12 @@
-"""The cluster at a glance, for the status page: what this node knows, and what the others said last.
+"""Collects the data of the status page from this node and the other nodes.
 
-Nothing here waits. Whoever looks has the others asked anew, and sees the answers at the next look.
+The other nodes are polled only on demand. A request waits for their responses, so it never gets data from an earlier
+visit. Requests that arrive close together share one poll, which bounds the load that visitors can cause.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -19,40 +21,40 @@ from ostraka.v1.lock_pb2 import LockClient
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.node.status import MemberView, NodeStatus
 
-ASKED_AGAIN_S: Final = 1.0
-ANSWER_TIMEOUT_S: Final = 1.0
+POLL_SHARED_S: Final = 1.0
+"""Requests that arrive within this time after the start of a poll use its result."""
+POLL_TIMEOUT_S: Final = 1.0
 LOCKS_MAX = 20
-"""Of each shard, and shown."""
+"""The number of locks that are shown."""
 TRANSACTIONS_MAX = 20
+
+Statuses = Mapping[str, StatusResponse | None]
+"""Responses by node name. The value is None if the node did not respond."""
 
 
 @dataclass(slots=True)
-class _Heard:
-    """Of another node."""
-
-    asked_at: float
-    said: StatusResponse | None = None
-    is_silent: bool = False
-    """Its latest answer did not come."""
-
-
-@dataclass(frozen=True, slots=True)
 class Overview:
-    """As one node sees it."""
+    """The state of the cluster, as seen from one node."""
 
     view: NodeStatus
     own: Callable[[], StatusResponse]
-    """What this node says of itself, with samples."""
+    """Returns this node's status, including its samples."""
     gateway: Gateway
     transport: Transport
     clock: Clock
-    _heard: dict[str, _Heard] = field(default_factory=dict)
-    _asking: Background = field(default_factory=Background)
+    _poll: asyncio.Task[Statuses] | None = field(default=None, init=False)
+    _poll_started_at: float = field(default=0.0, init=False)
+    _background: Background = field(default_factory=Background, init=False)
 
-    def document(self) -> dict[str, object]:
-        """For JSON."""
+    async def document(self) -> dict[str, object]:
+        """Return the content of /status.json. This waits for the other nodes for at most `POLL_TIMEOUT_S`."""
+        now = self.clock.now()
+        if self._poll is None or now >= self._poll_started_at + POLL_SHARED_S:
+            self._poll, self._poll_started_at = self._background.start(self._poll_others()), now
+        others = await asyncio.shield(self._poll)
         members = list(self.view.members)
-        said = {member.node: self._said(member) for member in members}
+        said = {member.node: others.get(member.node) if member.reachable else None for member in members}
+        said[self.view.name] = self.own()
         statuses = [status for status in said.values() if status is not None]
         shards = list(self._shards(said))
         return {
@@ -66,48 +68,37 @@ class Overview:
         }
 
     async def close(self) -> None:
-        """Ask nobody any more."""
-        await self._asking.cancel()
+        """Cancel the polls that are in flight."""
+        await self._background.cancel()
 
-    def _said(self, member: MemberView) -> StatusResponse | None:
-        if member.node == self.view.name:
-            return self.own()
-        now, heard = self.clock.now(), self._heard.get(member.node)
-        if heard is None:
-            heard = self._heard[member.node] = _Heard(-ASKED_AGAIN_S)
-        if now >= heard.asked_at + ASKED_AGAIN_S:
-            heard.asked_at = now
-            self._asking.start(self._ask(member.client_address, heard))
-        return heard.said if member.reachable else None
+    async def _poll_others(self) -> Statuses:
+        others = [member for member in self.view.members if member.node != self.view.name and member.reachable]
+        responses = await asyncio.gather(*(self._fetch(member.client_address) for member in others))
+        return {member.node: response for member, response in zip(others, responses, strict=True)}
 
-    async def _ask(self, address: str, heard: _Heard) -> None:
+    async def _fetch(self, address: str) -> StatusResponse | None:
         try:
-            heard.said = await STATUS.call(self.transport, address, StatusRequest(samples=True), ANSWER_TIMEOUT_S)
-            heard.is_silent = False
+            return await STATUS.call(self.transport, address, StatusRequest(samples=True), POLL_TIMEOUT_S)
         except TransportError:
-            heard.said, heard.is_silent = None, True
-
-    def _is_silent(self, node: str) -> bool:
-        return node in self._heard and self._heard[node].is_silent
+            return None
 
     def _node(self, member: MemberView, status: StatusResponse | None) -> dict[str, object]:
         entry: dict[str, object] = {"node": member.node, "address": member.client_address, "zone": member.zone}
         if status is not None:
             return entry | _node(status)
-        state = "unreachable" if not member.reachable else "silent" if self._is_silent(member.node) else "asked"
-        return entry | {"state": state, "samples": []}
+        return entry | {"state": "silent" if member.reachable else "unreachable", "samples": []}
 
     def _problems(
-        self, members: Iterable[MemberView], said: Mapping[str, StatusResponse | None], shards: Iterable[dict[str, Any]]
+        self, members: Iterable[MemberView], said: Statuses, shards: Iterable[dict[str, Any]]
     ) -> Iterator[str]:
-        """What somebody should look into, in sentences."""
+        """Yield a sentence for each problem that needs an operator's attention."""
         for member in members:
             status = said[member.node]
             if not member.reachable:
                 yield f"{member.node} is unreachable."
-            elif self._is_silent(member.node):
+            elif status is None:
                 yield f"{member.node} is not responding."
-            elif status is not None and not status.ready:
+            elif not status.ready:
                 yield f"{member.node} is not ready."
         for shard in shards:
             if not shard["leader"]:
@@ -116,7 +107,7 @@ class Overview:
         if self.gateway.router is None:
             yield "The cluster is not formed yet."
 
-    def _shards(self, said: Mapping[str, StatusResponse | None]) -> Iterator[dict[str, Any]]:
+    def _shards(self, said: Statuses) -> Iterator[dict[str, Any]]:
         router = self.gateway.router
         by_group: dict[int, dict[str, ReplicaStatus]] = defaultdict(dict)
         for node, status in said.items():
@@ -140,7 +131,7 @@ class Overview:
             }
 
     def _locks(self) -> dict[str, object]:
-        """From this node's own state, which has the locks of every shard."""
+        """Describe the locks according to this node's replicas, which cover every shard."""
         parts = [group.machine.leasing for group in self.view.groups.values()]
         held = [
             (len(lock.queue), leasing.leases.time_ms - holder.held_ms, lock.name, holder.by)
@@ -159,7 +150,7 @@ class Overview:
 
 
 def shown(data: bytes) -> str:
-    """Text that shows `data` on one line, with escapes for what nobody sees and for what is not UTF-8."""
+    """Return `data` as one line of text, escaping unprintable characters and invalid UTF-8."""
     text = data.decode(errors="backslashreplace")
     return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
 
@@ -189,6 +180,7 @@ def _node(status: StatusResponse) -> dict[str, object]:
         "leads": sum(replica.role == "leader" for replica in shards),
         "samples": [
             {
+                "length_ms": each.length_ms,
                 "calls_per_s": round(1000 * each.answered / max(each.length_ms, 1), 1),
                 "failed": each.failed,
                 "p50_ms": round(each.p50_ms, 2),
@@ -201,7 +193,7 @@ def _node(status: StatusResponse) -> dict[str, object]:
 
 
 def _behind(replica: ReplicaStatus | None, leading: ReplicaStatus | None) -> int | None:
-    """Entries that are decided, and not applied there; None where that is not known."""
+    """Return the number of decided log entries that the replica has not applied, or None if it is unknown."""
     if replica is None:
         return None
     known = replica.decided_through if leading is None else max(leading.decided_through, replica.decided_through)
@@ -209,13 +201,13 @@ def _behind(replica: ReplicaStatus | None, leading: ReplicaStatus | None) -> int
 
 
 def _who(by: LockClient) -> str:
-    """As `host:pid label`."""
+    """Format a lock holder as `host:pid label`."""
     process = f"{by.host}:{by.pid}" if by.host else ""
     return shown(f"{process} {by.label}".strip().encode())
 
 
 def _transactions(statuses: Iterable[StatusResponse]) -> dict[str, object]:
-    """Over several shards, and not ended: the oldest first."""
+    """Describe the unfinished cross-shard transactions, oldest first."""
     found = [each for status in statuses for each in status.transactions]
     listed = [
         {

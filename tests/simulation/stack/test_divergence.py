@@ -116,7 +116,7 @@ def test_the_status_page_names_the_replica():
         await until_reported(cluster, {odd.name: True})
         node = host.up.node
         overview = Overview(node.status, node.services.cluster.status, node.gateway, node.transport, host.process.clock)
-        (problem,) = host.process.call(overview.document)["problems"]
+        (problem,) = (await host.process.start(overview.document()))["problems"]
         assert problem.startswith(f"The replica of shard 1 on {odd.name} has diverged from the majority.")
 
     run(scenario)

@@ -3,12 +3,14 @@
 
 const EVERY_MS = 2000;
 const TIMEOUT_MS = 5000;
+const OUTDATED_MS = 6000;
+const CHECK_EVERY_MS = 250;
 const WIDTH = 120, HEIGHT = 28;
 
 const byId = (id) => document.getElementById(id);
 const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const fine = new Intl.NumberFormat("en", { maximumSignificantDigits: 2 });
-const STATES = { serving: "serving", starting: "not ready", asked: "loading", silent: "not responding", unreachable: "unreachable" };
+const STATES = { serving: "serving", starting: "not ready", silent: "not responding", unreachable: "unreachable" };
 
 function duration(ms) {
   const seconds = ms / 1000;
@@ -24,7 +26,7 @@ function size(bytes) {
   return bytes < 2 ** 30 ? `${whole.format(bytes / 2 ** 20)} MiB` : `${fine.format(bytes / 2 ** 30)} GiB`;
 }
 
-// An element keeps its place while its text changes, so that neither a selection nor a screen reader is disturbed.
+// Sets the text only if it has changed, so that text selections and screen readers are not disturbed.
 function say(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
@@ -36,7 +38,7 @@ function make(tag, className = "", ...children) {
   return element;
 }
 
-// Gives `parent` one child for each item, in order: made once for each key, then brought up to date.
+// Gives `parent` one child per item, in order. A child is created once per key, and updated afterwards.
 function list(parent, items, key, create, update) {
   const present = new Map([...parent.children].map((child) => [child.dataset.key, child]));
   const taken = new Set();
@@ -56,8 +58,9 @@ function list(parent, items, key, create, update) {
   for (const child of present.values()) child.remove();
 }
 
-// A table's rows, each cell being [text, class].
+// Renders the rows of a table. Each cell is [text, class]. On narrow screens, each cell shows its column's heading.
 function rows(id, items, key, cells) {
+  const headings = byId(id).closest("table").querySelectorAll("th");
   list(byId(id), items, key, (item) => make("tr", "", ...cells(item).map(([, className]) => {
     const cell = make("td", className);
     if (className === "name") cell.append(make("bdi"));
@@ -65,24 +68,34 @@ function rows(id, items, key, cells) {
   })), (row, item) => cells(item).forEach(([text, className], index) => {
     const cell = row.children[index];
     cell.className = className;
+    cell.dataset.heading = headings[index].textContent;
     say(cell.querySelector("bdi") ?? cell, text);
   }));
   byId(id).closest(".scroll").hidden = items.length === 0;
 }
 
-function drawn(values, what, format) {
+// Returns the smallest of 1, 2, 5, 10, 20, 50 and so on that is at least `value`.
+function roundUp(value) {
+  const magnitude = 10 ** Math.floor(Math.log10(Math.max(value, 1)));
+  return magnitude * [1, 2, 5, 10].find((factor) => magnitude * factor >= value);
+}
+
+// Returns a sparkline with a labelled vertical axis that starts at zero.
+function chart(values, what, format) {
   const picture = document.createElementNS("http://www.w3.org/2000/svg", "svg");
   picture.setAttribute("viewBox", `0 0 ${WIDTH} ${HEIGHT}`);
   picture.setAttribute("preserveAspectRatio", "none");
   picture.setAttribute("role", "img");
-  const most = Math.max(...values, 0);
+  const most = Math.max(...values), top = roundUp(most);
   picture.setAttribute("aria-label", `${what} over the last few minutes: maximum ${format(most)}`);
   const line = document.createElementNS("http://www.w3.org/2000/svg", "polyline");
-  const step = WIDTH / Math.max(values.length - 1, 1);
-  const points = values.map((value, index) => `${(index * step).toFixed(1)},${(HEIGHT - 1 - (value / (most || 1)) * (HEIGHT - 2)).toFixed(1)}`);
+  const step = WIDTH / (values.length - 1);
+  const points = values.map((value, index) => `${(index * step).toFixed(1)},${(HEIGHT * (1 - value / top)).toFixed(1)}`);
   line.setAttribute("points", points.join(" "));
   picture.append(line);
-  return picture;
+  const scale = make("div", "scale", make("small", "", format(top)), make("small", "", "0"));
+  scale.setAttribute("aria-hidden", "true");
+  return make("div", "chart", picture, scale);
 }
 
 const FACTS = [
@@ -94,7 +107,7 @@ const FACTS = [
 function newNode() {
   const facts = [...FACTS.map(([name]) => [name, "drawn"]), ["Leader of", ""], ["Uptime", ""], ["Address", ""]];
   const entries = facts.flatMap(([name, className]) => [make("dt", "", name), make("dd", className, make("span"))]);
-  return make("li", "", make("h3", "", make("span"), make("span", "state")), make("dl", "", ...entries));
+  return make("li", "", make("h3", "", make("span"), make("span", "state")), make("dl", "", ...entries), make("p", "quiet"));
 }
 
 function showNode(card, node) {
@@ -106,66 +119,106 @@ function showNode(card, node) {
   FACTS.forEach(([what, of, format], index) => {
     const numbers = of(node), entry = values[index];
     say(entry.querySelector("span"), numbers.length ? format(numbers.at(-1)) : "no data yet");
-    entry.querySelector("svg")?.remove();
-    if (numbers.length > 1) entry.append(drawn(numbers, what, format));
+    entry.querySelector(".chart")?.remove();
+    if (numbers.length > 1) entry.append(chart(numbers, what, format));
   });
   const rest = ["leads" in node ? `${node.leads} of ${node.shards} shards` : "", "uptime_s" in node ? duration(1000 * node.uptime_s) : "", node.address];
   rest.forEach((text, index) => say(values[FACTS.length + index], text));
+  const span = node.samples.reduce((sum, each) => sum + each.length_ms, 0);
+  say(card.querySelector("p"), node.samples.length > 1 ? `The charts cover the last ${duration(span)}.` : "");
 }
 
 // Nodes are polled at different times, so a few seconds' worth of writes does not count as lag.
 function behind(shard) {
   const usual = 100 + 5 * (shard.writes_per_s ?? 0);
   const late = Object.entries(shard.behind).filter(([, entries]) => entries === null || entries > usual);
-  return late.map(([node, entries]) => `${node}: ${entries === null ? "unknown" : whole.format(entries)}`).join(", ") || "none";
+  return late.map(([node, entries]) => `${node}: ${entries === null ? "unknown" : `${whole.format(entries)} entries`}`).join(", ") || "none";
 }
 
 function show(cluster) {
-  document.title = `${cluster.problems.length ? "! " : ""}${cluster.cluster} - Ostraka`;
   say(byId("cluster"), cluster.cluster);
-  const summary = byId("summary"), serving = cluster.nodes.filter((node) => node.state === "serving").length;
-  const isAsking = cluster.nodes.some((node) => node.state === "asked");
-  summary.dataset.state = cluster.problems.length ? "bad" : isAsking ? "asked" : "good";
-  const well = isAsking ? "Waiting for the other nodes." : `Healthy: ${serving} of ${cluster.nodes.length} nodes are serving, and every shard has a leader.`;
-  const sentences = cluster.problems.length ? cluster.problems : [well];
-  list(summary, sentences, (text) => text, () => make("p"), say);
-  say(byId("source"), `Reported by ${cluster.node}, refreshed every ${EVERY_MS / 1000} seconds.`);
   list(byId("nodes"), cluster.nodes, (node) => node.node, newNode, showNode);
   const number = (value) => [value === null ? "" : whole.format(value), "number"];
   rows("shards", cluster.shards, (shard) => shard.shard, (shard) => [
     [String(shard.shard), ""], [shard.start || "(start of key space)", "name"], [shard.leader || "none", shard.leader ? "" : "bad"], number(shard.keys),
-    [size(shard.bytes), "number"], number(shard.writes_per_s), number(shard.reads_per_s), [behind(shard), ""],
+    [size(shard.bytes), "number"], number(shard.writes_per_s), number(shard.reads_per_s), [behind(shard), "lag"],
   ]);
   const { held, waiting, list: locks } = cluster.locks;
   const most = locks.length < held ? ` Showing the ${locks.length} with the most waiters.` : "";
-  say(byId("locks-count"), held ? `${whole.format(held)} held, ${whole.format(waiting)} waiting.${most}` : "No locks are held.");
+  const isReady = cluster.nodes.some((node) => node.node === cluster.node && node.state === "serving");
+  const caveat = isReady ? "" : ` This may be outdated, because ${cluster.node} is not ready.`;
+  say(byId("locks-count"), (held ? `${whole.format(held)} held, ${whole.format(waiting)} waiting.${most}` : "No locks are held.") + caveat);
   rows("locks", locks, (lock) => lock.name, (lock) => [
     [lock.name, "name"], [lock.holder || "unknown", "name"], [duration(lock.held_ms), "number"], number(lock.waiting),
   ]);
   const { count, list: transactions } = cluster.transactions;
   const oldest = transactions.length < count ? ` Showing the oldest ${transactions.length}.` : "";
-  say(byId("transactions-count"), count ? `${whole.format(count)} unfinished. They may block other requests for their keys.${oldest}` : "None.");
+  const none = cluster.nodes.every((node) => node.state === "serving") ? "None." : "None on the nodes that are serving.";
+  say(byId("transactions-count"), count ? `${whole.format(count)} unfinished. They may block other requests for their keys.${oldest}` : none);
   rows("transactions", transactions, (each) => `${each.id} ${each.shard}`, (each) => [
     [each.id, ""], [String(each.shard), ""], [each.key, "name"], [each.state, ""], [duration(each.age_ms), "number"],
   ]);
   document.querySelector("main").hidden = false;
 }
 
-let answered = Date.now();
+// Ages are measured with two clocks: the monotonic clock can stop while the computer sleeps, and the wall clock can be set back.
+const now = () => ({ wall: Date.now(), monotonic: performance.now() });
+const msSince = (time) => Math.max(Date.now() - time.wall, performance.now() - time.monotonic);
 
-async function ask() {
-  try {
-    const answer = await fetch("/status.json", { signal: AbortSignal.timeout(TIMEOUT_MS) });
-    if (!answer.ok) throw new Error(`HTTP status ${answer.status}`);
-    show(await answer.json());
-    answered = Date.now();
-  } catch {
-    const summary = byId("summary");
-    summary.dataset.state = "bad";
-    const text = `This node has not responded for ${duration(Date.now() - answered)}. The data below may be outdated. Open the status page of another node.`;
-    list(summary, [text], () => "lost", () => make("p"), say);
-  }
-  setTimeout(ask, EVERY_MS);
+let latest = null; // The last response, and the time at which it was requested.
+let hasFailed = false;
+
+// Returns the state of the summary, and its sentences.
+function verdict(isOutdated) {
+  if (hasFailed) return ["bad", ["This node is not responding. Open the status page of another node."]];
+  if (!latest || isOutdated) return ["waiting", ["Waiting for current data."]];
+  const { problems, nodes } = latest.cluster;
+  if (problems.length) return ["bad", problems];
+  return ["good", [`Healthy: ${nodes.length} of ${nodes.length} nodes are serving, and every shard has a leader.`]];
 }
 
-ask();
+// Updates everything that depends on the age of the data.
+function showSummary() {
+  const isOutdated = latest !== null && (hasFailed || msSince(latest.requestedAt) > OUTDATED_MS);
+  const [state, sentences] = verdict(isOutdated);
+  byId("summary").dataset.state = state;
+  list(byId("summary"), sentences, (text) => text, () => make("p"), say);
+  if (!latest) return;
+  const { cluster, node } = latest.cluster;
+  document.title = `${{ good: "", waiting: "? ", bad: "! " }[state]}${cluster} - Ostraka`;
+  document.body.classList.toggle("outdated", isOutdated);
+  const outdated = `Outdated: the data below was reported by ${node} ${duration(msSince(latest.requestedAt))} ago.`;
+  say(byId("source"), isOutdated ? outdated : `Reported by ${node}, refreshed every ${EVERY_MS / 1000} seconds.`);
+}
+
+let nextRefresh = null; // The timer of the next request, or null while a request is in flight.
+
+async function refresh() {
+  clearTimeout(nextRefresh);
+  nextRefresh = null;
+  const requestedAt = now();
+  try {
+    const response = await fetch("/status.json", { signal: AbortSignal.timeout(TIMEOUT_MS) });
+    if (!response.ok) throw new Error(`HTTP status ${response.status}`);
+    const cluster = await response.json();
+    show(cluster);
+    latest = { cluster, requestedAt };
+    hasFailed = false;
+  } catch {
+    hasFailed = true;
+  }
+  showSummary();
+  nextRefresh = setTimeout(refresh, EVERY_MS);
+}
+
+// Browsers slow down or stop the timers of a hidden tab.
+function wakeUp() {
+  showSummary();
+  if (nextRefresh !== null) refresh();
+}
+
+document.addEventListener("visibilitychange", wakeUp);
+document.addEventListener("resume", wakeUp);
+window.addEventListener("pageshow", wakeUp);
+setInterval(showSummary, CHECK_EVERY_MS);
+refresh();
