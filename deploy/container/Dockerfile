@@ -1,14 +1,13 @@
-# A node of Ostraka, with its command line. From the root of the repository:
+# An image with the Ostraka server and command line. Build it from the root of the repository:
 #   docker build --file deploy/container/Dockerfile --tag ostraka .
 ARG PYTHON=3.13
 
 FROM python:${PYTHON}-slim AS build
 WORKDIR /source
 COPY requirements/run.txt requirements/
-# All packages by their hashes; nothing else is installed from here on. grpcurl is left out: it is for people.
+# Download all dependencies and verify their hashes. Later steps install only from /packages.
 RUN python3 -m venv /build \
- && sed '/^grpcurl/,/[^\\]$/d' requirements/run.txt > /build/run.txt \
- && /build/bin/pip download --no-deps --only-binary :all: --require-hashes --requirement /build/run.txt --dest /packages \
+ && /build/bin/pip download --no-deps --only-binary :all: --require-hashes --requirement requirements/run.txt --dest /packages \
  && /build/bin/pip install --no-index --find-links /packages hatchling
 COPY pyproject.toml LICENSE ./
 COPY client client
@@ -21,7 +20,7 @@ FROM python:${PYTHON}-slim
 COPY --from=build /opt/ostraka /opt/ostraka
 COPY deploy/container/healthcheck.py /opt/ostraka/
 COPY deploy/container/node.toml /etc/ostraka/
-# New volumes take over the owner of the directory that they are mounted on.
+# A new volume inherits the owner of its mount point.
 RUN install --directory --owner=65532 --group=65532 --mode=0700 /var/lib/ostraka \
  && install --directory --owner=65532 --group=65532 --mode=0755 /etc/ostraka/certs
 ENV PATH=/opt/ostraka/bin:$PATH \

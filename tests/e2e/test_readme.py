@@ -17,6 +17,7 @@ import pytest
 
 from tests.e2e.clean_clone import install
 from tests.e2e.foreground import make_run
+from tests.e2e.harness import tool
 from tests.e2e.member import environment
 from tests.e2e.network import private_network
 from tests.repo.sources import ROOT
@@ -111,6 +112,7 @@ def test_every_block_runs_as_written(tmp_path: Path) -> None:
     assert others
     checkout = _checkout(tmp_path / "checkout")
     install(checkout, environment())  # Only what `make run` installs: an example must not need a test dependency.
+    (checkout / ".venv" / "bin" / "grpcurl").symlink_to(tool("grpcurl"))  # The guide asks the reader to install it.
     with private_network() as within, make_run(checkout, within, environment()):
         for example in others:
             _run(example, checkout, within)

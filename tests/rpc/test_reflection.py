@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import shutil
-import sys
-from pathlib import Path
 from random import Random
 from typing import Any
 
@@ -27,6 +24,7 @@ from ostraka_server.rpc.load import LoadService
 from ostraka_server.rpc.lock_service import LockService
 from ostraka_server.rpc.services import SERVICES, add_services
 from ostraka_server.rpc.session_service import SessionService
+from tests.e2e.harness import tool
 from tests.rpc.cluster import Cluster, SplitterSeen, SpreaderSeen, UpgradeSeen, View, Wire
 from tests.rpc.loads import SteadyLoad
 from tests.rpc.serving import serving
@@ -60,13 +58,9 @@ def add_all(server: grpc.aio.Server, *, reflection: bool = True) -> None:
 
 
 async def grpcurl(*arguments: str) -> str:
-    """What it prints."""
-    program = Path(sys.executable).with_name("grpcurl")
-    found = str(program) if program.exists() else shutil.which("grpcurl")
-    if found is None:
-        pytest.fail("grpcurl is missing: `make venv` installs it on x86-64, elsewhere put it on the PATH")
+    """Run grpcurl and return its output."""
     process = await asyncio.create_subprocess_exec(
-        found, "-plaintext", *arguments, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
+        tool("grpcurl"), "-plaintext", *arguments, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
     )
     output, _ = await process.communicate()
     assert process.returncode == 0, output.decode()
