@@ -7,6 +7,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 
 from tests.repo import sources
 
@@ -45,6 +46,15 @@ def test_every_dependency_of_the_project_is_pinned(locked: Path) -> None:
 
 def test_a_cluster_and_its_tests_have_the_same_packages() -> None:
     assert {_version(pin) for pin in _pins(RUN)} - {_version(pin) for pin in _pins(DEV)} == set()
+
+
+@pytest.mark.parametrize(("python", "version"), [("3.11", "1.76.0"), ("3.14", "1.76.0"), ("3.15", "1.86.0")])
+def test_the_server_extra_selects_a_grpcio_that_has_wheels(python: str, version: str) -> None:
+    extra = tomllib.loads((sources.ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]["server"]
+    requirements = [Requirement(text) for text in extra if text.startswith("grpcio")]
+    selected = [each for each in requirements if each.marker.evaluate({"python_version": python})]
+    assert sorted(each.name for each in selected) == sorted({each.name for each in requirements})
+    assert all(version in each.specifier for each in selected)
 
 
 def _version(pin: str) -> str:
