@@ -1,4 +1,4 @@
-# Which alerts fire when: promtool test rules deploy/prometheus/ostraka.rules.test.yml
+# Unit tests of the alerting rules. Run them with: promtool test rules deploy/prometheus/ostraka.rules.test.yml
 rule_files:
   - ostraka.rules.yml
 
@@ -9,6 +9,8 @@ tests:
     interval: 15s
     input_series:
       - {series: 'up{job="ostraka", instance="n1"}', values: "1x80"}
+      - {series: 'up{job="ostraka", instance="n2"}', values: "1x80"}
+      - {series: 'up{job="ostraka", instance="n3"}', values: "1x80"}
       - {series: 'ostraka_group_leader{job="ostraka", instance="n1", group="1"}', values: "0x40 1x40"}
       - {series: 'ostraka_group_leader{job="ostraka", instance="n2", group="1"}', values: "1x40 0x40"}
       - {series: 'ostraka_group_leaders_total{job="ostraka", instance="n1", group="1"}', values: "1x40 2x40"}
@@ -37,7 +39,7 @@ tests:
     promql_expr_test:
       - {eval_time: 20m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})'}
 
-  - name: one of three is down
+  - name: one of three nodes is down
     interval: 15s
     input_series:
       - {series: 'up{job="ostraka", instance="n1"}', values: "0x80"}
@@ -53,10 +55,70 @@ tests:
         exp_samples:
           - {labels: '{alertname="OstrakaNodeDown"}', value: 1}
 
-  - name: one is left of three, and of another cluster none
+  - name: a pod is replaced within a minute, and later disappears for ten minutes
+    interval: 1m
+    input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x30"}
+      - {series: 'up{job="ostraka", instance="n2"}', values: "1x30"}
+      - {series: 'up{job="ostraka", instance="n3"}', values: "1 1 stale 1x6 stale _x9 1x10"}
+      - {series: 'ostraka_member_reachable{job="ostraka", instance="n1", member="n1"}', values: "1x30"}
+      - {series: 'ostraka_member_reachable{job="ostraka", instance="n1", member="n2"}', values: "1x30"}
+      - {series: 'ostraka_member_reachable{job="ostraka", instance="n1", member="n3"}', values: "1 1 0 1x6 0x10 1x10"}
+    promql_expr_test:
+      - {eval_time: 2m, expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'}
+      - {eval_time: 4m, expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'}
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="OstrakaNodeMissing", job="ostraka"}', value: 1}
+      - {eval_time: 25m, expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'}
+
+  - name: a pod has never been scheduled
+    interval: 1m
+    input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x30"}
+      - {series: 'up{job="ostraka", instance="n2"}', values: "1x30"}
+      - {series: 'ostraka_member_reachable{job="ostraka", instance="n1", member="n1"}', values: "1x30"}
+      - {series: 'ostraka_member_reachable{job="ostraka", instance="n1", member="n2"}', values: "1x30"}
+      - {series: 'ostraka_member_reachable{job="ostraka", instance="n1", member="n3"}', values: "0x30"}
+    promql_expr_test:
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="OstrakaNodeMissing", job="ostraka"}', value: 1}
+
+  - name: all pods of one of two clusters disappear, and return
+    interval: 1m
+    input_series:
+      - {series: 'up{job="ostraka-a", instance="n1"}', values: "1x30"}
+      - {series: 'up{job="ostraka-b", instance="n1"}', values: "1x4 stale _x14 1x10"}
+    promql_expr_test:
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="OstrakaClusterMissing", job="ostraka-b"}', value: 1}
+      - {eval_time: 25m, expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'}
+
+  - name: all pods of the only cluster disappear for more than a day
+    interval: 1m
+    input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x4 stale"}
+    promql_expr_test:
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="OstrakaClusterMissing", job="ostraka"}', value: 1}
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 25h
+        exp_samples:
+          - {labels: '{alertname="OstrakaClusterMissing"}', value: 1}
+
+  - name: two of three nodes are down in one cluster, and all nodes in another
     interval: 15s
     input_series:
       - {series: 'up{job="ostraka-a", instance="n1"}', values: "1x80"}
+      - {series: 'up{job="ostraka-a", instance="n2"}', values: "0x80"}
+      - {series: 'up{job="ostraka-a", instance="n3"}', values: "0x80"}
       - {series: 'ostraka_ready{job="ostraka-a", instance="n1"}', values: "0x80"}
       - {series: 'ostraka_member_reachable{job="ostraka-a", instance="n1", member="n1"}', values: "1x80"}
       - {series: 'ostraka_member_reachable{job="ostraka-a", instance="n1", member="n2"}', values: "0x80"}
@@ -69,12 +131,14 @@ tests:
         exp_samples:
           - {labels: '{alertname="OstrakaNoQuorum", job="ostraka-a"}', value: 1}
           - {labels: '{alertname="OstrakaNodeNotReady", job="ostraka-a"}', value: 1}
+          - {labels: '{alertname="OstrakaNodeDown", job="ostraka-a"}', value: 2}
           - {labels: '{alertname="OstrakaNoQuorum", job="ostraka-b"}', value: 1}
           - {labels: '{alertname="OstrakaNodeDown", job="ostraka-b"}', value: 2}
 
   - name: no leader in one of two groups
     interval: 15s
     input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
       - {series: 'ostraka_group_leader{job="ostraka", instance="n1", group="0"}', values: "1x80"}
       - {series: 'ostraka_group_leader{job="ostraka", instance="n1", group="1"}', values: "0x80"}
       - {series: 'ostraka_group_leader{job="ostraka", instance="n2", group="1"}', values: "0x80"}
@@ -84,9 +148,10 @@ tests:
         exp_samples:
           - {labels: '{alertname="OstrakaNoLeader", group="1"}', value: 1}
 
-  - name: two clusters, of which one has a leader
+  - name: only one of two clusters has a leader
     interval: 15s
     input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
       - {series: 'ostraka_group_leader{job="ostraka-a", instance="n1", group="1"}', values: "1x80"}
       - {series: 'ostraka_group_leader{job="ostraka-b", instance="n1", group="1"}', values: "0x80"}
     promql_expr_test:
@@ -95,9 +160,10 @@ tests:
         exp_samples:
           - {labels: '{alertname="OstrakaNoLeader", job="ostraka-b"}', value: 1}
 
-  - name: leaders that do not stay
+  - name: frequent leader changes
     interval: 15s
     input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
       - {series: 'ostraka_group_leaders_total{job="ostraka", instance="n1", group="1"}', values: "0x20 1x8 2x8 3x8 4x8 5x8 6x40"}
     promql_expr_test:
       - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
@@ -105,9 +171,10 @@ tests:
         exp_samples:
           - {labels: '{alertname="OstrakaLeaderUnstable"}', value: 1}
 
-  - name: a disk that fills, and one that is full
+  - name: one disk is almost full, and another is full
     interval: 15s
     input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
       - {series: 'ostraka_disk_free_bytes{job="ostraka", instance="n1"}', values: "5e8x80"}
       - {series: 'ostraka_disk_free_bytes{job="ostraka", instance="n2"}', values: "2e8x80"}
       - {series: 'ostraka_disk_reserve_bytes{job="ostraka", instance="n1"}', values: "3e8x80"}
@@ -123,6 +190,7 @@ tests:
   - name: a replica without its store, and one that lags
     interval: 15s
     input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
       - {series: 'ostraka_group_store_lost{job="ostraka", instance="n1", group="1"}', values: "1x80"}
       - {series: 'ostraka_group_decided_slot{job="ostraka", instance="n2", group="1"}', values: "0+9000x80"}
       - {series: 'ostraka_group_decided_slot{job="ostraka", instance="n3", group="1"}', values: "0+7000x80"}
@@ -138,6 +206,7 @@ tests:
   - name: a replica diverges and is rebuilt, while one of the nodes that report it restarts
     interval: 15s
     input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
       - {series: 'ostraka_group_replica_diverged{job="ostraka", instance="n1", group="1", member="n2"}', values: "0x80"}
       - {series: 'ostraka_group_replica_diverged{job="ostraka", instance="n1", group="1", member="n3"}', values: "0x9 1x9 0x60"}
       - {series: 'ostraka_group_replica_diverged{job="ostraka", instance="n2", group="1", member="n3"}', values: "0x9 1x49 0x20"}
@@ -149,9 +218,10 @@ tests:
           - {labels: '{alertname="OstrakaReplicaDiverged", group="1", member="n3"}', value: 1}
       - {eval_time: 20m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})'}
 
-  - name: damage, repaired and not
+  - name: repaired and unrepaired corruption
     interval: 15s
     input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
       - {series: 'ostraka_log_faulty_slots_found_total{job="ostraka", instance="n1", group="1"}', values: "3x80"}
       - {series: 'ostraka_log_faulty_slots{job="ostraka", instance="n1", group="1"}', values: "3x4 0x76"}
       - {series: 'ostraka_log_faulty_slots_found_total{job="ostraka", instance="n2", group="1"}', values: "2x80"}
@@ -168,9 +238,10 @@ tests:
           - {labels: '{alertname="OstrakaDamageFound", instance="n3"}', value: 1}
           - {labels: '{alertname="OstrakaDamageNotRepaired", instance="n2"}', value: 1}
 
-  - name: more asked than can be done, of disks that are slow
+  - name: overload and slow disks
     interval: 15s
     input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
       - {series: 'ostraka_operations_refused_total{job="ostraka", instance="n1", reason="OVERLOADED"}', values: "0+50x80"}
       - {series: 'ostraka_log_sync_seconds_bucket{job="ostraka", instance="n1", le="0.5"}', values: "0+97x80"}
       - {series: 'ostraka_log_sync_seconds_bucket{job="ostraka", instance="n1", le="1.0"}', values: "0+100x80"}
@@ -185,6 +256,7 @@ tests:
   - name: a transaction that waits for a shard without a leader
     interval: 15s
     input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
       - {series: 'ostraka_transactions_oldest_seconds{job="ostraka", instance="n1"}', values: "0x60 0+15x20"}
       - {series: 'ostraka_transactions_oldest_seconds{job="ostraka", instance="n2"}', values: "0x80"}
     promql_expr_test:
@@ -193,9 +265,10 @@ tests:
         exp_samples:
           - {labels: '{alertname="OstrakaTransactionStuck", instance="n1"}', value: 1}
 
-  - name: calls that fail in one cluster, and are slow in another
+  - name: requests fail in one cluster and are slow in another
     interval: 15s
     input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
       - {series: 'ostraka_operations_total{job="ostraka-a", instance="n1", operation="put", code="OK"}', values: "0+90x80"}
       - {series: 'ostraka_operations_total{job="ostraka-a", instance="n1", operation="put", code="Unavailable"}', values: "0+10x80"}
       - {series: 'ostraka_operations_refused_total{job="ostraka-a", instance="n1", reason="NO_LEADER"}', values: "0+10x80"}
@@ -209,9 +282,10 @@ tests:
           - {labels: '{alertname="OstrakaCallsFailing", job="ostraka-a"}', value: 1}
           - {labels: '{alertname="OstrakaSlowCalls", job="ostraka-b"}', value: 1}
 
-  - name: one call in ten minutes, which fails after a second
+  - name: a single request in ten minutes fails after a second
     interval: 15s
     input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
       - {series: 'ostraka_operations_total{job="ostraka", instance="n1", operation="put", code="DeadlineExceeded"}', values: "0x40 1x40"}
       - {series: 'ostraka_operations_refused_total{job="ostraka", instance="n1", reason="DEADLINE"}', values: "0x40 1x40"}
       - {series: 'ostraka_operation_seconds_bucket{job="ostraka", instance="n1", operation="put", le="0.5"}', values: "0x80"}
@@ -222,9 +296,10 @@ tests:
       - {eval_time: 15m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})'}
       - {eval_time: 20m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})'}
 
-  - name: more and more waiters for locks of one group, and 500 candidates of an election in another
+  - name: a growing lock queue in one group, and an election with 500 candidates in another
     interval: 15s
     input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
       - {series: 'ostraka_group_lock_waiters{job="ostraka", instance="n1", group="1"}', values: "0x20 0+1x60"}
       - {series: 'ostraka_group_lock_waiters{job="ostraka", instance="n2", group="1"}', values: "0x20 0+1x60"}
       - {series: 'ostraka_group_lock_waiters{job="ostraka", instance="n1", group="2"}', values: "0x40 500x40"}
@@ -239,10 +314,12 @@ tests:
         exp_samples:
           - {labels: '{alertname="OstrakaLockWaiters", group="1"}', value: 1}
 
-  # Time begins at 0 here. n1 and n2: of a year, with 30 days and with 3 left. n3 and n4: of a day, with 8 hours and with 4 left.
-  - name: certificates that nobody has renewed
+  # The test starts at Unix time 0. The certificates of n1 and n2 are valid for a year, with 30 and 3 days left. Those of n3 and n4
+  # are valid for a day, with 8 and 4 hours left.
+  - name: certificates that have not been renewed
     interval: 15s
     input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
       - {series: 'ostraka_certificate_start_timestamp_seconds{job="ostraka", instance="n1"}', values: "-28944000x80"}
       - {series: 'ostraka_certificate_expiry_timestamp_seconds{job="ostraka", instance="n1"}', values: "2592000x80"}
       - {series: 'ostraka_certificate_start_timestamp_seconds{job="ostraka", instance="n2"}', values: "-31276800x80"}
@@ -258,11 +335,12 @@ tests:
           - {labels: '{alertname="OstrakaCertificateExpiring", instance="n2"}', value: 1}
           - {labels: '{alertname="OstrakaCertificateExpiring", instance="n4"}', value: 1}
 
-  # n1 fills by 2 GB an hour, and needs up to 10 GB more for a while. n2 has a copy of its store for 20 minutes of the fifth hour.
-  # n3 was given 40 GB in the third hour.
-  - name: a disk that will be full within a day, one that is needed for a moment, and one after much was loaded
+  # n1 grows by 2 GB per hour, with temporary peaks of up to 10 GB. n2 holds a copy of its store for 20 minutes in the fifth hour.
+  # 40 GB are loaded into n3 in the third hour.
+  - name: steady growth of disk use, a temporary peak, and a bulk load
     interval: 1m
     input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
       - {series: 'ostraka_disk_reserve_bytes{job="ostraka", instance="n1"}', values: "3e8x480"}
       - {series: 'ostraka_disk_reserve_bytes{job="ostraka", instance="n2"}', values: "3e8x480"}
       - {series: 'ostraka_disk_reserve_bytes{job="ostraka", instance="n3"}', values: "3e8x480"}

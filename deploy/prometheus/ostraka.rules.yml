@@ -41,6 +41,32 @@ groups:
           description: "The node is down or unresponsive. A three-node cluster keeps serving with two nodes."
           runbook: "docs/runbook.md#ostrakanodedown"
 
+      # Service discovery drops the target of a pod that is deleted or cannot be scheduled. `up` is then absent instead of 0.
+      - alert: OstrakaNodeMissing
+        expr: >-
+          count by (job) (count by (job, member) (ostraka_member_reachable))
+          - count by (job) (up{job=~".*ostraka.*"}) > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Prometheus has no target for {{ $value }} of the nodes of {{ $labels.job }}"
+          description: "A pod was deleted or cannot be scheduled, or the scrape configuration omits a node."
+          runbook: "docs/runbook.md#ostrakanodemissing"
+
+      # The first part names each cluster that had targets in the past day. The second part needs no history, but has no job label.
+      - alert: OstrakaClusterMissing
+        expr: >-
+          (count by (job) (up{job=~".*ostraka.*"}) or 0 * count by (job) (last_over_time(up{job=~".*ostraka.*"}[1d]))) == 0
+          or on () absent(up{job=~".*ostraka.*"})
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'Prometheus has no targets for {{ or $labels.job "any Ostraka cluster" }}'
+          description: "All pods are gone, or service discovery does not find them. No other alert can fire for this cluster."
+          runbook: "docs/runbook.md#ostrakaclustermissing"
+
       - alert: OstrakaNodeNotReady
         expr: ostraka_ready == 0
         for: 5m
