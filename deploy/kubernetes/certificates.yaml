@@ -1,4 +1,5 @@
-# Two authorities, one for nodes and one for clients, and what they sign. cert-manager renews it, and nodes take it up by themselves.
+# One CA for nodes, one CA for clients, and the certificates that they issue. cert-manager renews the certificates, and the nodes
+# reload them without a restart.
 apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata: {name: ostraka-self-signed}
@@ -13,7 +14,7 @@ spec:
   commonName: Ostraka nodes
   secretName: ostraka-ca
   duration: 87600h
-  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Never} # what it has signed stays good when it is renewed
+  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Never} # Issued certificates stay valid when the CA is renewed.
   issuerRef: {name: ostraka-self-signed, kind: Issuer}
 ---
 apiVersion: cert-manager.io/v1
@@ -30,7 +31,7 @@ spec:
   commonName: Ostraka clients
   secretName: ostraka-client-ca
   duration: 87600h
-  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Never} # what it has signed stays good when it is renewed
+  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Never} # Issued certificates stay valid when the CA is renewed.
   issuerRef: {name: ostraka-self-signed, kind: Issuer}
 ---
 apiVersion: cert-manager.io/v1
@@ -39,7 +40,7 @@ metadata: {name: ostraka-client-ca}
 spec:
   ca: {secretName: ostraka-client-ca}
 ---
-# One for all pods. They come from one template, which names one Secret: with three, each pod would hold all three keys.
+# All pods share one certificate. They use the same template, so with one Secret per node, every pod would still mount all three keys.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata: {name: ostraka-node}
@@ -50,11 +51,11 @@ spec:
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
   usages: [digital signature, server auth, client auth]
   dnsNames:
-    # By these names nodes let one another in.
+    # Nodes authenticate each other by these names.
     - ostraka-0
     - ostraka-1
     - ostraka-2
-    # By these clients reach them: each pod, and the Service for clients.
+    # Clients connect by these names, to a pod or to the client Service. Prometheus verifies ostraka-client.
     - "*.ostraka.ostraka.svc"
     - ostraka-client.ostraka.svc
     - ostraka-client
@@ -62,7 +63,7 @@ spec:
   ipAddresses: [127.0.0.1]
   issuerRef: {name: ostraka-ca, kind: Issuer}
 ---
-# For programs that use the cluster: mount this Secret, with tls.crt and tls.key, and ca.crt of the Secret ostraka-node.
+# The certificate for applications. They need tls.crt and tls.key from this Secret, and ca.crt from the Secret ostraka-node.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata: {name: ostraka-client}

@@ -1,7 +1,7 @@
-# Needs cert-manager, and the image that ../container/Dockerfile makes, in a registry of yours. See ../README.md.
+# Requires cert-manager, and an image built from ../container/Dockerfile and pushed to your registry. See ../README.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
-namespace: ostraka # names in certificates.yaml have it, too
+namespace: ostraka # If you change this, also change the DNS names in certificates.yaml.
 images:
   - name: ostraka
     newName: registry.example.com/ostraka

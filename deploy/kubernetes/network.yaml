@@ -1,17 +1,17 @@
-# Gives each pod its name.
+# A headless Service, which gives each pod a stable DNS name.
 apiVersion: v1
 kind: Service
 metadata: {name: ostraka, labels: {app.kubernetes.io/name: ostraka}}
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true # nodes are ready only once they have found one another
+  publishNotReadyAddresses: true # Nodes must resolve each other's names before they can become ready.
   selector: {app.kubernetes.io/name: ostraka}
   ports:
     - {name: client, port: 7401}
     - {name: replica, port: 7501}
     - {name: http, port: 9401}
 ---
-# Where clients begin: ostraka-client.ostraka.svc:7401 names the pods to them.
+# Clients first connect to ostraka-client.ostraka.svc:7401, where they discover the addresses of the pods.
 apiVersion: v1
 kind: Service
 metadata: {name: ostraka-client, labels: {app.kubernetes.io/name: ostraka}}
@@ -28,7 +28,7 @@ spec:
   policyTypes: [Ingress]
   ingress:
     - ports: [{port: client}]
-    # For Prometheus. Probes come from the host, which is always let in.
+    # This rule admits Prometheus. Probes need no rule, because traffic from a pod's own host is always allowed.
     - ports: [{port: http}]
       from: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]
     - ports: [{port: replica}]

@@ -3,15 +3,21 @@ kind: StatefulSet
 metadata: {name: ostraka, labels: {app.kubernetes.io/name: ostraka}}
 spec:
   serviceName: ostraka
-  replicas: 3 # fixed: OSTRAKA_MEMBERS names them
-  podManagementPolicy: Parallel # the first start needs all members
+  replicas: 3 # Do not change this. Membership is fixed by OSTRAKA_MEMBERS.
+  # A pod is not ready without a quorum, so OrderedReady would wait forever for the first pod.
+  podManagementPolicy: Parallel
+  # With Parallel, RollingUpdate can delete a pod while another is down, and it ignores the PodDisruptionBudget. That loses the quorum.
+  # After changing the pod template, run update.py to replace the pods.
+  updateStrategy:
+    type: OnDelete
+    rollingUpdate: null # Clears the default of an existing StatefulSet, which OnDelete does not allow.
   selector: {matchLabels: {app.kubernetes.io/name: ostraka}}
   template:
     metadata: {labels: {app.kubernetes.io/name: ostraka}}
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 90 # to hand over leadership, and to finish a snapshot that another node fetches
+      terminationGracePeriodSeconds: 90 # Time to transfer leaderships and to finish sending snapshots.
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
@@ -53,12 +59,12 @@ spec:
             httpGet: {path: /readyz, port: http, scheme: HTTPS}
             periodSeconds: 5
             timeoutSeconds: 5
-          livenessProbe: # only for a process that is stuck: a restart costs an election
+          livenessProbe: # Lenient, so that only a hung process is restarted. A restart causes elections.
             httpGet: {path: /healthz, port: http, scheme: HTTPS}
             periodSeconds: 10
             timeoutSeconds: 10
             failureThreshold: 6
-          resources: # no limit of CPU: a node that is held up loses its leadership
+          resources: # There is no CPU limit, because a throttled node loses its leaderships.
             requests: {cpu: 500m, memory: 1Gi}
             limits: {memory: 2Gi}
           securityContext:
@@ -77,13 +83,14 @@ spec:
             defaultMode: 0440
             sources:
               - secret: {name: ostraka-node}
-              - secret: {name: ostraka-client-ca, items: [{key: tls.crt, path: client-ca.crt}]} # not its key
+              - secret: {name: ostraka-client-ca, items: [{key: tls.crt, path: client-ca.crt}]} # Excludes the CA's private key.
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: 20Gi}}
 ---
+# Limits evictions, which node drains and update.py use, to one pod at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {name: ostraka, labels: {app.kubernetes.io/name: ostraka}}

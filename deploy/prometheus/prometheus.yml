@@ -1,7 +1,7 @@
-# Prometheus for one cluster of Ostraka: the development cluster of `make run`, as it stands.
+# Prometheus configuration for one Ostraka cluster. It works unchanged with the development cluster that `make run` starts:
 #   prometheus --config.file=deploy/prometheus/prometheus.yml
-# For a cluster of your own put the addresses of its nodes (listen_http) under `targets`; further clusters are further jobs,
-# since the rules take what has the same `job` for one cluster. Names of jobs contain `ostraka`.
+# For your own cluster, list the HTTP addresses of its nodes under `targets`. Use one job per cluster, with `ostraka` in its name,
+# because the rules aggregate by job. For Kubernetes, use kubernetes.yml.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s
@@ -11,7 +11,7 @@ rule_files:
 
 scrape_configs:
   - job_name: ostraka
-    # With certificates. Where nodes have `tls.http_ca`, add cert_file and key_file.
+    # With TLS, uncomment the next two lines. If the nodes set `tls.http_ca`, also add cert_file and key_file.
     # scheme: https
     # tls_config: {ca_file: ca.crt}
     static_configs:

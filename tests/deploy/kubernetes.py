@@ -74,7 +74,7 @@ class Pods:
         self.main: Manifest = self.spec["template"]["spec"]["containers"][0]
         self._image = image
         self._directory = directory
-        self._secrets = Secrets(directory / "secrets")
+        self.secrets = Secrets(directory / "secrets")
 
     def names(self) -> list[str]:
         return [f"ostraka-{number}" for number in range(self.spec["replicas"])]
@@ -127,6 +127,6 @@ class Pods:
 
     def _projected(self, volume: Manifest) -> Iterator[tuple[str, bytes]]:
         for source in volume["sources"]:
-            secret = self._secrets[source["secret"]["name"]]
+            secret = self.secrets[source["secret"]["name"]]
             items = source["secret"].get("items", [{"key": key, "path": key} for key in secret])
             yield from ((item["path"], secret[item["key"]]) for item in items)

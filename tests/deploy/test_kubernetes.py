@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
+import subprocess
 from pathlib import Path
 
 import kubernetes_validate
 import pytest
+import yaml
 
+from deploy.kubernetes.update import READY_CHECK
 from tests.deploy import kubernetes
 from tests.deploy.cluster import Node, serving
-from tests.deploy.hosts import network
+from tests.deploy.hosts import ADDRESS, Host, network
 from tests.deploy.image import Image
+from tests.e2e.commands import run
+from tests.e2e.harness import tool, until
+from tests.e2e.member import DIES_WITH_US
+from tests.e2e.prometheus import OFFERED
 
 OF_CERT_MANAGER = "cert-manager.io/v1"
 """Whose resources Kubernetes knows only where it is installed."""
@@ -26,12 +34,12 @@ def test_a_manifest_is_valid(manifest: kubernetes.Manifest) -> None:
 
 
 def test_every_file_is_applied() -> None:
-    files = {path.name for path in kubernetes.DIRECTORY.iterdir()}
+    files = {path.name for path in kubernetes.DIRECTORY.glob("*.y*ml")}
     assert files == {*kubernetes.kustomization()["resources"], "kustomization.yaml"}
 
 
 @pytest.mark.e2e
-def test_its_pods_become_a_cluster(image: Image, tmp_path: Path) -> None:
+def test_its_pods_become_a_cluster_that_prometheus_scrapes(image: Image, tmp_path: Path) -> None:
     pods = kubernetes.Pods(image, tmp_path)
     names = pods.names()
     with network(tmp_path, *([name, pods.domain(name)] for name in names)) as hosts:
@@ -42,6 +50,57 @@ def test_its_pods_become_a_cluster(image: Image, tmp_path: Path) -> None:
         ]
         with serving(nodes, client=containers[1]):
             assert containers[0].run(*_probe(pods, names[2], "livenessProbe")).returncode == 0
+            assert containers[0].run(*READY_CHECK).returncode == 0
+            _scrape(pods, hosts[0], tmp_path)
+
+
+def test_the_pod_monitor_matches_the_scrape_configuration() -> None:
+    (job,) = yaml.safe_load((OFFERED / "kubernetes.yml").read_text())["scrape_configs"]
+    assert job["kubernetes_sd_configs"][0]["namespaces"]["names"] == [kubernetes.kustomization()["namespace"]]
+    monitor = yaml.safe_load((OFFERED / "pod-monitor.yaml").read_text())["spec"]
+    assert monitor["selector"] == kubernetes.named("StatefulSet", "ostraka")["spec"]["selector"]
+    (endpoint,) = monitor["podMetricsEndpoints"]
+    assert (endpoint["port"], endpoint["scheme"]) == ("http", job["scheme"])
+    secret = {"name": kubernetes.named("Certificate", "ostraka-node")["spec"]["secretName"], "key": "ca.crt"}
+    assert endpoint["tlsConfig"] == {"ca": {"secret": secret}, "serverName": job["tls_config"]["server_name"]}
+
+
+def _scrape(pods: kubernetes.Pods, host: Host, directory: Path) -> None:
+    """Run Prometheus with kubernetes.yml until it has scraped every pod.
+
+    A static list replaces service discovery, which Debian's build of Prometheus does not support for Kubernetes.
+    """
+    (job,) = yaml.safe_load((OFFERED / "kubernetes.yml").read_text())["scrape_configs"]
+    (directory / "ca.crt").write_bytes(pods.secrets["ostraka-node"]["ca.crt"])
+    job["tls_config"]["ca_file"] = str(directory / "ca.crt")
+    del job["kubernetes_sd_configs"]
+    application = pods.spec["template"]["metadata"]["labels"]["app.kubernetes.io/name"]
+    job["static_configs"] = [
+        {
+            "targets": [f"{ADDRESS.format(number)}:{port['containerPort']}"],
+            "labels": {
+                "__meta_kubernetes_pod_name": name,
+                "__meta_kubernetes_pod_label_app_kubernetes_io_name": application,
+                "__meta_kubernetes_pod_container_port_name": port["name"],
+            },
+        }
+        for number, name in enumerate(pods.names(), 1)
+        for port in pods.main["ports"]
+    ]
+    config = directory / "prometheus.yml"
+    config.write_text(yaml.safe_dump({"global": {"scrape_interval": "1s"}, "scrape_configs": [job]}))
+
+    async def has_scraped_all() -> bool:
+        query = 'count(ostraka_ready{instance=~"ostraka-."}) unless count(up == 0)'
+        result = run(*host.enter, tool("promtool"), "query", "instant", "http://127.0.0.1:9090", query)
+        return f"=> {len(pods.names())} @" in result.stdout
+
+    command = [tool("prometheus"), f"--config.file={config}", f"--storage.tsdb.path={directory / 'tsdb'}"]
+    with subprocess.Popen([*DIES_WITH_US, *host.enter, *command], stdin=subprocess.DEVNULL) as prometheus:
+        try:
+            asyncio.run(until(has_scraped_all, "Prometheus scrapes every pod"))
+        finally:
+            prometheus.kill()
 
 
 def _probe(pods: kubernetes.Pods, name: str, kind: str = "readinessProbe") -> list[str]:
