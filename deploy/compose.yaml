@@ -1,11 +1,11 @@
-# Three nodes on one machine, with Prometheus and Grafana: to try a cluster, or to test programs with one. See README.md.
+# Three nodes with Prometheus and Grafana on one machine, for evaluation and for testing applications. See README.md.
 #   docker compose --file deploy/compose.yaml up --build --wait
 
 x-hardened: &hardened
   read_only: true
   cap_drop: [ALL]
   security_opt: [no-new-privileges:true]
-  # A node that must not run as it is exits with code 4: it is not started for ever. After a reboot: docker compose up.
+  # Restarts are limited because a node that exits with code 2 or 4 needs an operator. After a reboot, run `docker compose up` again.
   restart: on-failure:5
   logging: {driver: json-file, options: {max-size: 10m, max-file: "3"}}
 
@@ -15,7 +15,7 @@ x-node: &node
   depends_on: {certs: {condition: service_completed_successfully}}
   tmpfs: [/tmp] # SQLite's temporary files
   stop_grace_period: 90s
-  healthcheck: # what `up --wait` waits for
+  healthcheck: # `docker compose up --wait` waits for this check.
     test: [CMD, python, /opt/ostraka/healthcheck.py, /readyz]
     interval: 5s
     timeout: 10s
@@ -26,8 +26,8 @@ x-cluster: &cluster
   OSTRAKA_MEMBERS: n1=n1:7501/n1:7401, n2=n2:7501/n2:7401, n3=n3:7501/n3:7401
 
 services:
-  # Signs certificates at each `up`: nodes take up new ones by themselves. The authorities' keys stay in a volume of their own.
-  # Programs may read client.key, whichever user they run as.
+  # Issues new certificates on each `up`, which running nodes reload automatically. The CA keys stay in a separate volume.
+  # client.key is world-readable so that applications can run as any user.
   certs:
     <<: *hardened
     image: ostraka
@@ -90,8 +90,12 @@ services:
     <<: *hardened
     image: grafana/grafana:12.1.0
     ports: [127.0.0.1:3000:3000]
-    environment: # whoever reaches the port may look, and nobody can log in
+    # Anyone who can reach the port can view the dashboard. Grafana creates the user admin with the password admin, so both ways of
+    # logging in with a password are disabled.
+    environment:
       GF_AUTH_ANONYMOUS_ENABLED: "true"
+      GF_AUTH_ANONYMOUS_ORG_ROLE: Viewer
+      GF_AUTH_BASIC_ENABLED: "false"
       GF_AUTH_DISABLE_LOGIN_FORM: "true"
     tmpfs: [/tmp]
     volumes:
@@ -99,7 +103,7 @@ services:
       - ./grafana/ostraka.json:/var/lib/grafana/dashboards/ostraka.json:ro
       - grafana:/var/lib/grafana
 
-# Programs that use the cluster join this network and mount these certificates.
+# Applications join the network `ostraka` and mount the volume `ostraka-certs`.
 networks:
   default: {name: ostraka}
 

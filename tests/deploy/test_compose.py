@@ -41,6 +41,14 @@ def test_the_files_that_it_mounts_are_there() -> None:
     assert [source for source in sources if not Path(source).exists()] == []
 
 
+def test_grafana_accepts_no_password_and_gives_visitors_read_access() -> None:
+    """Disabling the login form alone leaves the default admin password usable through basic authentication."""
+    variables = compose.read()["services"]["grafana"]["environment"]
+    assert variables["GF_AUTH_BASIC_ENABLED"] == "false"
+    assert variables["GF_AUTH_DISABLE_LOGIN_FORM"] == "true"
+    assert variables["GF_AUTH_ANONYMOUS_ORG_ROLE"] == "Viewer"
+
+
 def _node(project: compose.Project, name: str) -> Node:
     kind, *ready = project.services[name]["healthcheck"]["test"]
     assert kind == "CMD"
