@@ -1,7 +1,7 @@
-"""What the Grafana dashboard of a cluster shows: from the top, is it well, what do callers see, and then why.
+"""Defines the Grafana dashboard: cluster health first, then client requests, then the internals that explain them.
 
-`pytest tests/repo/test_monitoring.py --rewrite` writes it to deploy/grafana/ostraka.json. Lines at which alerts fire
-are those of deploy/prometheus/ostraka.rules.yml, whose recorded series are shown where an alert judges them.
+`pytest tests/repo/test_monitoring.py --rewrite` writes it to deploy/grafana/ostraka.json. Threshold lines match the
+alerts in deploy/prometheus/ostraka.rules.yml. If an alert uses a recorded series, its panel shows the same series.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ FILE = ROOT / "deploy" / "grafana" / "ostraka.json"
 AT_A_GLANCE: Line = (
     Number(
         "Alerts",
-        "Those of this cluster that fire. Each has its entry in docs/runbook.md.",
+        "The number of alerts that are firing for this cluster. docs/runbook.md explains each alert.",
         'count(ALERTS{job="$job", alertname=~"Ostraka.+", alertstate="firing"}) or vector(0)',
         unit="short",
         colors={0: "green", 1: "red"},
@@ -22,55 +22,57 @@ AT_A_GLANCE: Line = (
     ),
     Number(
         "Nodes not ready",
-        "Down, cut off or starting. A cluster of three serves with one of them, a cluster of five with two.",
-        'count(up{job="$job"}) - (sum(ostraka_ready{job="$job"}) or vector(0))',
+        "Nodes that are down, disconnected or starting. Three nodes tolerate one such node, and five tolerate two.",
+        # A deleted pod has no `up` series, so the other nodes' member lists are counted too.
+        '(count(count by (member) (ostraka_member_reachable{job="$job"})) or count(up{job="$job"}))'
+        ' - (sum(ostraka_ready{job="$job"}) or vector(0))',
         unit="short",
         colors={0: "green", 1: "orange", 2: "red"},
         absent="no nodes",
     ),
     Number(
         "Groups without a leader",
-        "Their calls wait, and then fail.",
+        "Requests to a group without a leader wait and then fail.",
         'sum(1 - max by (group) (ostraka_group_leader{job="$job"}))',
         unit="short",
         colors={0: "green", 1: "red"},
         absent="no nodes",
     ),
     Number(
-        "Calls that fail",
-        "Share of the calls in the last 5 minutes that the cluster could not carry out. Wrong ones do not count.",
+        "Error rate",
+        "The share of requests in the last 5 minutes that the cluster failed to execute, excluding invalid requests.",
         'job:ostraka_operations_failed:ratio_rate5m{job="$job"}',
         unit="percentunit",
         colors={0: "green", 0.01: "orange", 0.05: "red"},
-        absent="no calls",
+        absent="no requests",
     ),
     Number(
-        "Slowest 1 % of puts",
-        "They took at least so long in the last 5 minutes.",
+        "p99 put latency",
+        "The 99th percentile of put latency over the last 5 minutes, measured on the nodes.",
         'job_operation:ostraka_operation_seconds:p99_rate5m{job="$job", operation="put"}',
         unit="s",
         colors={0: "green", 0.1: "orange", 0.5: "red"},
         absent="no puts",
     ),
     Number(
-        "Calls a second",
-        "Answered, whatever the answer. A forwarded call counts on both nodes.",
+        "Requests/s",
+        "Completed requests per second, including errors. A forwarded request counts on both nodes.",
         'sum(rate(ostraka_operations_total{job="$job"}[$__rate_interval]))',
         unit="short",
         colors={0: "blue"},
         absent="no nodes",
     ),
     Number(
-        "Disk left",
-        "Until writes stop, on the node that has the least.",
+        "Disk headroom",
+        "Free disk space above the reserve, on the node that has the least. Writes are rejected at zero.",
         'min(ostraka_disk_free_bytes{job="$job"} - ostraka_disk_reserve_bytes{job="$job"})',
         unit="bytes",
         colors={0: "red", 1: "orange", 320 << 20: "green"},
         absent="no nodes",
     ),
     Number(
-        "Certificates hold for",
-        "Until the first of the nodes' certificates expires.",
+        "Certificate expiry",
+        "The time until the first node certificate expires.",
         'min(ostraka_certificate_expiry_timestamp_seconds{job="$job"}) - time()',
         unit="s",
         colors={0: "red", 3600: "orange", 6 * 3600: "green"},
@@ -80,8 +82,8 @@ AT_A_GLANCE: Line = (
 
 EVENTS: Line = (
     Periods(
-        "Alerts that fired",
-        "Each has its entry in docs/runbook.md.",
+        "Alert history",
+        "The periods in which each alert was firing. docs/runbook.md explains each alert.",
         {
             "{{alertname}} {{instance}} {{group}}": "max by (alertname, instance, group) "
             '(ALERTS{job="$job", alertname=~"Ostraka.+", alertstate="firing"})'
@@ -89,8 +91,8 @@ EVENTS: Line = (
         absent="none",
     ),
     Graph(
-        "Leaders of each group in 15 minutes",
-        "Each change stops the group's writes for a second or two.",
+        "Leader changes in 15 minutes",
+        "Each leader change pauses the group's writes for 1 to 2 seconds.",
         {"group {{group}}": 'max by (group) (increase(ostraka_group_leaders_total{job="$job", group=~"$group"}[15m]))'},
         unit="short",
         alert=4,
@@ -99,14 +101,14 @@ EVENTS: Line = (
 
 CALLS: Line = (
     Graph(
-        "Calls",
-        "A second, by operation. A forwarded call counts on both nodes.",
+        "Requests by operation",
+        "Requests per second. A forwarded request counts on both nodes.",
         {"{{operation}}": 'sum by (operation) (rate(ostraka_operations_total{job="$job"}[$__rate_interval])) > 0'},
         unit="ops",
     ),
     Graph(
-        "Time to answer",
-        "From accepting a call to its answer, on the node. Slow puts: look at the syncs, then at the turns.",
+        "Request latency",
+        "Measured on the node. If puts are slow, check the log sync latency and then the iteration time.",
         {
             f"{{{{operation}}}} p{percent}": f"histogram_quantile({percent / 100}, sum by (operation, le) "
             '(rate(ostraka_operation_seconds_bucket{job="$job", operation=~"get|put"}[$__rate_interval])))'
@@ -117,7 +119,7 @@ CALLS: Line = (
     ),
     Graph(
         "Errors",
-        "A second, by reason. docs/errors.md explains them. The SDK repeats what had no effect.",
+        "Errors per second, by reason; see docs/errors.md. The SDK retries requests that were not applied.",
         {"{{reason}}": 'sum by (reason) (rate(ostraka_operations_refused_total{job="$job"}[$__rate_interval])) > 0'},
         unit="ops",
     ),
@@ -125,8 +127,8 @@ CALLS: Line = (
 
 CONSENSUS: Line = (
     Graph(
-        "Replicas behind",
-        "Log entries that the node has yet to apply, of the group where it is furthest behind.",
+        "Replica lag",
+        "The number of decided log entries that a node has not applied, in the group where it lags most.",
         {
             "{{instance}}": "max by (instance) ("
             'max by (group) (ostraka_group_decided_slot{job="$job", group=~"$group"})'
@@ -135,15 +137,15 @@ CONSENSUS: Line = (
         unit="short",
     ),
     Graph(
-        "Slowest 1 % of syncs",
-        "Of the log. Every write waits for the disks of a majority.",
+        "p99 log sync latency",
+        "Every write waits until a majority of the nodes has synced it to disk.",
         {"{{instance}}": 'instance:ostraka_log_sync_seconds:p99_rate5m{job="$job"}'},
         unit="s",
         alert=0.5,
     ),
     Graph(
-        "Slowest 1 % of turns",
-        "A turn serves all groups, with one sync. Much longer than a sync: the processor is the limit.",
+        "p99 iteration time",
+        "An iteration serves all groups with one log sync. If it takes far longer than the sync, the CPU is the limit.",
         {
             "{{instance}}": "histogram_quantile(0.99, sum by (instance, le) "
             '(rate(ostraka_driver_turn_seconds_bucket{job="$job"}[$__rate_interval])))'
@@ -154,8 +156,8 @@ CONSENSUS: Line = (
 
 STORAGE: Line = (
     Graph(
-        "Free disk",
-        "Writes stop below the reserve.",
+        "Free disk space",
+        "A leader rejects writes when its free space falls below the reserve.",
         {
             "{{instance}}": 'ostraka_disk_free_bytes{job="$job"}',
             "reserve": 'max(ostraka_disk_reserve_bytes{job="$job"})',
@@ -163,14 +165,14 @@ STORAGE: Line = (
         unit="bytes",
     ),
     Graph(
-        "Log",
-        "Entries of all groups. The log is truncated beyond log.retain_bytes, but not while a snapshot is fetched.",
+        "Log size",
+        "The total for all groups. The log is truncated above log.retain_bytes, except during a snapshot transfer.",
         {"{{instance}}": 'sum by (instance) (ostraka_log_bytes{job="$job"})'},
         unit="bytes",
     ),
     Graph(
-        "Slowest 1 % of flushes",
-        "Writing applied changes to the store. Seconds: a slow disk, or many changes at once.",
+        "p99 store flush latency",
+        "The time to write applied changes to the store. Several seconds indicate a slow disk or a burst of writes.",
         {
             "{{instance}}": "histogram_quantile(0.99, sum by (instance, le) "
             '(rate(ostraka_store_flush_seconds_bucket{job="$job", group=~"$group"}[$__rate_interval])))'
@@ -188,7 +190,7 @@ STORAGE: Line = (
     ),
     Graph(
         "Snapshots received",
-        "By replicas that were away for long, or had lost their store.",
+        "Bytes per second. A replica fetches a snapshot after a long outage or after losing its store.",
         {
             "{{instance}}": "sum by (instance) "
             '(rate(ostraka_snapshot_received_bytes_total{job="$job", group=~"$group"}[$__rate_interval]))'
@@ -200,7 +202,7 @@ STORAGE: Line = (
 HELD: Line = (
     Graph(
         "Locks and leases",
-        "Waiters that become more and more: a holder hangs. `ostraka locks` shows which.",
+        "A growing number of waiters suggests that a lock holder is stuck. `ostraka locks` lists the holders.",
         {
             "locks held": 'sum(max by (group) (ostraka_group_locks_held{job="$job", group=~"$group"}))',
             "waiters for locks": 'sum(max by (group) (ostraka_group_lock_waiters{job="$job", group=~"$group"}))',
@@ -209,26 +211,26 @@ HELD: Line = (
         unit="short",
     ),
     Graph(
-        "Locks lost, leases run out",
-        "A second. Their holders were killed, stopped or cut off; or keys with a `ttl` have expired.",
+        "Lost locks and expired leases",
+        "Events per second. A lease expires if its holder crashes, hangs or is disconnected, or if a key's `ttl` ends.",
         {
             legend: f'sum(max by (group) (rate({metric}{{job="$job", group=~"$group"}}[$__rate_interval])))'
             for legend, metric in (
                 ("locks lost", "ostraka_group_locks_lost_total"),
-                ("leases run out", "ostraka_group_expired_leases_total"),
+                ("leases expired", "ostraka_group_expired_leases_total"),
             )
         },
         unit="ops",
     ),
     Graph(
-        "Transactions over several shards",
-        "A second, by outcome. Callers of those in doubt do not know whether they were done.",
+        "Cross-shard transactions",
+        "Transactions per second, by outcome. If a transaction is in doubt, its client does not know if it committed.",
         {"{{outcome}}": 'sum by (outcome) (rate(ostraka_transactions_total{job="$job"}[$__rate_interval]))'},
         unit="ops",
     ),
     Graph(
         "Oldest unfinished transaction",
-        "It holds keys that others wait for. `ostraka txns` names the shard that it waits for.",
+        "An unfinished transaction blocks requests for its keys. `ostraka txns` shows which shard it is waiting for.",
         {"{{instance}}": 'ostraka_transactions_oldest_seconds{job="$job"}'},
         unit="s",
         alert=10,
@@ -237,26 +239,26 @@ HELD: Line = (
 
 NODES: Line = (
     Graph(
-        "Groups led",
-        "Leaders do most of the work. `ostraka transfer-leader` moves one.",
+        "Leaderships by node",
+        "The number of groups that each node leads. Leaders do most of the work; `ostraka transfer-leader` moves one.",
         {"{{instance}}": 'sum by (instance) (ostraka_group_leader{job="$job"})'},
         unit="short",
     ),
     Graph(
-        "Calls by node",
-        "Answered a second.",
+        "Requests by node",
+        "Completed requests per second.",
         {"{{instance}}": 'sum by (instance) (rate(ostraka_operations_total{job="$job"}[$__rate_interval]))'},
         unit="ops",
     ),
     Graph(
-        "Processor",
-        "A node is at its limit near 1.",
+        "CPU",
+        "CPU use in cores. A node is saturated at about one core.",
         {"{{instance}}": 'rate(process_cpu_seconds_total{job="$job"}[$__rate_interval])'},
         unit="short",
     ),
     Graph(
         "Memory",
-        "Resident, of each process. Its bound is in docs/limits.md.",
+        "The resident memory of each node. docs/limits.md gives the upper bound.",
         {"{{instance}}": 'process_resident_memory_bytes{job="$job"}'},
         unit="bytes",
     ),
@@ -264,10 +266,10 @@ NODES: Line = (
 
 
 def build() -> str:
-    """The dashboard as JSON."""
+    """Return the dashboard as JSON."""
     return to_json(
         "Ostraka",
-        "One cluster. It needs the recorded series of deploy/prometheus/ostraka.rules.yml.",
+        "Monitors one Ostraka cluster. Requires the recording rules in deploy/prometheus/ostraka.rules.yml.",
         [
             variable("job", "Cluster", "job", "ostraka_build_info"),
             variable("group", "Group", "group", 'ostraka_group_leader{job="$job"}')
@@ -276,8 +278,8 @@ def build() -> str:
             .current(ALL),
         ],
         {
-            "Is it well?": [AT_A_GLANCE, EVENTS],
-            "What callers see": [CALLS],
+            "Health": [AT_A_GLANCE, EVENTS],
+            "Requests": [CALLS],
             "Consensus": [CONSENSUS],
             "Storage": [STORAGE],
             "Locks, leases and transactions": [HELD],

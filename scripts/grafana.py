@@ -1,4 +1,4 @@
-"""What a dashboard is made of, and how it looks: numbers on green or red, graphs with a line where an alert fires."""
+"""Builds Grafana panels and dashboards in a uniform style: colored statistics, and graphs with alert thresholds."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from grafana_foundation_sdk.models import dashboard as models
 
 SOURCE = models.DataSourceRef("prometheus", "${datasource}")
 COLUMNS = 24
-"""Of a page."""
+"""The width of Grafana's layout grid."""
 NUMBER_HEIGHT, GRAPH_HEIGHT = 4, 8
 FILL_PERCENT = 10
 GREY = "#6e7077"
@@ -40,12 +40,12 @@ class Number:
     promql: str
     unit: str
     colors: Mapping[float, str]
-    """Behind it, from each of these values on; the first one also below."""
+    """Background colors by threshold. The first color also applies below its threshold."""
     absent: str
-    """Shown on grey where there is no value."""
+    """The text shown on a grey background if the query has no result."""
 
     def build(self, width: int) -> stat.Panel:
-        """So many columns wide."""
+        """Return the panel, `width` grid columns wide."""
         shown = models.ValueMappingResult(text=self.absent, color=GREY)
         nothing = models.DashboardSpecialValueMapOptions(models.SpecialValueMatch.NULL_AND_NAN, shown)
         return (
@@ -68,18 +68,18 @@ class Number:
 
 @dataclass(frozen=True, slots=True)
 class Graph:
-    """Lines over time."""
+    """A time series graph."""
 
     title: str
     about: str
     queries: Mapping[str, str]
-    """PromQL by what its series are called: `{{label}}` stands for a label's value."""
+    """PromQL queries by legend. `{{label}}` in a legend is replaced with the label's value."""
     unit: str
     alert: float | None = None
-    """The value from which on an alert fires."""
+    """The alert threshold, drawn as a dashed line."""
 
     def build(self, width: int) -> timeseries.Panel:
-        """So many columns wide."""
+        """Return the panel, `width` grid columns wide."""
         panel = (
             timeseries.Panel()
             .title(self.title)
@@ -104,7 +104,7 @@ class Graph:
 
 @dataclass(frozen=True, slots=True)
 class Periods:
-    """A red bar for each series, for as long as it is there."""
+    """A timeline with a red bar for each period in which a series exists."""
 
     title: str
     about: str
@@ -112,7 +112,7 @@ class Periods:
     absent: str
 
     def build(self, width: int) -> statetimeline.Panel:
-        """So many columns wide."""
+        """Return the panel, `width` grid columns wide."""
         return (
             statetimeline.Panel()
             .title(self.title)
@@ -134,14 +134,14 @@ Line = Sequence[Number | Graph | Periods]
 
 
 def variable(name: str, shown: str, label: str, series: str) -> QueryVariable:
-    """`$name` stands for a value that a label has in these series; people see it as `shown`."""
+    """Return the variable `$name`, titled `shown`, which selects a value of `label` in `series`."""
     query: dict[str, object] = {"query": f"label_values({series}, {label})", "refId": name}
     made = QueryVariable(name).label(shown).datasource(SOURCE).query(query)
     return made.refresh(models.VariableRefresh.ON_TIME_RANGE_CHANGED).sort(models.VariableSort.NUMERICAL_ASC)
 
 
 def to_json(title: str, about: str, variables: Sequence[QueryVariable], rows: Mapping[str, Sequence[Line]]) -> str:
-    """A dashboard as Grafana reads it. `rows`: by their titles."""
+    """Return a dashboard in Grafana's JSON format. `rows` maps each row's title to its panels."""
     dashboard = (
         Dashboard(title)
         .uid(title.lower())
@@ -176,7 +176,7 @@ def _legend(*, shown: bool) -> look.VizLegendOptions:
 
 
 def _thresholds(colors: Mapping[float, str]) -> ThresholdsConfig:
-    """The first has no value in Grafana."""
+    """Convert colors to thresholds. Grafana requires the first step to have no value."""
     steps = [models.Threshold(value, color) for value, color in colors.items()]
     steps[0].value = None
     return ThresholdsConfig().steps(steps)

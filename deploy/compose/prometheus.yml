@@ -1,4 +1,4 @@
-# Prometheus for the cluster of ../compose.yaml.
+# Prometheus configuration for the cluster in ../compose.yaml.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s

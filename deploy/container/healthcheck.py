@@ -1,6 +1,6 @@
-"""Succeeds when this container's node answers 200 at a path of its HTTP port: /healthz or /readyz.
+"""Container health check: exits with 0 if the node returns HTTP 200 for the given path, /healthz or /readyz.
 
-The port is found as the node finds it: in OSTRAKA_* variables and the file that OSTRAKA_CONFIG names.
+Like the node, it reads the HTTP address from the OSTRAKA_* variables and the file that OSTRAKA_CONFIG names.
 """
 
 import os
@@ -16,14 +16,14 @@ TIMEOUT_S = 5
 
 
 def connection(config: Config) -> HTTPConnection:
-    """To the node, from within its container. Raises CertificateError."""
+    """Return a connection to the node in this container. Raises CertificateError if a TLS file is unusable."""
     host, port = config.listen_http
     host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
     tls = config.tls
     if not (tls.cert and tls.key and tls.ca):
         return HTTPConnection(host, port, timeout=TIMEOUT_S)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False  # the certificate need not have 127.0.0.1
+    context.check_hostname = False  # The certificate does not have to include 127.0.0.1.
     trust(context, tls.ca)
     show(context, tls.cert, tls.key)
     return HTTPSConnection(host, port, timeout=TIMEOUT_S, context=context)
@@ -34,6 +34,6 @@ try:
     to_node.request("GET", sys.argv[1])
     answer = to_node.getresponse()
 except (CertificateError, OSError, HTTPException) as error:
-    sys.exit(f"the node does not answer: {error}")
+    sys.exit(f"the node does not respond: {error}")
 if answer.status != 200:
     sys.exit(f"{answer.status}: {answer.read().decode()}")

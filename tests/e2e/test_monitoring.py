@@ -26,7 +26,7 @@ NOT_YET = 10**9
 """A revision that no shard comes to."""
 FLUSHED_OFTEN = "\n[store]\nflush_interval_ms = 1000\n"
 SECONDS_MAX = 90.0
-NO_DATA = {"panel 'Alerts that fired'": "none fires while all is well"}
+NO_DATA = {"panel 'Alert history'": "none fires while all is well"}
 """What rightly has none here, and why."""
 
 

@@ -1,4 +1,4 @@
-# Grafana shows the dashboards of this folder: put ostraka.json there.
+# Grafana loads dashboards from the path below. Put ostraka.json there.
 apiVersion: 1
 providers:
   - name: Ostraka

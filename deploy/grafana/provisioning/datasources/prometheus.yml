@@ -1,4 +1,4 @@
-# Where Grafana finds Prometheus. `timeInterval` is the scrape_interval there.
+# The Prometheus data source. `timeInterval` must equal Prometheus's `scrape_interval`.
 apiVersion: 1
 datasources:
   - name: Prometheus
