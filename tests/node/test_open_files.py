@@ -43,6 +43,19 @@ def test_where_the_hard_limit_is_too_low_fewer_connections_are_taken(limits):
     assert limits == [1000, 1000]
 
 
+@pytest.mark.parametrize("ceiling", [256, 257, 1000, WANTED - 1])
+def test_a_ceiling_below_the_hard_limit_is_found_as_on_macos(limits, monkeypatch, ceiling):
+    def setrlimit(which, new):
+        if new[0] > ceiling:
+            raise ValueError("current limit exceeds maximum limit")
+        limits[:] = new
+
+    limits[:] = 256, UNLIMITED
+    monkeypatch.setattr(resource, "setrlimit", setrlimit)
+    assert with_room_for_connections(CONFIG).limits.connections_max == max(1, ceiling - BESIDE_CLIENTS)
+    assert limits == [ceiling, UNLIMITED]
+
+
 def test_the_warning_names_the_remedy(caplog):
     warn_of_few(1024, 744)
     assert "LimitNOFILE" in str(vars(caplog.records[0]))

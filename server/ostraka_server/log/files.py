@@ -10,6 +10,8 @@ import os
 from pathlib import Path
 from typing import Protocol
 
+from ostraka_server import file_system
+
 
 class File(Protocol):
     """An open file with random access. A write is readable immediately, but is durable only after a sync."""
@@ -74,7 +76,7 @@ class PosixFile:
             written += os.pwrite(self._descriptor, memoryview(data)[written:], offset + written)
 
     def sync(self) -> None:
-        os.fdatasync(self._descriptor)
+        file_system.sync_data(self._descriptor)
 
     def close(self) -> None:
         os.close(self._descriptor)
@@ -87,7 +89,7 @@ class PosixDirectory:
         self._path = path
         if not path.is_dir():
             path.mkdir(mode=0o700)
-            _sync_directory(path.parent)
+            file_system.sync_directory(path.parent)
 
     def list(self) -> list[str]:
         return sorted(os.listdir(self._path))
@@ -95,7 +97,7 @@ class PosixDirectory:
     def create(self, name: str, size: int) -> File:
         descriptor = os.open(self._path / name, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
-            os.posix_fallocate(descriptor, 0, size)
+            file_system.allocate(descriptor, size)
         except OSError:
             os.close(descriptor)
             raise
@@ -111,12 +113,4 @@ class PosixDirectory:
         os.unlink(self._path / name)
 
     def sync(self) -> None:
-        _sync_directory(self._path)
-
-
-def _sync_directory(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+        file_system.sync_directory(self._path)

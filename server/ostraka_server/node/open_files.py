@@ -22,11 +22,26 @@ def with_room_for_connections(config: Config) -> Config:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY or soft >= wanted:
         return config
-    granted = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (granted, hard))
+    granted = _raise_soft_limit(soft, wanted if hard == resource.RLIM_INFINITY else min(wanted, hard), hard)
     if granted == wanted:
         return config
     return replace(config, limits=replace(config.limits, connections_max=max(1, granted - BESIDE_CLIENTS)))
+
+
+def _raise_soft_limit(soft: int, wanted: int, hard: int) -> int:
+    """Raise the soft limit as close to `wanted` as the system allows, and return the new limit.
+
+    macOS reports an infinite hard limit, but rejects values above `kern.maxfilesperproc`. Bisection finds that value.
+    """
+    attempt = wanted
+    while soft < wanted:
+        try:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (attempt, hard))
+            soft = attempt
+        except (ValueError, OSError):
+            wanted = attempt - 1
+        attempt = (soft + wanted + 1) // 2
+    return soft
 
 
 def warn_of_few(wanted: int, connections_max: int) -> None:

@@ -109,8 +109,12 @@ class TcpSockets:
 def _notice_the_lost(each: socket.socket) -> None:
     """Have a connection end whose other side is gone, whether or not something is sent on it."""
     each.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    with suppress(AttributeError, OSError):  # not on every platform
-        seconds = UNACKNOWLEDGED_MAX_MS // 1000
-        each.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, seconds)
-        each.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, seconds)
-        each.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKNOWLEDGED_MAX_MS)
+    seconds = UNACKNOWLEDGED_MAX_MS // 1000
+    for name, value in (
+        ("TCP_KEEPIDLE", seconds),
+        ("TCP_KEEPALIVE", seconds),  # This is the name of TCP_KEEPIDLE on macOS.
+        ("TCP_KEEPINTVL", seconds),
+        ("TCP_USER_TIMEOUT", UNACKNOWLEDGED_MAX_MS),
+    ):
+        with suppress(AttributeError, OSError):  # No platform has all of these options.
+            each.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

@@ -15,6 +15,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from ostraka_server import file_system
 from ostraka_server.paxos.formation import Announcement, Identity, Stage
 
 if TYPE_CHECKING:
@@ -81,9 +82,9 @@ def write_whole(path: Path, text: str) -> None:
     with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w", encoding="utf-8") as file:
         file.write(text)
         file.flush()
-        os.fsync(file.fileno())
+        file_system.sync(file.fileno())
     temporary.rename(path)
-    _sync_names(path.parent)
+    file_system.sync_directory(path.parent)
 
 
 def cluster_id(members: tuple[Identity, ...]) -> int:
@@ -97,15 +98,7 @@ def _make(path: Path) -> None:
     absent = [each for each in (path, *path.parents) if not each.exists()]
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     for each in absent:
-        _sync_names(each.parent)
-
-
-def _sync_names(path: Path) -> None:
-    directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
+        file_system.sync_directory(each.parent)
 
 
 def _lock(path: Path) -> int:

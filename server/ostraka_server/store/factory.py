@@ -9,6 +9,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
+from ostraka_server import file_system
 from ostraka_server.store.snapshot import FileImage, Image, MemoryImage
 
 PAGE_BYTES = 8192
@@ -126,6 +127,7 @@ class FileFactory:
         # The statements of a flush depend on its number of rows and are rarely reused, so the cache is small.
         writer = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False, cached_statements=8)
         try:
+            writer.execute("PRAGMA fullfsync = ON")  # On macOS, a plain fsync does not flush the drive's cache.
             _begin(writer, self._page_bytes)
             writer.execute("PRAGMA journal_mode = WAL")
             writer.execute("PRAGMA synchronous = NORMAL")
@@ -188,7 +190,7 @@ class FileFactory:
         try:
             with closing(self._connect_reader()) as connection:
                 (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
-                connection.backup(target, pages=_SYNC_BYTES // page_bytes, progress=lambda *_: os.fsync(copied))
+                connection.backup(target, pages=_SYNC_BYTES // page_bytes, progress=lambda *_: file_system.sync(copied))
         finally:
             os.close(copied)
         target.execute("PRAGMA journal_mode = DELETE")
@@ -229,11 +231,7 @@ class FileFactory:
         self._connect_writer().close()
 
     def _sync_directory(self) -> None:
-        directory = os.open(self._path.parent, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        file_system.sync_directory(self._path.parent)
 
     def _beside(self, what: str) -> Path:
         return self._path.with_name(f"{self._path.name}.{what}")

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
+from ostraka_server import file_system
 from ostraka_server.store.checksums import RECORD, checked_record
 from ostraka_server.store.errors import UNDERLYING, DamagedStore, named
 from ostraka_server.store.schema import Owner, adopt, read_state
@@ -174,7 +175,7 @@ class FileImage:
 
     def sync(self) -> None:
         with self._opened(os.O_RDWR) as descriptor:
-            os.fsync(descriptor)
+            file_system.sync(descriptor)
 
     def open(self) -> sqlite3.Connection:
         return sqlite3.connect(self.path, isolation_level=None)
