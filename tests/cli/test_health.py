@@ -146,6 +146,13 @@ def test_waiting_ends_at_the_deadline_with_the_last_verdict(client: FakeClient) 
     assert clock.time == 10.25
 
 
+def test_a_lost_request_for_the_members_does_not_make_a_degraded_cluster_unavailable(client: FakeClient) -> None:
+    del client.statuses["n3:1"]
+    clock = SteppingClock(lambda: client.failures.append(ConnectionLost("timed out")))
+    assert asyncio.run(check(client, clock, POLL_S, 5, lambda _: None)).health is Health.DEGRADED
+    assert not client.failures
+
+
 def test_a_frozen_node_does_not_extend_the_wait_by_a_long_request_timeout(client: FakeClient) -> None:
     clock, respond = SteppingClock(), client.status
 

@@ -19,7 +19,7 @@ from ostraka.errors import OstrakaError, Retryable
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
-    from ostraka.v1.cluster_pb2 import StatusResponse
+    from ostraka.v1.cluster_pb2 import MembersResponse, StatusResponse
 
 NODE_COLUMNS = ("NODE", "ADDRESS", "STATE", "LEADS SHARDS", "VERSION", "UPTIME")
 REPLICA_COLUMNS = (
@@ -102,9 +102,18 @@ def health(session: Session, wait: float) -> Exit:
     return EXITS[verdict.health]
 
 
-async def survey(client: Client, timeout: Callable[[], float]) -> Survey:
-    """Request the member list and each member's status. `timeout` returns the timeout of the next request."""
-    members = await client.members(timeout=timeout())
+async def survey(client: Client, timeout: Callable[[], float], known: MembersResponse | None = None) -> Survey:
+    """Request the member list and each member's status. `timeout` returns the timeout of the next request.
+
+    The request for the list can time out at a frozen node although other nodes would respond. The list `known`, from an
+    earlier survey, is then used instead.
+    """
+    try:
+        members = await client.members(timeout=timeout())
+    except Retryable:
+        if known is None:
+            raise
+        members = known
     return Survey(members, await ask_each(client, members.members, timeout()))
 
 
@@ -116,15 +125,19 @@ async def check(
     `waiting` is called before a pause if the summary has changed. Errors that a retry cannot fix are raised.
     """
     deadline, reported = clock.now() + wait, ""
+    known: MembersResponse | None = None
 
     def request_timeout() -> float:
         return min(timeout, max(deadline - clock.now(), LAST_REQUEST_S)) if wait else timeout
 
     while True:
         try:
-            verdict = (await survey(client, request_timeout)).verdict()
+            found = await survey(client, request_timeout, known)
+            verdict, known = found.verdict(), found.members
         except Retryable as error:
-            verdict = Verdict(Health.UNAVAILABLE, "no node responds", [f"{error.what.capitalize()}: {error.why}."])
+            verdict = Verdict(
+                Health.UNAVAILABLE, "no node responded in time", [f"{error.what.capitalize()}: {error.why}."]
+            )
         if verdict.health is Health.HEALTHY or clock.now() >= deadline:
             return verdict
         if verdict.summary != reported:
