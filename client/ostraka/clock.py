@@ -1,6 +1,6 @@
 """Injectable clocks. The SDK and the server read the time and sleep only through these interfaces.
 
-In production, time comes from CLOCK_BOOTTIME, which keeps counting while the machine is suspended. `time.monotonic` and
+In production, time comes from `BootClock`, which keeps counting while the machine is suspended. `time.monotonic` and
 `loop.time` stop during a suspend, so a client that used them could consider an expired lease valid. In the simulator,
 each process has its own clock, which can drift, jump and stop.
 """
@@ -8,9 +8,11 @@ each process has its own clock, which can drift, jump and stop.
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
 import types
 from collections.abc import Callable, Generator
+from functools import partial
 from typing import Final, Protocol
 
 TICK_S: Final = 0.001
@@ -52,13 +54,18 @@ def next_turn() -> Generator[None]:
 
 
 class BootClock:
-    """The production `Clock`. It uses CLOCK_BOOTTIME where available (Linux), and otherwise CLOCK_MONOTONIC."""
+    """The production `Clock`, which keeps counting while the machine is suspended.
+
+    It reads CLOCK_BOOTTIME on Linux, CLOCK_MONOTONIC on macOS, and the performance counter on Windows.
+    """
 
     def __init__(self) -> None:
-        self._id: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+        self._read: Callable[[], float] = time.perf_counter
+        if sys.platform != "win32" and hasattr(time, "clock_gettime"):
+            self._read = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
     def now(self) -> float:
-        return time.clock_gettime(self._id)
+        return self._read()
 
     def call_at(self, when: float, callback: Callable[[], object]) -> Timer:
         return _Alarm(self, when, callback)

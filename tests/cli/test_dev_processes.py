@@ -95,6 +95,23 @@ def test_the_children_do_not_outlive_a_killed_supervisor(cluster: Cluster) -> No
         os.close(child)
 
 
+def test_a_stopped_child_does_not_outlive_a_killed_supervisor(cluster: Cluster) -> None:
+    children = [os.pidfd_open(pid) for pid in cluster.pids()]
+    os.kill(cluster.pids()[0], signal.SIGSTOP)
+    os.kill(cluster.process.pid, signal.SIGKILL)
+    assert all(ended(child) for child in children)
+    for child in children:
+        os.close(child)
+
+
+def test_the_watchdog_exits_with_the_supervisor(cluster: Cluster) -> None:
+    watchdog = os.pidfd_open(os.getpgid(cluster.pids()[0]))
+    os.kill(cluster.process.pid, signal.SIGTERM)
+    assert cluster.end() == 0
+    assert ended(watchdog)
+    os.close(watchdog)
+
+
 def test_children_that_ignore_sigterm_are_killed_at_the_second_request(tmp_path: Path, started: list[Cluster]) -> None:
     cluster = Cluster(tmp_path, "ignore")
     started.append(cluster)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import sys
 
@@ -12,6 +13,8 @@ from ostraka.cli.extras import FOR_CLIENTS, FOR_NODES, missing
 def main() -> None:
     """Run the command given on the command line, and exit with its exit code (see `exits.py`)."""
     _open_standard_streams()
+    if sys.platform == "win32":
+        _write_utf8()
     if missing(FOR_CLIENTS):
         # For commands that run nodes, report all missing packages in one message.
         needed = FOR_NODES if sys.argv[1:2] in (["serve"], ["dev"]) else FOR_CLIENTS
@@ -34,3 +37,13 @@ def _open_standard_streams() -> None:
     sys.stdin = sys.stdin or os.fdopen(0)
     sys.stdout = sys.stdout or os.fdopen(1, "w")
     sys.stderr = sys.stderr or os.fdopen(2, "w")
+
+
+def _write_utf8() -> None:
+    """Write text as UTF-8 with plain newlines, like the keys, values and JSON that bypass the text layer.
+
+    On Windows, redirected text would otherwise use the system's code page and CRLF, and one output would mix both.
+    """
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            stream.reconfigure(encoding="utf-8", errors="backslashreplace", newline="\n")

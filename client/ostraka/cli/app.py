@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import functools
 import importlib
 import os
+import stat
 import sys
 import traceback
 from collections.abc import Sequence
@@ -119,11 +121,20 @@ class Commands(click.Group):
         try:
             code = super().invoke(ctx)
             sys.stdout.flush()
-        except BrokenPipeError:
+        except OSError as error:
+            if not _is_broken_pipe(error):
+                raise
             # The interpreter flushes standard output again at exit. Redirect it so that this prints no error.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
             return Exit.BROKEN_PIPE
         return code if isinstance(code, int) else Exit.OK
+
+
+def _is_broken_pipe(error: OSError) -> bool:
+    """Return whether the reader of the output has exited. Windows reports a write to such a pipe as EINVAL."""
+    if sys.platform == "win32" and error.errno == errno.EINVAL and error.filename is None:
+        return stat.S_ISFIFO(os.fstat(sys.stdout.fileno()).st_mode)
+    return isinstance(error, BrokenPipeError)
 
 
 def _check_pasted(ctx: click.Context, command: click.Command, arguments: Sequence[str]) -> None:
@@ -171,7 +182,10 @@ def run(arguments: Sequence[str] | None = None, session: Session | None = None) 
     """Run a command, by default the one in `sys.argv`, and return its exit code. Errors are printed, not raised."""
     try:
         # In standalone mode click exits with 1 after Ctrl-C and some errors, but 1 is reserved for "not found".
-        code = ostraka.main(arguments, prog_name="ostraka", standalone_mode=False, obj=session or Session())
+        # On Windows it would also expand wildcards, `~` and variables in the arguments, and so change keys and values.
+        code = ostraka.main(
+            arguments, prog_name="ostraka", standalone_mode=False, windows_expand_args=False, obj=session or Session()
+        )
         return int(code)
     except click.ClickException as error:
         error.show()

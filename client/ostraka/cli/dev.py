@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shlex
 import shutil
@@ -17,11 +16,12 @@ from ostraka.cli import paths
 from ostraka.cli.certs import Wanted, make
 from ostraka.cli.dev_plan import Node, node_toml, nodes_in, plan, settings, write_cluster_json
 from ostraka.cli.dev_ports import refusal, taken
-from ostraka.cli.dev_processes import Processes
+from ostraka.cli.dev_probe import is_ready
 from ostraka.cli.exits import Exit
-from ostraka.cli.extras import FOR_NODES, missing
+from ostraka.cli.extras import unable_to_run_nodes
 from ostraka.cli.session import Failure, Session
 from ostraka.clock import BootClock
+from ostraka_server.config import Config, ConfigError
 from ostraka_server.settings import variable_of
 
 CLUSTER = "dev"
@@ -52,7 +52,8 @@ def dev(nodes: int, data_dir: Path, base_port: int, split_at: tuple[str, ...], t
     """Run a local cluster for development.
 
     The nodes n1, n2, ... run as child processes until you press Ctrl-C or send SIGTERM. A node that crashes is
-    restarted within a second. All nodes exit when this command exits.
+    restarted within a second. All nodes exit when this command exits. A line that starts with "ready:" is printed when
+    every node is ready and every shard of --split-at has a leader.
 
     Each node has a subdirectory of the data directory that contains its node.toml and node.log. The file cluster.json
     lists the addresses and process IDs. Environment variables such as OSTRAKA_LOGGING_LEVEL are passed on to the nodes.
@@ -65,7 +66,7 @@ def dev(nodes: int, data_dir: Path, base_port: int, split_at: tuple[str, ...], t
       ostraka dev --split-at orders/ --split-at users/
       ostraka dev --tls
     """
-    if problem := missing(FOR_NODES):
+    if problem := unable_to_run_nodes():
         raise Failure(problem, Exit.NOT_INSTALLED)
     if any(not key or key != os.fsencode(key).decode(errors="replace") for key in split_at):
         raise click.UsageError("--split-at requires a non-empty UTF-8 key; use `ostraka split` for binary keys")
@@ -89,6 +90,8 @@ def run_cluster(
     nodes: Sequence[Node], data_dir: Path, command: Callable[[Node], Sequence[str]], split_at: Sequence[str] = ()
 ) -> int:
     """Write the configuration files, run `command` for each node until stopped, and return the exit code."""
+    from ostraka.cli.dev_processes import Processes  # Windows lacks what it needs, but `--help` imports this module.
+
     for node in nodes:
         node.directory.mkdir(parents=True, exist_ok=True)
         node.config_file.write_text(node_toml(node, nodes, CLUSTER, split_at), "utf-8")
@@ -102,16 +105,19 @@ def run_cluster(
     def ready() -> None:
         click.echo(banner([node.endpoint for node in nodes], data_dir, nodes[0].certs))
 
+    variables = environment(os.environ, nodes, split_at)
+    keys = _split_keys(nodes[0], variables)
     processes = Processes(
         nodes,
         command,
-        environment(os.environ, nodes, split_at),
+        variables,
+        probe=lambda node: is_ready(node, keys),
         say=click.echo,
         changed=changed,
         ready=ready,
         clock=BootClock(),
     )
-    click.echo(f"starting {len(nodes)} nodes in {data_dir}")
+    click.echo(f"starting {len(nodes)} {'node' if len(nodes) == 1 else 'nodes'} in {data_dir}")
     return processes.run()
 
 
@@ -121,6 +127,14 @@ def environment(environ: Mapping[str, str], nodes: Sequence[Node], split_at: Seq
     names = ("members", *settings(nodes[0], CLUSTER), *(("split_at",) if split_at else ()), *tls)
     written = {variable_of(name) for name in names}
     return {name: text for name, text in environ.items() if name not in written}
+
+
+def _split_keys(node: Node, variables: Mapping[str, str]) -> Sequence[bytes]:
+    """Return the keys at which the node starts shards, which come from --split-at or from OSTRAKA_SPLIT_AT."""
+    try:
+        return Config.from_sources(node.config_file, variables, {}).split_at
+    except ConfigError:  # The node reports the error, and that stops the cluster.
+        return ()
 
 
 def banner(endpoints: Sequence[str], data_dir: Path, certs: Path | None = None) -> str:
@@ -159,6 +173,8 @@ def _node_command(node: Node) -> list[str]:
 @contextmanager
 def _owned(data_dir: Path) -> Iterator[None]:
     """Lock the directory, so that a second `ostraka dev` cannot overwrite node.toml and cluster.json."""
+    import fcntl  # Windows lacks it, but `--help` imports this module.
+
     data_dir.mkdir(parents=True, exist_ok=True)
     directory = os.open(data_dir, os.O_RDONLY)
     try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from importlib.util import find_spec
 
@@ -23,6 +24,13 @@ FOR_CLIENTS = ("cli",)
 """The extras that every command requires."""
 FOR_NODES = ("server", "cli")
 """The extras required by the commands that run nodes."""
+
+
+def unable_to_run_nodes() -> str | None:
+    """Return None if this installation can run nodes, or else an error message with the remedy."""
+    if sys.platform == "win32":
+        return "nodes run only on Linux and macOS; on Windows, run this command in WSL 2 or in a container"
+    return missing(FOR_NODES)
 
 
 def missing(extras: Sequence[str]) -> str | None:

@@ -1,0 +1,102 @@
+"""Replaces a file atomically and durably on Linux and macOS, and preserves its mode and owner."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import stat
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from itertools import count
+from pathlib import Path
+from typing import BinaryIO
+
+assert sys.platform != "win32"
+
+
+@contextmanager
+def replacing(file: Path, mode: int | None = None) -> Iterator[BinaryIO]:
+    """Implement `output_file.replacing`."""
+    partial, descriptor = _partial(file)
+    with os.fdopen(descriptor, "wb") as out:
+        try:
+            if mode is None:
+                _permit_as(file, descriptor)
+            else:
+                os.fchmod(descriptor, mode & ~_umask())
+            yield out
+            out.flush()
+            os.fsync(descriptor)
+            partial.replace(file)
+        except BaseException:
+            partial.unlink(missing_ok=True)
+            raise
+    _sync_directory(file.parent)
+
+
+def _partial(file: Path) -> tuple[Path, int]:
+    """Open and lock an empty temporary file next to `file`. Concurrent writers each get their own.
+
+    A temporary file left by a killed process is reused, so that such files do not accumulate.
+    """
+    for number in count(1):
+        partial = file.with_name(f"{file.name}.partial" if number == 1 else f"{file.name}.{number}.partial")
+        while (descriptor := _locked(partial)) is not None:
+            if _is_still(partial, descriptor):
+                os.ftruncate(descriptor, 0)
+                return partial, descriptor
+            os.close(descriptor)
+    raise AssertionError("unreachable: count() never ends")
+
+
+def _locked(partial: Path) -> int | None:
+    """Open and lock `partial`. Return None if another process is writing it or another user owns it."""
+    try:
+        descriptor = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
+    except PermissionError:
+        if partial.exists():
+            return None
+        raise
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if os.fstat(descriptor).st_uid == os.geteuid():
+            return descriptor
+    except BlockingIOError:
+        pass
+    os.close(descriptor)
+    return None
+
+
+def _is_still(path: Path, descriptor: int) -> bool:
+    """Return whether `path` still names the open file. The previous lock holder may have renamed or removed it."""
+    try:
+        return os.path.samestat(path.lstat(), os.fstat(descriptor))
+    except FileNotFoundError:
+        return False
+
+
+def _permit_as(file: Path, descriptor: int) -> None:
+    """Copy the mode and, if permitted, the owner of `file` to an open file. Use the default mode if it is missing."""
+    try:
+        before = file.stat()
+    except FileNotFoundError:
+        return os.fchmod(descriptor, 0o666 & ~_umask())
+    for owner in ((-1, before.st_gid), (before.st_uid, -1)):
+        with suppress(PermissionError):
+            os.fchown(descriptor, *owner)
+    os.fchmod(descriptor, stat.S_IMODE(before.st_mode))
+
+
+def _umask() -> int:
+    umask = os.umask(0o077)
+    os.umask(umask)
+    return umask
+
+
+def _sync_directory(directory: Path) -> None:
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
