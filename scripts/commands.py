@@ -59,5 +59,5 @@ def _options(context: click.Context, but: set[str | None]) -> str:
             continue
         value = "" if option.is_flag else f" {option.make_metavar(context)}"
         default = f" Default: {option.default}." if option.show_default and option.default is not None else ""
-        rows.append((f"`{', '.join(option.opts)}{value}`".replace("|", "\\|"), f"{option.help or ''}{default}"))
+        rows.append((f"`{', '.join(option.opts)}{value}`", f"{option.help or ''}{default}"))
     return table(("option", "meaning"), rows) if rows else ""
