@@ -70,6 +70,10 @@ with Client(sys.argv[1]) as client, client.lock("job") as lock:
     assert windows("-c", program, endpoint).stdout == b"v\n"
 
 
+def test_lock_runs_a_command_and_returns_its_exit_code(windows: Python) -> None:
+    assert windows(*CLI, "lock", "wrapped", "--", "sh", "-c", "echo held; exit 9", code=9).stdout == b"held\n"
+
+
 def test_help_loads_every_command_and_those_for_nodes_explain_the_platform(windows: Python) -> None:
     assert b"transfer-leader" in windows(*CLI, "--help").stdout
     for command in ("dev", "serve"):
