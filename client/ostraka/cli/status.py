@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import click
@@ -97,7 +98,9 @@ def health(session: Session, wait: float) -> Exit:
         if sys.stderr.isatty():
             click.echo(f"Waiting; the cluster is {verdict.health}: {verdict.summary}.", err=True)
 
-    verdict = session.run(lambda client: check(client, BootClock(), wait, session.timeout, waiting))
+    # The hint about unreachable nodes states the session's timeout, so that timeout must be the length of the wait.
+    overall = replace(session, timeout=wait or session.timeout)
+    verdict = overall.run(lambda client: check(client, BootClock(), wait, session.timeout, waiting))
     write_json(_verdict_json(verdict)) if session.json else write_text(_verdict_text(verdict))
     return EXITS[verdict.health]
 
