@@ -52,8 +52,8 @@ class Signals:
         self.receiver: Callable[[Received], object] = self._cancel
         self.original_mask: set[int] = set()
         self._uses_sigwait = supervisor.is_available()  # Only a supervisor restores the command's signal mask.
-        self._handlers = {number: signal.getsignal(number) for number in signal.valid_signals() - _NEVER_TAKEN}
-        self._taken = {int(number) for number, handler in self._handlers.items() if handler is not signal.SIG_IGN}
+        self._handlers = {int(number): signal.getsignal(number) for number in signal.valid_signals() - _NEVER_TAKEN}
+        self._taken = {number for number, handler in self._handlers.items() if handler is not signal.SIG_IGN}
         self._received: set[Received] = set()
         self._cancelled_by: int | None = None
         self._task: asyncio.Task[object] | None = None
@@ -129,7 +129,10 @@ class Signals:
     def _read(self, loop: asyncio.AbstractEventLoop, loop_thread: int) -> None:
         if sys.platform != "linux":
             return
-        while (info := signal.sigwaitinfo(self._taken)) and not self._closed:
+        while True:
+            info = signal.sigwaitinfo(self._taken)
+            if self._closed:
+                return
             if info.si_signo in SUSPENDING:
                 # Keep it pending for `suspend`. The kernel discards it if SIGCONT arrives first.
                 signal.pthread_kill(loop_thread, info.si_signo)
