@@ -114,7 +114,7 @@ def test_a_directory_that_holds_something_else(cluster: Cluster, n3: Member, tmp
     (other / "cat.jpg").touch()
     said = _refusal(cluster, _with(n3, tmp_path / "node.toml", data_dir=str(other)), tmp_path, REFUSED)
     assert f"{other} contains cat.jpg but no identity.json" in said
-    assert "Give the node an empty directory" in said
+    assert "Set data_dir to an empty directory" in said
 
 
 def test_an_empty_directory_where_a_members_was(cluster: Cluster, n3: Member, tmp_path: Path) -> None:
