@@ -34,8 +34,8 @@ class CallSite:
         assert frame is not None
         self.frame = _identify(frame)
         scope = _scope_of(frame)
-        self.can_move = is_block and (scope is not frame or _is_generator(frame))
-        """Whether the block is entered by a generator or a wrapper, so that it may continue on another thread."""
+        self.can_move = scope is not frame or _is_generator(frame)
+        """Whether the caller is a generator or a wrapper of a block, which may continue on another thread."""
         self.is_in_generator = _is_generator(scope)
         self._scope = _identify(scope)
         # A function that fills an ExitStack in a loop nests blocks at one instruction.

@@ -68,24 +68,24 @@ class Leasing:
         self.timeout = timeout
         self.keeper = LeaseKeeper(caller, clock)
         self.by: LockClient | None = None
-        """Who asks for locks, as others see it; this host and process by default."""
+        """How this client appears in lock listings. The default is its host and process id."""
         self.is_closed = False
         self.waiting: dict[int, Callable[..., Coroutine[Any, Any, bool]]] = {}
-        """The owners that have asked for a lock and not got it, with what takes them out of its queue."""
+        """The owner ids whose requests for a lock are pending, each with the function that withdraws it."""
         self.holds: weakref.WeakValueDictionary[bytes, Hold] = weakref.WeakValueDictionary()
         """The latest renewed hold of each lock name. It is used to detect a caller that would wait for itself."""
         self._batcher = batcher
-        self._callbacks: set[asyncio.Task[None]] = set()
+        self._callbacks: set[asyncio.Future[Any]] = set()
         self._ids = ids
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def draw(self) -> int:
-        """An id that nobody else has."""
+        """Return a random id for a lease or lock owner."""
         return self._ids.getrandbits(ID_BITS) or 1
 
     def who(self, label: str) -> LockClient:
-        """This client, as those see it who wait for its locks."""
-        if self.by is None:  # not before the first lock: the process may have been forked
+        """Return the description of this client for lock listings."""
+        if self.by is None:  # This is read late, because the process may have been forked.
             self.by = LockClient(host=socket.gethostname(), pid=os.getpid())
         return LockClient(host=self.by.host, pid=self.by.pid, label=label)
 
@@ -99,11 +99,11 @@ class Leasing:
             raise ClientClosed("close() was called")
 
     async def to_its_end(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
-        """Its result. It goes on where the caller is cancelled."""
+        """Return the result of a coroutine, which continues to run if the caller is cancelled."""
         return await asyncio.shield(self.begin(coroutine))
 
     def begin(self, coroutine: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
-        """Run it in the background, until the client is closed."""
+        """Run a coroutine in the background. `close` waits briefly for it."""
         task = asyncio.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._ended)
@@ -112,7 +112,7 @@ class Leasing:
     def _ended(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled():
-            task.exception()  # was told, or nobody waits for it any more
+            task.exception()  # The caller has received it, or is no longer waiting.
 
     def reporter(self, on_lost: Lost | None, subject: object, name: str, *, is_renewed: bool) -> Callable[[], None]:
         """Return the function that reports the loss of `subject`. It references `subject` only for a callback."""
@@ -130,8 +130,8 @@ class Leasing:
         except (Exception, asyncio.CancelledError):  # The other leases must still be renewed.
             _logger.exception("the on_lost callback of %s raised an exception", name)
         else:
-            if inspect.isawaitable(result) and not asyncio.isfuture(result):
-                task = asyncio.create_task(await_callback(result, name))
+            if inspect.isawaitable(result):
+                task = result if asyncio.isfuture(result) else asyncio.create_task(await_callback(result, name))
                 self._callbacks.add(task)
                 task.add_done_callback(self._callbacks.discard)
 
@@ -141,26 +141,26 @@ class Leasing:
         held = self.keeper.held
         await self.keeper.close()
         leaving = [self.begin(release(owner, timeout=seconds)) for owner, release in self.waiting.items()]
-        await self._wait_for(self._callbacks - {asyncio.current_task()}, seconds)
+        await self._wait_for([each for each in self._callbacks if each is not asyncio.current_task()], seconds)
         # The waiters have been withdrawn first, so that they are not granted the locks that are released here.
         endings = [self.begin(self.call(seconds).revoke(each)) for each in held]
         await self._wait_for([*leaving, *endings, *self._tasks], seconds)
 
-    async def _wait_for(self, tasks: Iterable[asyncio.Task[Any]], seconds: float) -> None:
+    async def _wait_for(self, tasks: Iterable[asyncio.Future[Any]], seconds: float) -> None:
         deadline = self.clock.now() + seconds
         for task in list(tasks):
             if not task.done():
                 await self.caller.pause(deadline, task)
 
     def call(self, timeout: float | None = None) -> LeaseCall:
-        """Begin a call about leases."""
+        """Start an operation on leases that has one deadline for all its requests."""
         seconds = self.timeout if timeout is None else timeout
         return LeaseCall(self.caller, self._batcher, self.keeper, self.clock, seconds)
 
     def put(
         self, leased: Iterable[tuple[bytes, Any]], write: Callable[[float], Awaitable[Reply]], timeout: float
     ) -> Awaitable[Reply]:
-        """Do a write that puts these keys with these leases; `write` takes its timeout."""
+        """Execute a write that attaches keys to leases. `write` takes its timeout as an argument."""
         named = [(key, _held_or_id(lease)) for key, lease in leased]
         return self.call(timeout).put(named, write) if named else write(timeout)
 
@@ -185,7 +185,7 @@ def logging_failure(*, unless: bool) -> Iterator[None]:
 
 
 def _held_or_id(lease: Any) -> Held | int:
-    lease = getattr(lease, "_inner", lease)  # of its twin for threads
+    lease = getattr(lease, "_inner", lease)  # Unwrap a synchronous client's lease.
     if isinstance(lease, Lease) and not lease._is_foreign:
         return lease._held
     return int(getattr(lease, "id", lease))

@@ -316,8 +316,10 @@ class Lock:
             return
         if hold.actor is not _actor():
             return
-        if not hold.site.is_block:
-            is_stuck = hold is own or hold.owner is not None
+        if not hold.site.is_block and hold.owner is not None:
+            is_stuck = True
+        elif not hold.site.is_block:  # Any thread can release it, so only a repeated call on one object is an error.
+            is_stuck = hold is own and (not hold.site.can_move or hold.site.encloses(site))
         elif isinstance(hold.actor, asyncio.Task) and not hold.site.is_in_generator:
             is_stuck = True
         else:

@@ -16,6 +16,7 @@ import re
 import threading
 import weakref
 from collections.abc import Callable, Coroutine, Iterator
+from contextlib import suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar
 
@@ -49,16 +50,22 @@ def in_a_thread(on_lost: Callable[[Any], object] | None, of: Callable[[], object
     if on_lost is None:
         return None
 
-    def run(subject: object) -> None:
+    def run(subject: object, ended: asyncio.Future[None]) -> None:
         try:
             if inspect.isawaitable(result := on_lost(subject)):
                 asyncio.run(await_callback(result, repr(subject)))
         except Exception:
             _logger.exception("the on_lost callback of %r raised an exception", subject)
+        finally:
+            with suppress(RuntimeError):  # The loop has been closed.
+                ended.get_loop().call_soon_threadsafe(ended.set_result, None)
 
-    def start(_: object) -> None:
-        if not is_exiting():  # A program that ends while it holds a lock has not lost it.
-            threading.Thread(target=run, args=(of(),), name="ostraka-on-lost", daemon=True).start()
+    def start(_: object) -> asyncio.Future[None] | None:
+        if is_exiting():  # A program that ends while it holds a lock has not lost it.
+            return None
+        ended = asyncio.get_running_loop().create_future()
+        threading.Thread(target=run, args=(of(), ended), name="ostraka-on-lost", daemon=True).start()
+        return ended
 
     return start
 

@@ -313,6 +313,21 @@ def test_a_lock_that_any_thread_can_release_is_waited_for(client, cluster):
     pool.shutdown()
 
 
+def test_two_requests_that_call_acquire_on_one_pool_thread_take_turns(client, cluster):
+    lock, pool = client.lock("door", thread_local=False), Worker()
+    first, second = with_acquire(lock), with_acquire(lock)
+    pool.submit(first.__enter__).result(WAIT_SECONDS_MAX)
+    entering = pool.submit(second.__enter__)
+    cluster.until(lambda: len(cluster.owners) == 2)
+    first.__exit__(None, None, None)
+    entering.result(WAIT_SECONDS_MAX)
+    second.__exit__(None, None, None)
+    assert lock.acquire()
+    with pytest.raises(LockError, match="wait for itself"):
+        lock.acquire()
+    pool.shutdown()
+
+
 def test_the_arguments_and_attributes_of_redis_py(client, cluster):
     lock = client.lock("door", 5, 0.1, False, 2)
     assert (lock.timeout, lock.sleep, lock.blocking, lock.blocking_timeout) == (5, 0.1, False, 2)
