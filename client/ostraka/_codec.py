@@ -1,7 +1,7 @@
-"""Between what callers say and what the wire has: keys, ranges and options into requests, answers into values.
+"""Converts arguments to requests, and responses to results.
 
-On the wire a range is `key` and `range_end`, exclusive. An empty end means the one key; one zero byte means every key
-from `key` on. The empty key does not exist, so one zero byte is also the smallest key there is.
+On the wire, a range is `key` and an exclusive `range_end`. An empty end means a single key, and one zero byte means all
+keys from `key` on. The empty key does not exist, so one zero byte is also the smallest key.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ SORT_TARGETS: Final[Mapping[SortBy, kv_pb2.SortTarget.ValueType]] = {
 _STALENESS_MS_MOST = 2**32 - 1
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _CLOCK_SLACK_MS: Final = 60_000
-"""So far ahead of this machine's clock may the present be by another machine's."""
+"""The margin by which another machine's clock may be ahead of this one's."""
 
 # -- leases and locks
 
@@ -51,7 +51,7 @@ class Fencing(Protocol):
 
     @property
     def fence(self) -> tuple[bytes, int]:
-        """Its name, and the token with which it is held."""
+        """The lock's name and fencing token."""
 
 
 class Leased(Protocol):
@@ -66,17 +66,17 @@ Fence = Fencing | tuple[bytes | str, int]
 
 
 def fenced(fence: Fence | Iterable[Fence] | None, **request: Any) -> Command:
-    """A write, that is to take effect only while these locks are held, if any are given."""
+    """Build a write that is applied only while the given locks, if any, are held."""
     if fence is None:
         return Command(**request)
     several = isinstance(fence, Iterable) and not _is_fence(fence)
     fences = list(cast("Iterable[Fence]", fence)) if several else [fence]
     if not fences:
-        raise ValueError("fence names no lock: the write would not be fenced; give none for that")
+        raise ValueError("fence is empty: pass at least one lock, or omit fence for an unfenced write")
     command = Command(fenced=FencedRequest(**request))
     for each in fences:
         if not _is_fence(each):
-            raise TypeError(f"fence is a lock that you hold, or a pair of name and token, not {each!r:.100}")
+            raise TypeError(f"fence must be a held lock or a (name, token) pair; got {each!r:.100}")
         name, token = each if isinstance(each, tuple) else cast("Fencing", each).fence
         command.fenced.fences.add(name=as_bytes(name), token=token)
     return command
@@ -90,11 +90,11 @@ def _is_fence(fence: object) -> bool:
 def leased_put(
     put: kv_pb2.PutRequest, lease: Leased | int | None, ttl: float | None, draw: Callable[[], int]
 ) -> kv_pb2.LeasedPutRequest:
-    """A put of a key that goes with a lease, or after `ttl` seconds."""
+    """Build a put of a key that is deleted when its lease ends, or after `ttl` seconds."""
     if ttl is None:
         lease_id = lease if isinstance(lease, int) else getattr(lease, "id", None)
         if not isinstance(lease_id, int):
-            raise TypeError(f"lease is one of client.lease(), or its id, not {lease!r:.100}")
+            raise TypeError(f"lease must be a lease from client.lease() or its id; got {lease!r:.100}")
         return kv_pb2.LeasedPutRequest(put=put, lease=lease_id)
     return kv_pb2.LeasedPutRequest(put=put, lease=draw(), ttl_ms=ms_of(ttl_of(ttl)))
 
@@ -109,7 +109,7 @@ def ttl_of(seconds: float, name: str = "ttl") -> float:
 
 
 def ms_of(seconds: float) -> int:
-    """In milliseconds, at least one."""
+    """Convert seconds to milliseconds, with a minimum of 1."""
     return max(1, round(seconds * 1000))
 
 
@@ -117,14 +117,14 @@ def ms_of(seconds: float) -> int:
 
 
 def as_bytes(text: bytes | str) -> bytes:
-    """A key or value as bytes; str is UTF-8. Anything else is a TypeError rather than a guess at an encoding."""
+    """Return a key or value as bytes, encoding str as UTF-8. Any other type raises TypeError."""
     if type(text) is bytes:
         return text
     if isinstance(text, str):
         return text.encode()
     if isinstance(text, bytes):
         return bytes(text)
-    raise TypeError(f"keys and values are bytes or str, not {type(text).__name__}")
+    raise TypeError(f"keys and values must be bytes or str, not {type(text).__name__}")
 
 
 def next_key(key: bytes) -> bytes:
@@ -133,20 +133,22 @@ def next_key(key: bytes) -> bytes:
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """The `range_end` of all keys that begin with `prefix`: the prefix with its last byte below 0xff raised by one
-    and what follows it cut off. Without such a byte (b"", b"\\xff\\xff") nothing sorts after: `END_OF_KEYS`."""
+    """Return the `range_end` of all keys that start with `prefix`.
+
+    The last byte below 0xff is incremented, and the rest is dropped. Without such a byte, the range has no end.
+    """
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes((stem[-1] + 1,)) if stem else END_OF_KEYS
 
 
 def key_range(start: bytes | str | None, end: bytes | str | None, prefix: bytes | str | None) -> tuple[bytes, bytes]:
-    """(`key`, `range_end`) of [start, end) or of a prefix. No start: from the smallest key. No end: to the last.
+    """Return (`key`, `range_end`) for [start, end) or for a prefix. A missing start or end is unbounded.
 
-    Raises ValueError where a prefix is given beside a start or end: one of them would have to be ignored.
+    Raises ValueError if a prefix is combined with a start or an end.
     """
     if prefix is not None:
         if start is not None or end is not None:
-            raise ValueError("give either prefix= or start and end, not both")
+            raise ValueError("pass either prefix= or start and end, not both")
         raw = as_bytes(prefix)
         return raw or SMALLEST_KEY, prefix_end(raw)
     first = SMALLEST_KEY if start is None else as_bytes(start)
@@ -154,19 +156,21 @@ def key_range(start: bytes | str | None, end: bytes | str | None, prefix: bytes 
 
 
 def key_or_range(key: bytes | str | None, end: bytes | str | None, prefix: bytes | str | None) -> tuple[bytes, bytes]:
-    """(`key`, `range_end`) of one key, of [key, end) or of a prefix. Raises ValueError where none is named, and for an
-    empty end: it could mean no key or all of them."""
+    """Return (`key`, `range_end`) for one key, for [key, end) or for a prefix.
+
+    Raises ValueError if none is given, or if the end is empty, which could mean either no keys or all keys.
+    """
     if key is None and prefix is None:
-        raise ValueError("name a key, key and end, or a prefix=")
+        raise ValueError("no keys were specified: pass a key, a key and an end, or prefix=")
     if end is not None and not end:
-        raise ValueError("end is empty; name the first key that is not meant, or a prefix=")
+        raise ValueError("end is empty: pass the first key after the range, or use prefix=")
     if key is not None and end is None and prefix is None:
         return as_bytes(key), b""
     return key_range(key, end, prefix)
 
 
 def routing_key(request: TxnRequest) -> bytes:
-    """The lowest key that a transaction names, whose shard decides it; empty where it names none."""
+    """Return a transaction's lowest key, whose shard coordinates it, or b"" if it has no keys."""
     return min(_named(request), default=b"")
 
 
@@ -182,7 +186,7 @@ def _named(request: TxnRequest) -> Iterator[bytes]:
 
 
 def lowest(key: bytes, command: Command) -> bytes:
-    """That of a write about `key`: locks that it depends on may be in a shard before."""
+    """Return the lowest of `key` and the names of the locks that fence the write."""
     return min(key, *(fence.name for fence in command.fenced.fences)) if command.HasField("fenced") else key
 
 
@@ -191,7 +195,7 @@ def lowest(key: bytes, command: Command) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class ReadOptions:
-    """Which state is read, and how recent it has to be. Raises ValueError or TypeError for what contradicts itself."""
+    """Selects the state to read and how recent it must be. Invalid options raise ValueError or TypeError."""
 
     revision: int | Position | None = None
     at: datetime | None = None
@@ -201,23 +205,23 @@ class ReadOptions:
 
     def __post_init__(self) -> None:
         if self.revision is not None and self.at is not None:
-            raise ValueError("give either revision= or at=, not both")
+            raise ValueError("pass either revision= or at=, not both")
         if self.at is not None and not isinstance(self.at, datetime):
-            raise TypeError(f"at is a datetime, not {type(self.at).__name__}")
+            raise TypeError(f"at must be a datetime, not {type(self.at).__name__}")
         if self.at is not None and _unix_ms(self.at) > SystemWallClock().unix_ms() + _CLOCK_SLACK_MS:
             raise ValueError(
-                f"at is {self.at.isoformat()}, which is yet to come. A datetime without a zone is local time: "
-                f"datetime.now(UTC) is the present, datetime.utcnow() is not"
+                f"at is {self.at.isoformat()}, which is in the future. A naive datetime is read as local time, so "
+                "use datetime.now(UTC) instead of datetime.utcnow()"
             )
         if self.serializable and self.max_staleness is not None:
-            raise ValueError("give either serializable= or max_staleness=, not both")
+            raise ValueError("pass either serializable= or max_staleness=, not both")
         for name, revision in (("revision", self.revision), ("min_revision", self.min_revision)):
             check_revision(name, revision)
         if self.max_staleness is not None and not 0 <= self.max_staleness < math.inf:
-            raise ValueError(f"max_staleness is {self.max_staleness} s; it must be 0 or more, and finite")
+            raise ValueError(f"max_staleness must be finite and 0 or more seconds; got {self.max_staleness}")
 
     def put_into(self, request: GetRequest | RangeRequest) -> None:
-        """Have `request` say so."""
+        """Set these options in `request`."""
         if self.serializable:
             request.strength = SERIALIZABLE
         if self.max_staleness is not None:
@@ -230,17 +234,17 @@ class ReadOptions:
         if self.at is not None:
             request.at_unix_ms = _unix_ms(self.at)
         if isinstance(self.min_revision, Position) and isinstance(request, RangeRequest):
-            raise TypeError("min_revision of a range is a number, of one shard's: a linearizable read sees every write")
+            raise TypeError("min_revision of a range must be a number: for several shards, use a linearizable read")
         if self.min_revision is not None:
             request.min_revision = _revision_of(self.min_revision, request.key)
 
 
 def check_revision(name: str, revision: object) -> None:
-    """Raises ValueError for a number that is none, and TypeError for a text."""
+    """Raise ValueError for a revision that is out of range, and TypeError for a string."""
     if isinstance(revision, int) and not 0 < revision < 1 << 64:
-        raise ValueError(f"{name} is {revision}; revisions count from 1")
+        raise ValueError(f"{name} must be between 1 and 2**64 - 1; got {revision}")
     if isinstance(revision, str):
-        raise TypeError(f"{name} is the text {revision!r:.100}: give a number, or a position by Position.parse(text)")
+        raise TypeError(f"{name} must be a number or a Position; got {revision!r:.100}. Use Position.parse(text)")
 
 
 def _revision_of(revision: int | Position, key: bytes) -> int:
@@ -263,9 +267,9 @@ def put_order_and_filters(
     mod_revisions: tuple[int | None, int | None],
     create_revisions: tuple[int | None, int | None],
 ) -> None:
-    """Have `request` say which keys, in which order. Raises ValueError."""
+    """Set the sort order and the revision filters in `request`. Raises ValueError."""
     if sort_by not in SORT_TARGETS:
-        raise ValueError(f"sort_by is {sort_by!r}; it is one of {', '.join(map(repr, SORT_TARGETS))}")
+        raise ValueError(f"sort_by must be one of {', '.join(map(repr, SORT_TARGETS))}; got {sort_by!r}")
     request.sort_target = SORT_TARGETS[sort_by]
     if descending:
         request.sort_order = kv_pb2.DESCENDING
@@ -274,40 +278,40 @@ def put_order_and_filters(
 
 
 def _revision_bounds(bounds: tuple[int | None, int | None]) -> tuple[int, int]:
-    """The least and the greatest revision, as the wire has them: 0 is no bound. Raises ValueError."""
+    """Return the lower and upper bound in wire format, in which 0 means no bound. Raises ValueError."""
     least, greatest = bounds
     for bound in bounds:
         if bound is not None and not 0 < bound < 1 << 64:
-            raise ValueError(f"a bound is {bound}; revisions count from 1")
+            raise ValueError(f"a revision bound must be None or between 1 and 2**64 - 1; got {bound}")
     return least or 0, greatest or 0
 
 
 def _unix_ms(at: datetime) -> int:
-    """At least 1: 0 stands for the present, and before 1970 there was nothing either."""
+    """Return the time in Unix milliseconds. The minimum is 1, because 0 means the present on the wire."""
     if at.year < _EPOCH.year:
         return 1
     return max(1, (at.astimezone(UTC) - _EPOCH) // timedelta(milliseconds=1))
 
 
-# -- answers
+# -- responses
 
 
 def key_value(kv: WireKeyValue) -> KeyValue:
-    """A key."""
+    """Convert one key."""
     return _of_fields(_fields(kv))
 
 
 def key_values(kvs: Iterable[WireKeyValue]) -> list[KeyValue]:
-    """Many keys, without a step of Python for each: at half the cost."""
+    """Convert many keys without a Python-level loop, which halves the cost."""
     return list(map(_of_fields, map(_fields, kvs)))
 
 
 def by_key(page: kv_pb2.RangeResponse) -> dict[bytes, KeyValue]:
-    """What many gets have found, in rows or in columns."""
+    """Index the keys that a batch of gets returned, whether they arrived as rows or as columns."""
     found, told = {kv.key: kv for kv in key_values(page.kvs)}, page.columns
     columns = told.keys[:], told.values[:], told.create_revisions[:], told.mod_revisions[:], told.versions[:]
     if len({len(each) for each in columns}) > 1:
-        error = to_wire(Status.INTERNAL, "the columns of the node's answer differ in length")
+        error = to_wire(Status.INTERNAL, "the columns of the node's response differ in length")
         raise from_wire(error, write=False, origin=page.header.node)
     found.update(zip(columns[0], map(_of_fields, zip(*columns, strict=True)), strict=True))
     return found
@@ -318,16 +322,16 @@ _of_fields: Final[Callable[[tuple[Any, ...]], KeyValue]] = partial(tuple.__new__
 
 
 def get_result(response: GetResponse) -> KeyValue | None:
-    """None where there was no such key."""
+    """Return the key, or None if it does not exist."""
     return key_value(response.kv) if response.HasField("kv") else None
 
 
 def put_result(response: PutResponse) -> PutResult:
-    """The revision, and what was there before if that was asked for."""
+    """Return the revision, and the previous value if it was requested."""
     prev = key_value(response.prev_kv) if response.HasField("prev_kv") else None
     return PutResult(response.header.revision, prev)
 
 
 def delete_result(response: DeleteResponse) -> DeleteResult:
-    """The revision, how many keys are gone, and those keys if they were asked for."""
+    """Return the revision, the number of deleted keys, and those keys if they were requested."""
     return DeleteResult(response.header.revision, response.deleted, tuple(key_values(response.prev_kvs)))

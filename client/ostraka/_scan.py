@@ -1,8 +1,8 @@
-"""Range scans: the keys of a range, read page by page while they are iterated, all of one revision.
+"""Range scans, which read the keys of a range page by page, all at the same revision.
 
-The first page is read with the caller's options, and tells the revision that it read, or the position where the keys
-are in several shards. Later pages ask for that one. Any node that has reached it can answer, since the past does not
-change."""
+The first page is read with the caller's options. Its response contains the revision that was read, or the position if
+the range spans several shards. Later pages request that revision, so any node that has reached it can serve them.
+"""
 
 from __future__ import annotations
 
@@ -21,15 +21,21 @@ from ostraka.v1.kv_pb2 import BY_KEY, DESCENDING, RangeRequest, RangeResponse
 from ostraka.values import KeyValue
 
 PAGE_KEYS: Final = 2000
-"""With values of 128 bytes some 7 ms of a node's event loop."""
+"""With 128-byte values, a page takes about 7 ms of a node's event loop."""
 TURNS_TO_SEND: Final = 3
-"""Turns of the loop from a call to its frame: its task begins, the writer wakes, the transport sends."""
+"""The event loop iterations until a request is sent: its task starts, the writer wakes, and the transport sends."""
 
 
 class Scan(AsyncIterator[KeyValue]):
-    """The keys that `range` returns: iterate over it, or call `page` for many keys at a time. For one task at a time.
+    """An asynchronous iterator over the keys that `Client.range` returns. Only one task at a time may use it.
 
-    You may stop at any point: nodes keep nothing for a scan."""
+    You can stop iterating at any time, because the nodes keep no state for a scan.
+
+    Example:
+        scan = client.range(prefix="users/")
+        while rows := await scan.page():
+            print(len(rows), "keys at revision", scan.revision)
+    """
 
     def __init__(
         self,
@@ -38,7 +44,7 @@ class Scan(AsyncIterator[KeyValue]):
         limit: int | None,
         page_size: int = PAGE_KEYS,
     ) -> None:
-        """`read` makes one call. `request` names the range; the scan changes it as it goes."""
+        """Use `Client.range` instead. `read` sends one request. The scan modifies `request` as it advances."""
         self._read = read
         self._request = request
         self._request.without_count = True
@@ -46,23 +52,29 @@ class Scan(AsyncIterator[KeyValue]):
         self._page_size = page_size
         self._more = True
         self._prefetch: asyncio.Task[RangeResponse] | None = None
-        self._undelivered: RangeResponse | None = None  # read, but its caller was cancelled before it was returned
+        self._undelivered: RangeResponse | None = None  # A page whose caller was cancelled before receiving it.
         self._unread: deque[KeyValue] = deque()
         self.revision = 0
-        """The revision that all pages show; 0 before the first page. Where the keys are in several shards, the highest
-        of theirs: `position` has all."""
+        """The revision that all pages show, or the highest one if there are several shards. It is 0 at first."""
         self.position: Position | None = None
-        """The same of every shard that has keys of the range, to read them as they were again; None before the first
-        page."""
+        """The revision of each shard, for reading the same state again. It is None before the first page."""
 
     @property
     def ended(self) -> bool:
-        """Whether the last page was read."""
+        """Whether the last page has been read."""
         return not self._more or self._left <= 0
 
     async def page(self) -> list[KeyValue]:
-        """The next keys, as many as one answer holds; none once `ended`. Raises what a get raises. After an error or a
-        cancellation, call it again."""
+        """Read the next page. After an error or a cancellation, you can call this method again.
+
+        Returns:
+            The keys of one response, or an empty list if the scan has ended.
+
+        Raises:
+            Compacted: The cluster no longer keeps the revision that is being read.
+            TooLarge: The result is not sorted by key, and does not fit in one response.
+            Retryable: The cluster did not respond in time.
+        """
         if self._undelivered is None:
             if self.ended:
                 return []
@@ -70,16 +82,16 @@ class Scan(AsyncIterator[KeyValue]):
             answer = await self._next()
             self._advance(answer)
             self._undelivered = answer
-            if not first and not self.ended:  # after a second page, callers mostly want a third
+            if not first and not self.ended:  # A caller that reads a second page usually reads a third.
                 self._prefetch = asyncio.create_task(self._ask())
                 self._prefetch.add_done_callback(_ignore_outcome)
-                for _ in range(TURNS_TO_SEND):  # so that the node reads it while the caller handles these keys
+                for _ in range(TURNS_TO_SEND):  # The node reads the next page while the caller handles this one.
                     await next_turn()
         answer, self._undelivered = self._undelivered, None
         return key_values(answer.kvs)
 
     async def _next(self) -> RangeResponse:
-        """The next page: the one that was prefetched, if any."""
+        """Return the next page, which may have been prefetched."""
         prefetch, self._prefetch = self._prefetch, None
         return await (self._ask() if prefetch is None else prefetch)
 
@@ -91,12 +103,12 @@ class Scan(AsyncIterator[KeyValue]):
         return await self._read(self._request)
 
     def _advance(self, answer: RangeResponse) -> None:
-        """Make the request ask for what follows `answer`."""
+        """Change the request so that it reads the keys after `answer`."""
         request = self._request
         self._more = answer.more
         self._left -= len(answer.kvs)
         if answer.more and not answer.kvs:
-            raise ServerFault("a page of a range holds no keys, yet announces more")
+            raise ServerFault("the node returned an empty page but reported that more keys follow")
         if self.position is None:
             self.revision = max((part.revision for part in answer.position.parts), default=answer.read_revision)
             if answer.HasField("position"):
@@ -109,7 +121,7 @@ class Scan(AsyncIterator[KeyValue]):
             return
         if request.sort_target != BY_KEY:
             raise TooLarge(
-                "the keys do not fit one answer, and only the order of keys can be read in pages: set a limit="
+                "the result does not fit in one response, and only results sorted by key are paginated: set limit="
             )
         if request.sort_order == DESCENDING:
             request.range_end = answer.kvs[-1].key
@@ -131,6 +143,6 @@ class Scan(AsyncIterator[KeyValue]):
 
 
 def _ignore_outcome(prefetch: asyncio.Task[RangeResponse]) -> None:
-    """Where a scan is not read to its end, nobody else asks for the error of its last page; asyncio would log that."""
+    """Retrieve the exception of a prefetch, which asyncio would otherwise log if the scan is abandoned."""
     if not prefetch.cancelled():
         prefetch.exception()

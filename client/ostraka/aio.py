@@ -4,8 +4,8 @@
         await client.put("greeting", "hello")
         found = await client.get("greeting")
 
-Share one client between all tasks: it batches concurrent calls. Each call may be cancelled. A client belongs to the
-event loop of its first call; on another one, calls raise RuntimeError.
+Share one client between all tasks, because it batches concurrent calls. Any call can be cancelled. A client is bound to
+the event loop of its first call, and raises RuntimeError on any other loop.
 """
 
 from __future__ import annotations
@@ -77,13 +77,18 @@ Owner = TypeVar("Owner")
 
 
 class Client(Administration, Named):
-    """A client of one cluster. One endpoint is enough: the other nodes are learned from it.
+    """A client of one cluster. One endpoint is enough, because the client discovers the other nodes.
 
-    Every call ends within `timeout` seconds (its own, or the client's), also when no node answers. It raises
-    OstrakaError, or ValueError and TypeError for invalid arguments. Calls are retried until their deadline. So are
-    writes, which still take effect at most once; one without a definite answer by then raises OutcomeUnknown.
+    Every call ends within its `timeout`, even if no node responds. Until then it is retried. A retried write is
+    applied at most once, and raises `OutcomeUnknown` if its result is still unknown at the deadline. A failed call
+    raises a subclass of `OstrakaError`, and invalid arguments raise `ValueError` or `TypeError`.
 
-    Keys and values may be bytes or str (UTF-8); what comes back is bytes.
+    Keys and values can be bytes, or str that is encoded as UTF-8. Results are always bytes.
+
+    Example:
+        async with Client("127.0.0.1:7401") as client:
+            await client.put("greeting", "hello")
+            found = await client.get("greeting")
     """
 
     def __init__(
@@ -105,22 +110,28 @@ class Client(Administration, Named):
         _clock: Clock | None = None,
         _random: random.Random | None = None,
     ) -> None:
-        """`endpoints`: "host:port" ("[::1]:7401" for IPv6), or several; or `host` and `port`. The port is 7401 unless
-        it is given. Connects with the first call, not here.
+        """Create a client. It connects when the first call is made.
 
-        `balancer` spreads reads over the nodes; writes go to the leader. "round_robin": each in turn. "random". Two
-        follow how fast and how busy the nodes are: "weighted" and "least_loaded". Or a weight per endpoint, such as
-        {"db1:7401": 3, "db2:7401": 1}, or an object of yours (see `ostraka.balancing`). `weights`: the same for any
-        balancer; an endpoint without a weight has 1.
+        Args:
+            endpoints: One or more addresses, such as "db1:7401" or "[::1]:7401". The default port is 7401. An address
+                such as "ostrakas://db1:7401" enables TLS.
+            host, port: A single endpoint, as an alternative to `endpoints`.
+            timeout: The default time limit of a call, in seconds.
+            balancer: How reads are distributed over the nodes; writes always go to the leader. The choices are
+                "round_robin", "random", "weighted" and "least_loaded"; the last two adapt to each node's latency and
+                load. You can also pass weights, such as {"db1:7401": 3, "db2:7401": 1}, or your own policy (see
+                `ostraka.balancing`).
+            weights: A weight for each endpoint, for use with any balancer. The default weight is 1.
+            zone: The client's location. "least_loaded" prefers nodes in this zone if they are about equally fast.
+            stay_in_zone: If true, send reads only to nodes in `zone`, as long as one of them responds.
+            hedge: If true, also send a read to a second node when it exceeds the p95 latency of recent reads.
+            ca: Enables TLS, and names the PEM file of the CA that signed the nodes' certificates. Without it, an
+                "ostrakas://" endpoint uses the system's CA store.
+            cert: The PEM file of the client's certificate, for nodes that require one.
+            key: The PEM file of the client's private key. All three files are reloaded when they change.
 
-        `zone`: where this client is. "least_loaded" prefers nodes there among equals; with `stay_in_zone` all reads go
-        to them, while one answers. `hedge`: ask a second node when a read takes longer than most.
-
-        `ca`: connect with TLS, to nodes whose certificates an authority of this file has signed. With an endpoint
-        "ostrakas://db1:7401" and no `ca`, to those that this machine trusts. `cert` and `key`: the client's own, where
-        nodes ask for one. All are files in PEM, read again when they change.
-
-        Raises ValueError for what makes no sense.
+        Raises:
+            ValueError: An argument is invalid, or two arguments contradict each other.
         """
         self._timeout = checked_timeout(timeout)
         if endpoints is not None and not isinstance(endpoints, str):
@@ -133,7 +144,7 @@ class Client(Administration, Named):
         clock = self._clock = BootClock() if _clock is None else _clock
         transport = _grpc(tls_of(endpoints, ca, cert, key)) if _transport is None else _transport
         self._caller = Caller(Router(nodes, rng), transport, clock, hedge=hedge)
-        # Not `rng`: in a process that was forked before the first call it would draw the same ids.
+        # `rng` would generate the same ids in every process that is forked before the first call.
         ids = random.SystemRandom() if _random is None else _random
         self._writer = Writer(self._caller, clock, ids)
         self._batcher = Batcher(self._caller, self._writer, clock)
@@ -153,8 +164,12 @@ class Client(Administration, Named):
         await self.close()
 
     async def close(self) -> None:
-        """Give back leases and locks, close the client's sessions, in at most half a second each, and all connections.
-        Calls in flight raise ClientClosed, or OutcomeUnknown for a write that was sent."""
+        """Release the locks and leases that the client renews, and close its sessions and connections.
+
+        The `on_lost` callback of each such lock and lease is called first. Each step waits for at most 0.5 seconds.
+        Calls in flight raise `ClientClosed`, or `OutcomeUnknown` if they are writes that have been sent. Closing a
+        closed client has no effect.
+        """
         try:
             await self._leasing.close(CLOSE_TIMEOUT_S)
             await self._writer.close()
@@ -175,16 +190,34 @@ class Client(Administration, Named):
         min_revision: int | Position | None = None,
         timeout: float | None = None,
     ) -> KeyValue | None:
-        """The key, or None if it does not exist. By default the read is linearizable: it sees every write acknowledged
-        before.
+        """Read one key.
 
-        `revision` and `at` read the past: the key at this revision of its shard or at this position, or at this time by
-        the leaders' clocks (a datetime without a zone is local time). Both raise Compacted if the servers no longer
-        keep that history, and `at` ValueError if it is yet to come.
+        By default the read is linearizable: it sees every write that was acknowledged before the call. Any node can
+        serve it, after confirming that it is up to date.
 
-        `serializable` and `max_staleness` let any node answer, not only the leader. A serializable read may be stale,
-        and works without a majority. With `max_staleness` the answer is at most so many seconds old. `min_revision`
-        makes either at least as recent as this revision, for example that of your own write."""
+        Args:
+            key: The key.
+            revision: Read the key as it was at this revision of its shard, or at this position.
+            at: Read the key as it was at this time, by the leaders' clocks. A naive datetime is local time.
+            serializable: If true, read a node's local state. The result can be stale, but needs no quorum.
+            max_staleness: Accept a result that is at most this many seconds old.
+            min_revision: With `serializable` or `max_staleness`, require a result that is at least as recent as this
+                revision, for example the revision of your own write.
+            timeout: The time limit in seconds. The default is the client's timeout.
+
+        Returns:
+            The key with its value and revisions, or None if the key does not exist.
+
+        Raises:
+            Compacted: The cluster no longer keeps the history for `revision` or `at`.
+            FutureRevision: `revision` does not exist yet.
+            ValueError: `at` is in the future, or the options contradict each other.
+            Retryable: The cluster did not respond in time.
+
+        Example:
+            found = await client.get("greeting")
+            print(found.value if found else "no such key")
+        """
         if revision is None and at is None and max_staleness is None and min_revision is None and not serializable:
             return await self._batcher.get(as_bytes(key), self._seconds(timeout))
         options = ReadOptions(revision, at, serializable, max_staleness, min_revision)
@@ -201,7 +234,11 @@ class Client(Administration, Named):
         min_revision: int | Position | None = None,
         timeout: float | None = None,
     ) -> Read:
-        """Like `get`, but also returns which revision was read and how stale it may be."""
+        """Read one key, with details about the read. The arguments and exceptions are those of `get`.
+
+        Returns:
+            The key or None, the revision that was read, the staleness of the result, and the id of the key's lease.
+        """
         options = ReadOptions(revision, at, serializable, max_staleness, min_revision)
         response = (await self._get(key, options, timeout)).get
         return Read(
@@ -223,11 +260,31 @@ class Client(Administration, Named):
         fence: Fence | Iterable[Fence] | None = None,
         timeout: float | None = None,
     ) -> PutResult:
-        """Set the key. `prev`: also return the previous value.
+        """Set the value of a key.
 
-        With `ttl` the key expires after so many seconds; with `lease` it goes when that ends. A later put without them
-        keeps it for good. With `fence`, a lock that you hold (or several), the put takes effect only while it is still
-        held, and else raises Fenced.
+        Each put replaces the key's expiry. A put without `ttl` or `lease` makes the key permanent.
+
+        Args:
+            key: The key, which must not be empty.
+            value: The new value.
+            prev: If true, also return the previous value.
+            ttl: Delete the key after this many seconds, from 0.1 seconds to 366 days.
+            lease: Delete the key when this lease ends. Pass a lease or its id.
+            fence: Apply the write only while this lock is held. Pass a lock, a (name, token) pair, or a list of them.
+            timeout: The time limit in seconds. The default is the client's timeout.
+
+        Returns:
+            The revision of the write, and the previous value if `prev` is true.
+
+        Raises:
+            Fenced, LockNotOwnedError: A lock in `fence` is no longer held. Nothing was written.
+            NoSuchLease: `lease` has ended or was never granted.
+            TooLarge: The key or the value exceeds its size limit.
+            Retryable: The cluster was unavailable, and the write was not applied.
+            OutcomeUnknown: No response arrived in time. The write may have been applied.
+
+        Example:
+            await client.put("sessions/ada", "active", ttl=1800)
         """
         raw_key, raw_value = as_bytes(key), as_bytes(value)
         if not prev and ttl is None and lease is None and fence is None:
@@ -236,7 +293,7 @@ class Client(Administration, Named):
         if ttl is None and lease is None:
             command = fenced(fence, put=request)
         elif ttl is not None and lease is not None:
-            raise ValueError("ttl and lease are both given: a lease has a ttl of its own")
+            raise ValueError("pass either ttl or lease, not both: a key with a lease expires when the lease ends")
         else:
             command = fenced(fence, leased_put=leased_put(request, lease, ttl, self._leasing.draw))
         seconds, anchor = self._seconds(timeout), lowest(raw_key, command)
@@ -255,13 +312,29 @@ class Client(Administration, Named):
         fence: Fence | Iterable[Fence] | None = None,
         timeout: float | None = None,
     ) -> DeleteResult:
-        """Delete one key, the keys of [key, end), or all keys with `prefix`. `prev`: also return what was deleted.
-        `fence`: as for `put`.
+        """Delete one key, the keys in [key, end), or all keys with a prefix.
 
-        All are deleted at once, whichever shards they are in. That limits it to some 20,000 keys of 128 bytes a shard:
-        beyond that it raises TooLarge and deletes nothing. To delete more, go page by page: `range` with a
-        `limit` and keys_only=True, then `delete` from the first key of the page to the last one + b"\\0", until a page
-        is empty."""
+        The delete is atomic, even across shards, which limits it to about 20,000 keys with 128-byte values per shard.
+        To delete more, read a page with `range(limit=..., keys_only=True)`, delete from its first key to its last key
+        + b"\\0", and repeat until a page is empty.
+
+        Args:
+            key: The key, or the start of the range.
+            end: The end of the range, which is excluded.
+            prefix: Delete all keys that start with this, instead of `key` and `end`.
+            prev: If true, also return the deleted keys and values.
+            fence: Apply the write only while this lock is held. Pass a lock, a (name, token) pair, or a list of them.
+            timeout: The time limit in seconds. The default is the client's timeout.
+
+        Returns:
+            The revision and the number of deleted keys, which is 0 if no key matched.
+
+        Raises:
+            Fenced, LockNotOwnedError: A lock in `fence` is no longer held. Nothing was deleted.
+            TooLarge: The range contains too much data. Nothing was deleted.
+            Retryable: The cluster was unavailable, and the write was not applied.
+            OutcomeUnknown: No response arrived in time. The write may have been applied.
+        """
         request, seconds = kv_pb2.DeleteRequest(prev_kv=prev), self._seconds(timeout)
         request.key, request.range_end = key_or_range(key, end, prefix)
         command = fenced(fence, delete=request)
@@ -290,20 +363,40 @@ class Client(Administration, Named):
         min_revision: int | None = None,
         timeout: float | None = None,
     ) -> Scan:
-        """The keys of [start, end), or all keys with `prefix`; at most `limit`. The options of `get` apply.
+        """Iterate over the keys in [start, end), or over all keys with a prefix.
 
-        Keys are read in pages of `page_size` while you iterate, each page with its own deadline. All pages show one
-        revision of each shard, the scan's `position`, whatever is written meanwhile. A scan that takes longer than the
-        servers keep history raises Compacted.
+        The keys are read in pages while you iterate. All pages show the same revision of each shard, regardless of
+        concurrent writes. `revision`, `at`, `serializable`, `max_staleness` and `min_revision` work as in `get`.
 
-        `mod_revisions`, `create_revisions`: only keys last put, or created, between these two revisions, inclusive;
-        None is no bound. `descending`: last key first. `sort_by` another field: the servers sort the whole range, and
-        the result must fit into one answer, else the scan raises TooLarge.
+        Args:
+            start, end: The first key, and the excluded end of the range. Each is unbounded by default.
+            prefix: Read all keys that start with this, instead of `start` and `end`.
+            limit: The maximum number of keys to return.
+            page_size: The maximum number of keys in one response.
+            keys_only: If true, omit the values.
+            sort_by: "key", "version", "create", "mod" or "value". With any order other than "key", the whole result
+                must fit in one response.
+            descending: If true, reverse the order.
+            mod_revisions: Return only keys last modified between these two revisions, inclusive. None is no bound.
+            create_revisions: The same filter for the revision at which a key was created.
+            timeout: The time limit in seconds for each page. The default is the client's timeout.
+
+        Returns:
+            An iterator over the keys. Its `revision` and `position` identify the state that it reads.
+
+        Raises:
+            Compacted: During the iteration, if the cluster no longer keeps the revision that is being read.
+            TooLarge: During the iteration, if a result that is not sorted by key does not fit in one response.
+            Retryable: During the iteration, if the cluster did not respond in time.
+
+        Example:
+            async for row in client.range(prefix="users/"):
+                print(row.key, row.value)
         """
         if limit is not None and limit < 0:
-            raise ValueError(f"limit is {limit}; it must be 0 or more")
+            raise ValueError(f"limit must be 0 or more; got {limit}")
         if page_size < 1:
-            raise ValueError(f"page_size is {page_size}; it must be 1 or more")
+            raise ValueError(f"page_size must be 1 or more; got {page_size}")
         request = kv_pb2.RangeRequest(keys_only=keys_only)
         request.key, request.range_end = key_range(start, end, prefix)
         put_order_and_filters(request, sort_by, descending, mod_revisions, create_revisions)
@@ -324,7 +417,11 @@ class Client(Administration, Named):
         min_revision: int | None = None,
         timeout: float | None = None,
     ) -> int:
-        """The number of keys that `range` would return."""
+        """Count the keys in a range without reading them. The arguments and exceptions are those of `range`.
+
+        Returns:
+            The number of keys that `range` would return.
+        """
         request = kv_pb2.RangeRequest(count_only=True)
         request.key, request.range_end = key_range(start, end, prefix)
         ReadOptions(revision, at, serializable, max_staleness, min_revision).put_into(request)
@@ -339,13 +436,30 @@ class Client(Administration, Named):
         fence: Fence | Iterable[Fence] | None = None,
         timeout: float | None = None,
     ) -> TxnResult:
-        """Execute `then` if all compares hold, else `otherwise`, atomically and under one revision. `ostraka.txn` has
-        the compares and operations.
+        """Run a conditional transaction atomically. `ostraka.txn` provides the compares and operations.
 
-            done = client.txn([value("door") == "shut"], then=[Put("door", "open")], otherwise=[Get("door")])
+        A transaction that contains no writes is executed as a read.
 
-        A list that puts a key twice, or puts and deletes it, raises InvalidRequest. A transaction without writes is a
-        read. `fence`: as for `put`.
+        Args:
+            compares: The conditions.
+            then: The operations to execute if all compares are true.
+            otherwise: The operations to execute if any compare is false.
+            fence: Apply the write only while this lock is held. Pass a lock, a (name, token) pair, or a list of them.
+            timeout: The time limit in seconds. The default is the client's timeout.
+
+        Returns:
+            The results of the executed operations. The returned object is true if all compares were true.
+
+        Raises:
+            InvalidRequest: One list of operations puts a key twice, or both puts and deletes it.
+            Fenced, LockNotOwnedError: A lock in `fence` is no longer held. Nothing was written.
+            TooLarge: The transaction or its response exceeds a limit.
+            Retryable: The cluster was unavailable, and the write was not applied.
+            OutcomeUnknown: No response arrived in time. The write may have been applied.
+
+        Example:
+            if await client.txn([value("door") == "shut"], then=[Put("door", "open")]):
+                print("opened the door")
         """
         transaction = Txn(compares, then=then, otherwise=otherwise)
         command = Command()
@@ -361,8 +475,22 @@ class Client(Administration, Named):
         return transaction.read(reply.txn)
 
     def transaction(self, *, fence: Fence | Iterable[Fence] | None = None, timeout: float | None = None) -> Transaction:
-        """A transaction that reads first and then writes, to be used as a context manager: leaving it commits. See
-        `ostraka.transactions`; `transact` also repeats it. `fence`: as for `put`. `timeout`: of each of its calls."""
+        """Create a transaction that reads, then writes, and commits at the end of a `with` block.
+
+        The block is not retried after a conflict; it raises `Aborted`. Use `transact` for automatic retries.
+
+        Args:
+            fence: Commit only while this lock is held, as in `put`.
+            timeout: The time limit in seconds for each call of the transaction.
+
+        Returns:
+            The transaction. No request is sent yet.
+
+        Example:
+            async with client.transaction() as tx:
+                found = await tx.get("counter")
+                tx.put("counter", str(int(found.value) + 1))
+        """
         return Transaction(self, fence, lambda: timeout)
 
     async def transact(
@@ -423,9 +551,17 @@ class Client(Administration, Named):
         return call
 
     async def position(self, *, at: datetime | None = None, timeout: float | None = None) -> Position:
-        """Where all shards are at this moment, or were at a time: to read keys as they are now, later or again and
-        again, or to discard what was before. At a time, each shard is taken by itself: a transaction over several that
-        was made around then may show in part."""
+        """Return the current revisions of all shards. Pass the result as `revision=` to reads, or to `compact`.
+
+        Args:
+            at: Return the position at this past time instead. Each shard is then looked up separately, so a
+                cross-shard transaction that committed at about that time may be only partly visible.
+            timeout: The time limit in seconds. The default is the client's timeout.
+
+        Raises:
+            Compacted: The cluster no longer keeps the history for `at`.
+            Retryable: The cluster did not respond in time.
+        """
         request = kv_pb2.RangeRequest(key=SMALLEST_KEY, range_end=END_OF_KEYS, count_only=True, without_count=True)
         ReadOptions(at=at).put_into(request)
         seconds, began = self._seconds(timeout), self._clock.now()
@@ -437,9 +573,18 @@ class Client(Administration, Named):
         return Position.at(answer.read_revision, SMALLEST_KEY, b"")
 
     async def compact(self, revision: int | Position, *, timeout: float | None = None) -> None:
-        """Discard the history before `revision`, which stays readable itself. Raises Compacted if it is discarded
-        already, FutureRevision if it does not exist yet. Where there are several shards, it is a position of all keys,
-        as `range().position` tells it."""
+        """Discard the history before a revision. The revision itself stays readable.
+
+        Args:
+            revision: A revision, or a position that covers all keys, such as the result of `position()`. A cluster
+                with several shards needs a position.
+            timeout: The time limit in seconds. The default is the client's timeout.
+
+        Raises:
+            Compacted: That history has already been discarded.
+            FutureRevision: The revision does not exist yet.
+            Retryable, OutcomeUnknown: The cluster was unavailable.
+        """
         await self._over_shards.compact(revision, self._seconds(timeout))
 
     # -- leases and locks
@@ -452,13 +597,24 @@ class Client(Administration, Named):
         near: bytes | str = SMALLEST_KEY,
         on_lost: Lost | None = None,
     ) -> Lease:
-        """A lease that lives for `ttl` seconds and is renewed in the background: for `put(..., lease=lease)`.
+        """Create a lease, which keeps keys alive for as long as this process renews it.
 
+        Args:
+            ttl: The number of seconds for which the lease lives after a renewal, from 0.1 seconds to 366 days.
+            id: The id of a lease that was granted elsewhere. By default a new id is chosen.
+            near: Any key that will use the lease. The lease is first granted in that key's shard.
+            on_lost: A function or coroutine function that is called with the lease if it is lost, or if the client is
+                closed while it renews the lease.
+
+        Returns:
+            The lease. It is not granted until you enter its block or call `grant`.
+
+        Raises:
+            ValueError: `ttl` is out of range.
+
+        Example:
             async with client.lease(ttl=10) as lease:
                 await client.put("workers/7", "here", lease=lease)
-
-        `on_lost` is called with the lease when it could not be renewed in time. `id`: of one that was granted
-        elsewhere. `near`: any key that it is for.
         """
         return Lease(self._leasing, id, ttl, on_lost, as_bytes(near))
 
@@ -476,17 +632,31 @@ class Client(Administration, Named):
         label: str = "",
         on_lost: Lost | None = None,
     ) -> Lock:
-        """A lock on a name.
+        """Create a distributed lock. The arguments before `renew` follow those of redis-py.
 
+        Args:
+            name: The lock's name. Lock names are separate from keys.
+            timeout: The number of seconds after the last renewal at which the lock expires. The default is 10.
+            sleep: Has no effect, because waiters do not poll.
+            blocking: If false, do not wait for another holder.
+            blocking_timeout: The maximum number of seconds to wait for the lock. By default there is no limit.
+            thread_local: If true, each thread or task that uses this object is a separate owner. If false, any thread
+                or task can release the lock.
+            raise_on_release_error: If false, a failed release at the end of a block is logged instead of raised.
+            renew: If false, do not renew the lock. It then expires after `timeout` seconds unless it is extended.
+            label: The holder's name in listings. The default is `host:pid`.
+            on_lost: A function or coroutine function that is called with the lock if it is lost, or if the client is
+                closed while it renews the lock.
+
+        Returns:
+            The lock. It is not acquired until you enter its block or call `acquire`.
+
+        Raises:
+            ValueError: `name` is empty, or `timeout` is not between 0.1 seconds and 366 days.
+
+        Example:
             async with client.lock("orders/17") as lock:
                 await client.put("orders/17/state", "paid", fence=lock)
-
-        It waits until the lock is free, or for `blocking_timeout` seconds and then raises LockError. While the holder
-        lives the lock is renewed; `timeout` seconds after its end (10 by default) the next one has it. With renew=False
-        it is lost `timeout` seconds after it was acquired, unless it is extended.
-
-        `on_lost` is called with the lock when it is lost, before another one can have it. `label` tells people who you
-        are. The other arguments are those of redis-py's locks; `sleep` has no effect: nobody polls.
         """
         return Lock(
             self._leasing,
@@ -511,15 +681,32 @@ class Client(Administration, Named):
         label: str = "",
         on_lost: Lost | None = None,
     ) -> Election:
-        """An election: one leader at a time among all who campaign under this name. `value` is what the leader shows to
-        others, such as its address. The other arguments are those of `lock`."""
+        """Create an election, which has one leader at a time among the clients that campaign under its name.
+
+        Args:
+            name: The election's name. Elections and locks share one namespace.
+            value: The value that observers see while this candidate is the leader, such as its address.
+            timeout: The number of seconds after the last renewal at which the leadership expires. The default is 10.
+            label: The candidate's name in listings. The default is `host:pid`.
+            on_lost: A function or coroutine function that is called with one argument if the leadership is lost.
+
+        Returns:
+            The election. It does not campaign until you enter its block or call `campaign`.
+
+        Raises:
+            ValueError: `name` is empty, or `timeout` is not between 0.1 seconds and 366 days.
+
+        Example:
+            async with client.election("scheduler", value="host-1") as election:
+                await client.put("scheduler/last-run", "12:00", fence=election.lock)
+        """
         lock = self.lock(name, timeout, thread_local=False, label=label, on_lost=on_lost)
         return Election(self._leasing, lock, value)
 
-    # -- inside
+    # -- internals
 
     def _get(self, key: bytes | str, options: ReadOptions, timeout: float | None) -> Awaitable[Reply]:
-        """Not a coroutine of its own: there would be one more for each get."""
+        """Start a read of one key. This is a plain function, to avoid creating another coroutine for each get."""
         raw = as_bytes(key)
         command = Command()
         request = command.get
@@ -540,7 +727,7 @@ class Client(Administration, Named):
         return reply.range
 
     async def _at_one_moment(self, request: kv_pb2.RangeRequest, timeout: float) -> kv_pb2.RangeResponse | None:
-        """A range of several shards, which only a transaction reads so; None where the cluster has none such yet."""
+        """Read a range of several shards atomically. Return None if the cluster has no cross-shard transactions."""
         command = Command(txn=kv_pb2.TxnRequest(then=[kv_pb2.Operation(range=request)]))
         try:
             reply = await self._caller.call(command.SerializeToString(), request.key, write=False, timeout=timeout)
@@ -550,6 +737,6 @@ class Client(Administration, Named):
 
 
 def _grpc(tls: Tls | None) -> Transport:
-    from ostraka.transport.grpc import GrpcTransport  # here, so that a client on another transport does without grpc
+    from ostraka.transport.grpc import GrpcTransport  # A client with another transport does not need grpc.
 
     return GrpcTransport(tls=tls)

@@ -1,11 +1,11 @@
-"""Every way a call can fail, as a tree that says what to do next.
+"""The exceptions of the SDK. The base class of each one tells the caller what to do.
 
-- `Retryable`: not done (or only a read). The SDK has already tried until the call's deadline; trying later is safe.
-- `Permanent`: not done, and the same call fails again until something else changes.
-- `OutcomeUnknown`: a write that may or may not have taken effect. Read before writing again.
-- `AnswerLost`: a write that took effect, once, but whose answer is gone.
+- `Retryable`: the call had no effect. The SDK has retried it until its deadline, and it is safe to try again later.
+- `Permanent`: the call had no effect, and it will fail again unless something changes.
+- `OutcomeUnknown`: a write may or may not have been applied. Read the data before writing again.
+- `AnswerLost`: a write was applied once, but its response is no longer available.
 
-`from_wire` maps what the servers send, a gRPC status and an `ostraka.v1.ErrorDetail`, by the one table `TABLE`.
+`from_wire` uses `TABLE` to convert a server's gRPC status and `ostraka.v1.ErrorDetail` to an exception.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from ostraka.v1.exchange_pb2 import Error
 
 
 class Status(enum.IntEnum):
-    """The gRPC status codes that Ostraka gives a meaning to."""
+    """The gRPC status codes that Ostraka uses."""
 
     CANCELLED = 1
     UNKNOWN = 2
@@ -35,90 +35,92 @@ class Status(enum.IntEnum):
 
 
 class OstrakaError(Exception):
-    """A call that failed. `str()` says what happened, why, and the remedy, which says whether to retry."""
+    """The base class of all failed calls. Its message gives the problem, the cause and a remedy.
+
+    Attributes:
+        what: A short name for the kind of problem.
+        why: The cause, including the node that reported it.
+        remedy: What to do, including whether it is safe to retry.
+    """
 
     what: ClassVar[str]
     remedy: ClassVar[str]
     refusal: ClassVar[bool] = False
-    """True: a server says this only of a request that it did not carry out."""
+    """True if a server returns this error only for a request that it did not apply."""
 
     def __init__(self, why: str, *, detail: pb.ErrorDetail | None = None) -> None:
         super().__init__(why)
         self.why = why
         self.detail: Final = detail if detail is not None else pb.ErrorDetail()
-        """As the server sent it; all defaults where it sent none."""
+        """The server's error detail. All fields have their default values if the server sent none."""
 
     def __str__(self) -> str:
         return f"{self.what}: {self.why}. {self.remedy}"
 
     def again(self) -> Self:
-        """The same for another who waits: a traceback is of one caller."""
+        """Return a copy of the exception, so that each of several waiting callers gets its own traceback."""
         return type(self)(self.why, detail=self.detail)
 
 
 class Retryable(OstrakaError):
-    """Had no effect, and may succeed later."""
+    """The call had no effect, and may succeed later."""
 
-    what = "not possible now"
-    remedy = "Nothing was changed; it is safe to try again later."
+    what = "temporarily unavailable"
+    remedy = "Nothing was changed, so it is safe to try again later."
 
 
 class Permanent(OstrakaError):
-    """Had no effect, and will not succeed if it is merely repeated."""
+    """The call had no effect, and will fail again if it is repeated unchanged."""
 
     what = "refused"
-    remedy = "Do not repeat it as it is."
+    remedy = "Correct the cause before you try again."
 
 
 class OutcomeUnknown(OstrakaError):
-    """The deadline passed without a definite answer to a write. The SDK retried until then; the write takes effect at
-    most once."""
+    """A write got no definite response before its deadline, despite retries. It is applied at most once."""
 
     what = "outcome unknown"
-    remedy = "It may or may not have taken effect: read before you write again."
+    remedy = "The write may or may not have been applied: read the data before you write again."
 
 
 class AnswerLost(OstrakaError):
-    """A retried write had taken effect the first time. Its answer, with the old keys and values, was too large for the
-    servers to keep."""
+    """A retried write had already been applied. Its response was too large for the cluster to keep."""
 
     what = "answer lost"
-    remedy = "The write took effect, once: read what you need of it, and do not repeat it."
+    remedy = "The write was applied once. Do not repeat it; read the data that you need."
 
 
 class NoLeader(Retryable):
-    """No node could be found that leads the key's shard."""
+    """The key's shard has no reachable leader."""
 
     what = "no leader"
-    remedy = (
-        "Try again: a leader is elected within seconds while most of the shard's nodes are up; check `ostraka status`."
-    )
+    remedy = "Try again. A leader is elected within seconds if a majority of nodes is up; check `ostraka status`."
 
 
 class NodeNotReady(Retryable):
-    """The node is starting or stopping, and no other node answered in time."""
+    """The node is starting or stopping, and no other node responded in time."""
 
     what = "node not ready"
     remedy = "Try again, or give the client more endpoints; check `ostraka status`."
 
 
 class Overloaded(Retryable):
-    """A bounded queue is full, on the server or in this client."""
+    """A queue is full, on the server or in this client."""
 
     what = "overloaded"
-    remedy = "Nothing was changed; try again after `retry_after` seconds, with fewer calls at a time."
+    remedy = "Nothing was changed. Try again after `retry_after` seconds, with fewer concurrent calls."
 
     @property
     def retry_after(self) -> float:
-        """Seconds to wait before the next try; 0.0 where the server gave no advice."""
+        """The number of seconds to wait before retrying, or 0.0 if the server gave no advice."""
         return float(self.detail.retry_after_ms) / 1000
 
 
 class DeadlineExceeded(Retryable):
-    """The deadline passed. The call surely had no effect, or was a read (else it is `OutcomeUnknown`)."""
+    """The deadline passed, and the call was a read or a write that was definitely not applied."""
 
     what = "deadline exceeded"
-    remedy = "Nothing was changed; try again, with a longer timeout= if the cluster is slow or far away."
+    remedy = "Nothing was changed. Try again, with a longer timeout if the cluster is slow or far away."
 
 
 class _NoLeaderTimeout(NoLeader, DeadlineExceeded):
@@ -126,57 +128,57 @@ class _NoLeaderTimeout(NoLeader, DeadlineExceeded):
 
 
 class ConnectionLost(Retryable):
-    """No node could be reached, or the connection broke before the answer to a read."""
+    """No node could be reached, or the connection broke before a read got its response."""
 
     what = "connection lost"
     remedy = (
-        "Check that the endpoints are right and the nodes run (`ostraka dev` starts some on this machine); "
-        "it is safe to try again."
+        "Check that the endpoints are correct and the nodes are running (`ostraka dev` starts a local cluster). "
+        "It is safe to try again."
     )
 
 
 class WrongShard(Retryable):
-    """The layout of shards kept changing while the call looked for its shard."""
+    """The shard layout kept changing while the call was being routed."""
 
     what = "wrong shard"
-    remedy = "Nothing was changed; try again: the client has asked for the new layout."
+    remedy = "Nothing was changed. Try again; the client has requested the new layout."
 
 
 class Aborted(Retryable):
-    """Others have changed what a transaction had read, each time that it was tried."""
+    """A transaction conflicted with other writes, or one of its required compares was false."""
 
     what = "transaction aborted"
-    remedy = "Nothing was changed; try again: shorter transactions, or such of fewer keys, meet fewer others."
+    remedy = "Nothing was changed. Try again. Shorter transactions that touch fewer keys conflict less often."
 
 
 class SessionExpired(Retryable):
-    """The servers evicted this client's session to make room for others. The SDK goes on with a new one."""
+    """The cluster evicted this client's session to make space for others. The SDK opens a new session."""
 
     what = "session expired"
-    remedy = "Nothing was changed; try again."
+    remedy = "Nothing was changed. Try again."
     refusal = True
 
 
 class InvalidRequest(Permanent):
-    """The request is malformed, for example an empty key."""
+    """The request is malformed, for example because a key is empty."""
 
     what = "invalid request"
-    remedy = "Correct the request; repeating it cannot help."
+    remedy = "Correct the request before you try again."
     refusal = True
 
 
 class TooLarge(Permanent):
-    """Over a limit; the text names it."""
+    """The request or its response exceeds the limit that the message names."""
 
     what = "too large"
     remedy = "Send or request less at a time. docs/limits.md says which limits can be configured."
 
 
 class Compacted(Permanent):
-    """The revision asked for is older than the history that is kept."""
+    """The requested revision is older than the history that the cluster keeps."""
 
     what = "compacted"
-    remedy = "Ask for a later revision, position or time, or keep more history on the servers."
+    remedy = "Request a later revision, position or time, or configure the nodes to keep more history."
     refusal = True
 
     @property
@@ -186,47 +188,47 @@ class Compacted(Permanent):
 
 
 class FutureRevision(Permanent):
-    """The revision asked for has not been made yet."""
+    """The requested revision does not exist yet."""
 
     what = "future revision"
-    remedy = "Check where it comes from: revisions of one shard or cluster mean nothing to another."
+    remedy = "Check where the revision comes from. It is valid only for the shard and cluster that returned it."
     refusal = True
 
 
 class NoSuchShard(Permanent):
-    """The cluster has no shard of that number."""
+    """The cluster has no shard with that number."""
 
     what = "no such shard"
-    remedy = "See `ostraka shards` for those there are."
+    remedy = "Run `ostraka shards` to list the shards."
     refusal = True
 
 
 class NoSuchNode(Permanent):
-    """The cluster has no node of that name."""
+    """The cluster has no node with that name."""
 
     what = "no such node"
-    remedy = "See `ostraka members` for those there are."
+    remedy = "Run `ostraka members` to list the nodes."
     refusal = True
 
 
 class NotUpgraded(Permanent):
-    """The request needs a feature level that not every node of the cluster knows, or that is not in use yet."""
+    """The request needs a feature level that a node does not support, or that has not been enabled yet."""
 
     what = "not upgraded"
-    remedy = "See `ostraka upgrade` for what is missing."
+    remedy = "Run `ostraka upgrade` to see what is missing."
     refusal = True
 
 
 class Fenced(Permanent):
-    """The write needs a lock that is not held with this token. Nothing was changed."""
+    """The write was rejected because its lock is no longer held with the given token."""
 
     what = "fenced"
-    remedy = "The lock was lost: stop what it protected, and acquire it again."
+    remedy = "The lock was lost. Stop the work that it protected, and acquire it again."
     refusal = True
 
     @property
     def token(self) -> int:
-        """With which the lock is held now; 0 if nobody holds it."""
+        """The current holder's fencing token, or 0 if the lock is free."""
         return self.detail.token
 
 
@@ -234,12 +236,12 @@ class NoSuchLease(Permanent):
     """The lease was never granted, or has ended."""
 
     what = "no such lease"
-    remedy = "Grant another one, and put its keys again."
+    remedy = "Grant a new lease, and put its keys again."
     refusal = True
 
 
 class LockError(Permanent, ValueError):
-    """A lock was not acquired, or is used by somebody who does not hold it."""
+    """A lock was not acquired, or was used by a caller that does not hold it."""
 
     what = "lock error"
     remedy = "Nothing was changed."
@@ -253,17 +255,17 @@ class LockError(Permanent, ValueError):
 
 
 class LockNotOwnedError(LockError):
-    """The lock was held, and is lost: another one may have it."""
+    """The lock was lost, and another client may now hold it."""
 
     what = "lock not owned"
-    remedy = "Stop what the lock protected. Writes with fence= are refused from now on."
+    remedy = "Stop the work that the lock protected. Writes that use it as a fence are rejected."
 
 
 class Unsupported(Permanent):
-    """What answers does not offer this call."""
+    """The server does not implement this RPC."""
 
     what = "unsupported"
-    remedy = "Check that the endpoint is the client address of an Ostraka node, of this version or newer."
+    remedy = "Check that the endpoint is the client address of an Ostraka node of this version or newer."
     refusal = True
 
 
@@ -274,20 +276,20 @@ class _RpcNotUpgraded(NotUpgraded, Unsupported):
 
 
 class ServerFault(Permanent):
-    """The answer makes no sense or reports a fault: a bug, here or on the server."""
+    """The response is invalid or reports an internal error, which indicates a bug in the client or server."""
 
     what = "server fault"
-    remedy = "See the node's log and report it; repeating the call is unlikely to help."
+    remedy = "Check the node's log and report the bug. Repeating the call is unlikely to help."
 
 
 class ClientClosed(Permanent):
-    """The client was closed before or during the call, or was used before this process was forked."""
+    """The client was closed before or during the call, or the process was forked after the first call."""
 
-    what = "client closed"
-    remedy = "Make calls with an open client: inside `with Client(...)`, before `close()`."
+    what = "client not usable"
+    remedy = "Use a client that is open in this process. docs/processes.md explains the rule for forked processes."
 
 
-# What a server's answer becomes: the reason decides; where there is none, the gRPC status does.
+# The reason in a server's error selects the exception. Without a reason, the gRPC status selects it.
 TABLE: Final[tuple[tuple[pb.Reason.ValueType | None, Status | None, type[OstrakaError]], ...]] = (
     (pb.INVALID, Status.INVALID_ARGUMENT, InvalidRequest),
     (pb.TOO_LARGE, None, TooLarge),
@@ -321,7 +323,10 @@ Later releases use the reason NOT_UPGRADED."""
 
 
 def from_wire(error: Error, *, write: bool, origin: str) -> OstrakaError:
-    """The exception for an error of `origin` (an address). A write is `OutcomeUnknown` unless surely not done."""
+    """Convert an error from the node at the address `origin` to an exception.
+
+    The error of a write becomes `OutcomeUnknown` unless the write was definitely not applied.
+    """
     detail = error.detail
     kind = _BY_REASON.get(detail.reason) or _BY_STATUS.get(error.code, ServerFault)
     why = f"{error.message or 'no reason given'} ({origin})"
@@ -340,6 +345,6 @@ def to_wire(
     surely_not_done: bool = False,
     retry_after_ms: int = 0,
 ) -> Error:
-    """An error in the shape that servers send, for what goes wrong on this side of the wire."""
+    """Build an error in the format that servers send, for a failure that is detected locally."""
     detail = pb.ErrorDetail(reason=reason, surely_not_done=surely_not_done, retry_after_ms=retry_after_ms)
     return Error(code=status, message=message, detail=detail)

@@ -1,11 +1,11 @@
-"""The synchronous client: the asyncio client, run by a thread in the background.
+"""The synchronous client, which runs the asyncio client in a background thread.
 
     with Client("127.0.0.1:7401") as client:
         client.put("greeting", "hello")
         found = client.get("greeting")
 
-There is one implementation, `ostraka.aio.Client`. Its methods appear here with the same arguments, types and
-docstrings, and block the calling thread.
+`ostraka.aio.Client` is the only implementation. Its methods appear here with the same arguments, types and
+documentation, and block the calling thread.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ __all__ = ["Client"]
 def _made_like(
     make: Callable[Parameters, aio.Client],
 ) -> Callable[[Callable[..., None]], Callable[Concatenate[Client, Parameters], None]]:
-    """The constructor takes what `make` takes."""
+    """Give the constructor the signature and the docstring of `make`."""
 
     def decorated(init: Callable[..., None]) -> Callable[Concatenate[Client, Parameters], None]:
         return functools.wraps(aio.Client.__init__)(init)
@@ -55,7 +55,7 @@ def _made_like(
 def _waiting(
     method: Callable[Concatenate[aio.Client, Parameters], Coroutine[Any, Any, Result]],
 ) -> Callable[Concatenate[Client, Parameters], Result]:
-    """The method of the asyncio client, waited for in the calling thread."""
+    """Return a blocking version of a method of the asyncio client."""
 
     @documented_like(method)
     @functools.wraps(method)
@@ -66,7 +66,10 @@ def _waiting(
 
 
 class Rows(Iterator[KeyValue]):
-    """The keys that `range` returns. You may stop at any point: nodes keep nothing for a scan."""
+    """An iterator over the keys that `Client.range` returns. It raises the exceptions that are listed there.
+
+    You can stop iterating at any time, because the nodes keep no state for a scan.
+    """
 
     def __init__(self, portal: Portal, scan: Scan) -> None:
         self._portal = portal
@@ -82,24 +85,24 @@ class Rows(Iterator[KeyValue]):
         return row
 
     def close(self) -> None:
-        """Give no more."""
+        """End the iteration. Calling this method is optional."""
         self._is_closed, self._page = True, iter(())
 
     @property
     def revision(self) -> int:
-        """As `ostraka.aio.Scan.revision`."""
+        """The revision that all pages show, or the highest one if there are several shards. It is 0 at first."""
         return self._scan.revision
 
     @property
     def position(self) -> Position | None:
-        """As `ostraka.aio.Scan.position`."""
+        """The revision of each shard, for reading the same state again. It is None before the first page."""
         return self._scan.position
 
 
 def _iterating(
     method: Callable[Concatenate[aio.Client, Parameters], Scan],
 ) -> Callable[Concatenate[Client, Parameters], Rows]:
-    """The method of the asyncio client that gives a scan, as an iterator whose pages are waited for."""
+    """Return a version of a method that produces a scan, whose result is a blocking iterator."""
 
     @documented_like(method)
     @functools.wraps(method)
@@ -113,7 +116,7 @@ def _iterating(
 def _making(
     method: Callable[Concatenate[aio.Client, Parameters], Inner], kind: Callable[[Portal, Inner], Made]
 ) -> Callable[Concatenate[Client, Parameters], Made]:
-    """The method of the asyncio client that gives an object, whose twin for threads it gives here."""
+    """Return a version of a factory method of the asyncio client, whose result is wrapped in `kind`."""
 
     @documented_like(method)
     @functools.wraps(method)
@@ -130,18 +133,25 @@ def _making(
 
 
 class Client(Named):
-    """A client of one cluster. One endpoint is enough: the other nodes are learned from it.
+    """A client of one cluster. One endpoint is enough, because the client discovers the other nodes.
 
-    Every call ends within `timeout` seconds (its own, or the client's), also when no node answers. It raises
-    OstrakaError, or ValueError and TypeError for invalid arguments. Calls are retried until their deadline. So are
-    writes, which still take effect at most once; one without a definite answer by then raises OutcomeUnknown.
+    Every call ends within its `timeout`, even if no node responds. Until then it is retried. A retried write is
+    applied at most once, and raises `OutcomeUnknown` if its result is still unknown at the deadline. A failed call
+    raises a subclass of `OstrakaError`, and invalid arguments raise `ValueError` or `TypeError`.
 
-    Keys and values may be bytes or str (UTF-8); what comes back is bytes.
+    Keys and values can be bytes, or str that is encoded as UTF-8. Results are always bytes.
 
-    Share one client between all threads: it batches concurrent calls. An interrupted call (KeyboardInterrupt) is
-    cancelled; a write may have taken effect all the same. A client that is not closed closes itself when it is garbage
-    collected or the interpreter exits. In a process forked after the first call, calls raise ClientClosed: fork before
-    it, or use spawn or forkserver.
+    Share one client between all threads, because it batches concurrent calls. A call that is interrupted, for example
+    by KeyboardInterrupt, is cancelled, but a write may still be applied.
+
+    A client is closed automatically when the interpreter exits, or when neither the client nor any of its locks,
+    leases, scans and transactions is in use. In a process that was forked after the first call, calls raise
+    `ClientClosed`: fork before the first call, or use the `spawn` or `forkserver` start method.
+
+    Example:
+        with Client("127.0.0.1:7401") as client:
+            client.put("greeting", "hello")
+            found = client.get("greeting")
     """
 
     @_made_like(aio.Client)
@@ -166,8 +176,12 @@ class Client(Named):
         self.close()
 
     def close(self) -> None:
-        """Give back leases and locks, close the client's sessions, in at most half a second each, and all connections.
-        Calls in flight raise ClientClosed, or OutcomeUnknown for a write that was sent."""
+        """Release the locks and leases that the client renews, and close its sessions and connections.
+
+        The `on_lost` callback of each such lock and lease is called first. Each step waits for at most 0.5 seconds.
+        Calls in flight raise `ClientClosed`, or `OutcomeUnknown` if they are writes that have been sent. Closing a
+        closed client has no effect.
+        """
         self._portal.close()
 
     def transact(

@@ -86,7 +86,7 @@ async def test_a_page_that_promises_more_and_holds_nothing_is_a_fault(clock: Vir
     cluster = FakeCluster(1)
     cluster.nodes[0].behaviour = lambda call: Reply(range=RangeResponse(more=True))
     async with client_of(cluster, clock) as client:
-        with pytest.raises(errors.ServerFault, match="announces more"):
+        with pytest.raises(errors.ServerFault, match="more keys follow"):
             _ = [kv async for kv in client.range()]
 
 
@@ -203,11 +203,11 @@ async def test_arguments_that_make_no_sense_are_refused_here(clock: VirtualClock
         for timeout in (0, -1, float("inf"), float("nan")):
             with pytest.raises(ValueError, match="positive and finite"):
                 await client.get("k", timeout=timeout)
-        with pytest.raises(ValueError, match="or a prefix"):
+        with pytest.raises(ValueError, match="no keys were specified"):
             await client.delete()
         with pytest.raises(ValueError, match="end is empty"):
             await client.delete("k", "")
-        with pytest.raises(ValueError, match="limit is -1"):
+        with pytest.raises(ValueError, match="limit must be 0 or more; got -1"):
             client.range(limit=-1)
         with pytest.raises(TypeError, match="not int"):
             await client.put("k", 1)  # type: ignore[arg-type]

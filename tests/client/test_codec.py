@@ -115,10 +115,10 @@ async def test_every_read_asks_as_it_is_told(clock: VirtualClock) -> None:
 SENSELESS: list[tuple[dict[str, Any], str]] = [
     ({"revision": 7, "at": NOON}, "revision= or at="),
     ({"serializable": True, "max_staleness": 1.0}, "serializable= or max_staleness="),
-    ({"revision": 0}, "revision is 0"),
-    ({"min_revision": -1}, "min_revision is -1"),
-    ({"max_staleness": -1.0}, "max_staleness is -1.0"),
-    ({"max_staleness": float("nan")}, "max_staleness is nan"),
+    ({"revision": 0}, "revision must be between 1 and"),
+    ({"min_revision": -1}, "min_revision must be .*; got -1"),
+    ({"max_staleness": -1.0}, "max_staleness must be .*; got -1.0"),
+    ({"max_staleness": float("nan")}, "max_staleness must be .*; got nan"),
 ]
 
 
@@ -132,15 +132,15 @@ async def test_what_makes_no_sense_is_refused_here(clock: VirtualClock) -> None:
                     await read("k", **options)
             with pytest.raises(ValueError, match=message):
                 client.range("k", **options)
-        with pytest.raises(ValueError, match="a bound is 0"):
+        with pytest.raises(ValueError, match=r"revision bound must be .*; got 0"):
             client.range(mod_revisions=(0, None))
-        with pytest.raises(ValueError, match="page_size is 0"):
+        with pytest.raises(ValueError, match="page_size must be 1 or more; got 0"):
             client.range(page_size=0)
-        with pytest.raises(ValueError, match="sort_by is 'size'"):
+        with pytest.raises(ValueError, match=r"sort_by must be one of .*; got 'size'"):
             client.range(sort_by="size")  # type: ignore[arg-type]
-        with pytest.raises(TypeError, match="at is a datetime, not float"):
+        with pytest.raises(TypeError, match="at must be a datetime, not float"):
             await client.get("k", at=1709294400.0)  # type: ignore[arg-type]
-        with pytest.raises(ValueError, match="revision is 0"):
+        with pytest.raises(ValueError, match="revision must be between 1 and"):
             await client.compact(0)
     assert cluster.commands == []
 
@@ -199,5 +199,5 @@ def test_a_moment_that_is_yet_to_come_is_refused_but_not_what_another_clock_call
     now = datetime.now(UTC)
     ReadOptions(at=now + timedelta(seconds=30))
     for at in (now + timedelta(minutes=2), datetime.now() + timedelta(hours=1)):
-        with pytest.raises(ValueError, match=r"which is yet to come\. A datetime without a zone is local time"):
+        with pytest.raises(ValueError, match=r"which is in the future\. A naive datetime is read as local time"):
             ReadOptions(at=at)

@@ -18,11 +18,11 @@ from ostraka.aio import Client
         ({"ttl": True}, TypeError, "got True"),
         ({"ttl": 0}, ValueError, "^ttl must be between 0.1 seconds and 366 days; got 0$"),
         ({"ttl": math.nan}, ValueError, "got nan"),
-        ({"ttl": 1, "lease": 1}, ValueError, "ttl and lease are both given"),
-        ({"lease": "x"}, TypeError, "or its id, not 'x'"),
-        ({"fence": "door"}, TypeError, "a lock that you hold, or a pair of name and token, not"),
-        ({"fence": ["door"]}, TypeError, "not 'door'"),
-        ({"fence": []}, ValueError, "fence names no lock"),
+        ({"ttl": 1, "lease": 1}, ValueError, "either ttl or lease, not both"),
+        ({"lease": "x"}, TypeError, "or its id; got 'x'"),
+        ({"fence": "door"}, TypeError, "fence must be a held lock or"),
+        ({"fence": ["door"]}, TypeError, "got 'door'"),
+        ({"fence": []}, ValueError, "fence is empty"),
     ],
 )
 def test_a_put(arguments: Any, error: type[Exception], why: str) -> None:

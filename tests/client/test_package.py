@@ -20,7 +20,7 @@ def test_every_exception_is_named() -> None:
     named = {value for name in ostraka.__all__ if isinstance(value := getattr(ostraka, name), type)}
     kinds = [ostraka.OstrakaError]
     for kind in kinds:
-        assert kind in named
+        assert kind in named or kind.__name__.startswith("_")  # Private classes only combine two public ones.
         kinds += kind.__subclasses__()
 
 

@@ -82,7 +82,7 @@ async def test_another_order_is_one_page(clock: VirtualClock) -> None:
         assert len([kv async for kv in client.range(sort_by="mod", limit=3)]) == 3
         assert pages_of(cluster)[-1].limit == 3
         assert pages_of(cluster)[-1].sort_target == kv_pb2.BY_MOD_REVISION
-        with pytest.raises(errors.TooLarge, match="set a limit="):
+        with pytest.raises(errors.TooLarge, match="set limit="):
             _ = [kv async for kv in client.range(sort_by="value")]
         assert pages_of(cluster)[-1].limit == 0
 

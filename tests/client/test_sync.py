@@ -96,7 +96,7 @@ def test_a_range_reads_a_page_when_it_is_needed(client: Client, cluster: FakeClu
 
 
 def test_a_range_is_checked_before_it_is_read(client: Client, cluster: FakeCluster) -> None:
-    with pytest.raises(ValueError, match="limit is -1"):
+    with pytest.raises(ValueError, match="limit must be 0 or more; got -1"):
         client.range(limit=-1)
     assert list(client.range(limit=0)) == []
     assert calls(cluster) == 0

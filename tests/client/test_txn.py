@@ -196,7 +196,7 @@ def test_what_the_cluster_refuses(
         (lambda: version("a") == "1", TypeError, "an int, not str"),
         (lambda: version("a") == True, TypeError, "an int, not bool"),  # noqa: E712
         (lambda: version("a") > -1, ValueError, "a number from 0"),
-        (lambda: value(), ValueError, "name a key"),
+        (lambda: value(), ValueError, "no keys were specified"),
         (lambda: value("a", prefix="b"), ValueError, "not both"),
         (lambda: Txn([True]), TypeError, "expected a compare .* not bool"),  # type: ignore[list-item]
         (lambda: Txn(then=["put a 1"]), TypeError, "a Put, Get, .* not str"),  # type: ignore[list-item]
@@ -211,6 +211,8 @@ def test_what_makes_no_sense_is_told_at_once(make: Callable[[], object], error: 
 
 @pytest.mark.parametrize("operation", [Delete(), Range(limit=0), Get("a", revision=0), Range("a", prefix="b")])
 def test_operations_that_make_no_sense_are_not_sent(client: Client, operation: Operation[Any], shard: Shard) -> None:
-    with pytest.raises(ValueError, match=r"name a key|limit must be at least 1|revisions count from 1|not both"):
+    with pytest.raises(
+        ValueError, match=r"no keys were specified|limit must be at least 1|must be .*between 1 and|not both"
+    ):
         client.txn(then=[Put("c", ""), operation])
     assert shard.machine.get(b"c") is None
