@@ -35,11 +35,11 @@ _LEGACY_REVISION_BITS: Final = 44
 
 
 def from_option(text: str) -> int:
-    """Parse a token floor from the command line: a number, or the word `legacy`. Raises ValueError."""
+    """Parse a token floor from the command line: a number, or the word `legacy`. Raises BadParameter."""
     text = text.strip()
     floor = legacy_floor(SystemWallClock().unix_ms()) if text.lower() == "legacy" else _parsed(text)
     if floor is None:
-        raise ValueError(f"expected `legacy` or a whole number from 0 to 2^63 - 1; got {text!r:.100}")
+        raise click.BadParameter(f"expected `legacy` or a whole number from 0 to 2^63 - 1; got {text!r:.100}")
     return floor
 
 
