@@ -122,6 +122,13 @@ def test_an_unsupported_ca_is_rejected_unless_it_is_one_of_several(certs: Path, 
         node(certs)
 
 
+def test_ostraka_certs_does_not_issue_certificates_from_an_unsupported_ca(tmp_path: Path) -> None:
+    issue(tmp_path, "ca", NEW_KEY["ECDSA secp256k1"])
+    with pytest.raises(ValueError, match=r"the CA in .*\(ECDSA secp256k1\)"):
+        made(tmp_path, "n1")
+    assert not (tmp_path / "n1.crt").exists()
+
+
 def reissued_ca(certs: Path, from_day: int, to_day: int) -> bytes:
     """Return the CA's certificate with the same name and key, but valid between other days, counted from today."""
     ca, now = authority(certs), datetime.now(UTC)

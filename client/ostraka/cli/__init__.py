@@ -8,6 +8,7 @@ import sys
 
 from ostraka.cli.exits import Exit
 from ostraka.cli.extras import FOR_CLIENTS, FOR_NODES, missing
+from ostraka.init_process import exit_on_sigterm
 
 
 def main() -> None:
@@ -21,6 +22,7 @@ def main() -> None:
         print(f"Error: {missing(needed)}", file=sys.stderr)
         sys.exit(Exit.NOT_INSTALLED)
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # Our own errors explain failed handshakes.
+    exit_on_sigterm()
     from ostraka.cli.app import run
 
     sys.exit(run())

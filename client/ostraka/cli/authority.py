@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from ostraka.cli.output_file import replacing
+from ostraka.tls import Tls
 
 AUTHORITY_DAYS: Final = 3650
 CLOCKS_APART: Final = timedelta(hours=1)
@@ -61,6 +62,7 @@ class Authority:
                 f"{crt} and {key} are not a CA created by `ostraka certs`, which supports only ECDSA keys; use "
                 "another directory"
             )
+        Tls(ca=crt).read()  # This rejects a curve that gRPC does not support.
         return cls(certificate, private)
 
     @classmethod
