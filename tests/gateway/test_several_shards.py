@@ -205,3 +205,18 @@ async def test_a_request_of_a_newer_release_is_rejected_as_not_upgraded(clock: V
     field_99 = b"\x9a\x06\x00"
     reasons = [node.ask(Command.FromString(data))[0].error.detail.reason for data in (field_99, b"")]
     assert reasons == [Reason.NOT_UPGRADED, Reason.INVALID]
+
+
+@virtual_time
+async def test_a_commit_whose_keys_were_split_returns_to_its_coordinator(clock: VirtualClock) -> None:
+    """Routing it again would repeat it until its deadline, while its transaction holds claims in other shards."""
+    node = LoneNode(clock)
+    node.ask(register(7))
+    node.split(b"m")
+    commit = numbered(Command(commit={"attempt": {"group": 1, "anchor": b"a"}, "start": b"a", "end": b"z"}), 7, 1)
+    replies: list[Reply] = []
+    node.gateway.begin(Call(commit.SerializeToString(), commit, clock.now() + 60, replies.append, forwarded=True))
+    await turns()
+    assert [(reply.error.detail.reason, reply.error.detail.surely_not_done) for reply in replies] == [
+        (Reason.WRONG_SHARD, True)
+    ]

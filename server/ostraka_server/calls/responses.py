@@ -58,9 +58,10 @@ def needs_other_shards(call: Call, result: Result) -> bool:
 
     This is the case if it was proposed before its leader had applied a split. It is also the case if an earlier attempt
     was committed as a cross-shard transaction, because only a coordinator can build that response.
+    A commit is never routed again: its coordinator must divide the transaction by the new shards.
     """
     if type(result) is Refused:
-        return result.reason == WRONG_SHARD
+        return result.reason == WRONG_SHARD and call.kind != "commit"
     return type(result) is CommitResult and call.kind in MAY_BE_SPREAD
 
 
