@@ -44,6 +44,7 @@ BUSY_S = 0.001
 """What each thing that happens costs a node that is well."""
 WARM_S, TROUBLE_S, WELL_S = 4.0, 12.0, 18.0
 DROPS_WITHIN_S, BACK_WITHIN_S = 5.0, 15.0
+TRANSFER_S = 0.5
 PROBES_MAX = 8
 """Of each client while a node is dead, and what was under way when it died."""
 
@@ -90,6 +91,7 @@ class Run:
         self._plan = plan
         self._is_stale = plan.strikes_leader and Fault.SLUGGISH in plan.lasting
         self._reading = True
+        self._moved_at = 0.0
 
     async def live(self) -> None:
         plan = self._plan
@@ -113,6 +115,8 @@ class Run:
         for injection in plan.injections:
             self.timeline.after(injection.at_s, self._move_leader)
         await self._pass(WARM_S)
+        # During a transfer there is no leader to choose, and a follower that is chosen may be about to lead.
+        await cluster.until(lambda: cluster.leader is not None and cluster.now > self._moved_at + TRANSFER_S, 10.0)
         victim = cluster.must_lead if plan.strikes_leader else cluster.followers[0]
         self._victim = victim
         if Fault.CRASH in plan.lasting:
@@ -199,6 +203,7 @@ class Run:
         others = [id_ for id_, node in group.members.items() if node in names and names[node] not in (leader, victim)]
         if others and self._reading:
             self.trace.count(Fault.TRANSFER)
+            self._moved_at = self._cluster.now
             leader.process.call(group.transfer, others[0])
 
     def _broken(self, why: str) -> Violation:

@@ -120,8 +120,7 @@ class TxnLoad:
             self._check_own_reads(puts, done.results, {key: kv and kv.value for key, kv in was.items()})
             read = [ReadList(key, _values(kv)) for key, kv in was.items()]
             self._note(begun, self._stamp(), Outcome.OK, read + steps)
-            with prompt(client.process, timeout):  # one's own writes
-                await self._read(client, random, number, timeout)
+            await self._read(client, random, number, timeout)  # It checks the deadline of each of its calls.
         self._cluster.trace.count(f"appended to {len(keys)}" if done.succeeded else "came too late")
 
     def _check_own_reads(self, operations, results, values):
