@@ -21,10 +21,12 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Generic, NamedTuple, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeAlias, TypeVar
 
-from ostraka.clock import WallClock
 from ostraka.parsing.x509 import Certificate, certificates
+
+if TYPE_CHECKING:
+    from ostraka.clock import WallClock
 
 KEY_TYPES: Final = ("ECDSA P-256", "ECDSA P-384", "RSA")
 """The key types with which gRPC can complete a handshake."""

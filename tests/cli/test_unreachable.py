@@ -39,7 +39,7 @@ def test_addresses_that_refuse_are_named_with_what_starts_a_cluster(
     with telling_unreachable([closed], 0.01):
         assert told.wait(20)
     assert capsys.readouterr().err == (
-        f"No node can be reached at {closed} (connection refused); retrying for up to 0.01 s. Start a local cluster "
+        f"No node can be reached at {closed} (connection refused); retrying. Start a local cluster "
         "with `ostraka dev`, or select another cluster with --endpoints or OSTRAKA_ENDPOINTS.\n"
     )
 

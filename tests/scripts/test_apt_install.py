@@ -56,4 +56,4 @@ def test_who_may_not_is_told_the_command(install, programs):
 def test_without_apt_the_packages_are_named(install):
     answer, _ = install(id="echo 0")
     assert answer.returncode == 1
-    assert answer.stderr.startswith("missing: strace curl. There is no apt-get here")
+    assert answer.stderr.startswith("missing: strace curl. This system has no apt-get")

@@ -34,7 +34,7 @@ def telling_unreachable(endpoints: Sequence[str], timeout: float) -> Iterator[No
         problems = {endpoint: _problem(endpoint) for endpoint in endpoints}
         with ended:
             if all(problems.values()) and not over:
-                click.echo(_text(problems, timeout), err=True)
+                click.echo(_text(problems), err=True)
 
     Thread(target=watch, daemon=True).start()
     try:
@@ -45,10 +45,10 @@ def telling_unreachable(endpoints: Sequence[str], timeout: float) -> Iterator[No
             ended.notify()
 
 
-def _text(problems: dict[str, str | None], timeout: float) -> str:
+def _text(problems: dict[str, str | None]) -> str:
     reasons = ", ".join(f"{endpoint} ({problem})" for endpoint, problem in problems.items())
     return (
-        f"No node can be reached at {reasons}; retrying for up to {timeout:g} s. Start a local cluster with "
+        f"No node can be reached at {reasons}; retrying. Start a local cluster with "
         "`ostraka dev`, or select another cluster with --endpoints or OSTRAKA_ENDPOINTS."
     )
 
