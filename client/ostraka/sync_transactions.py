@@ -120,7 +120,10 @@ class Transaction:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._inner._is_active = False  # The call below may never run, if it is interrupted or the client is closed.
-        self._portal.run(self._inner.__aexit__(kind, error, trace))
+        if kind is None:
+            self._portal.run(self._inner.__aexit__(kind, error, trace))
+        else:  # Discarding needs no call, whose failure would replace the block's exception.
+            self._inner._outcome = self._inner._outcome or False
 
 
 def transact(

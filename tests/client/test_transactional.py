@@ -73,6 +73,15 @@ def test_a_lazy_result_cannot_read_new_keys_after_the_commit(client):
     assert list(client.transact(lambda tx: (found is None for found in [tx.get("a")]))) == [True]
 
 
+def test_a_closed_client_does_not_replace_the_exception_of_a_block(client):
+    def close_and_fail():
+        client.close()
+        raise KeyError
+
+    with pytest.raises(KeyError), client.transaction():
+        close_and_fail()
+
+
 def test_a_nested_transaction_is_rejected_and_the_next_one_is_not(client):
     inner = client.transactional(lambda tx: "ran")
 
