@@ -38,6 +38,8 @@ class Withheld:
     replies: bool = False
     held: list[Callable[[], None]] = field(default_factory=list)
     """For each withheld message, the function that delivers it."""
+    losses: list[Callable[[], None]] = field(default_factory=list)
+    """For each withheld message, the function that loses it."""
 
 
 class Withholder:
@@ -63,12 +65,13 @@ class Withholder:
         """Stop withholding. The withheld messages arrive now, or are lost if `deliver` is false."""
         if rule in self._rules:
             self._rules.remove(rule)
-            for each in rule.held if deliver else ():
+            for each in rule.held if deliver else rule.losses:
                 each()
 
     def calm(self) -> None:
-        """Stop withholding anything."""
-        self._rules.clear()
+        """Stop withholding anything. The withheld messages are lost."""
+        for rule in list(self._rules):
+            self.release(rule, deliver=False)
 
     def tap(self, host: Host) -> None:
         """Intercept the requests of the host's current process. Call this again after a restart."""
@@ -93,7 +96,12 @@ class Withholder:
             self._cluster.trace.count(Fault.WITHHELD)
             self._cluster.trace.count(f"withheld {rule.kind}{' reply' * rule.replies}")
             rule.held.append(partial(process.happen, "withheld", deliver))
-            clock.call_at(call.deadline, partial(call.answer, refusals.deadline(surely_not_done=False)))
+            time_out = partial(call.answer, refusals.deadline(surely_not_done=False))
+            clock.call_at(call.deadline, time_out)
+            # Only a connection can really lose a message, and its sender then times out after PATIENCE_S. A call within
+            # one process has no such timer, so it must not keep waiting for longer than that once the fault has ended.
+            lose = partial(clock.call_at, clock.now() + asking.PATIENCE_S, time_out)
+            rule.losses.append(partial(process.happen, "withheld", lose))
 
         def arrive(answer: Callable[[Reply], None]) -> None:
             now = clock.now()
