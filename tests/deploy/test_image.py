@@ -42,7 +42,7 @@ def test_a_node_without_certificates_says_so(image: Image, tmp_path: Path) -> No
 def test_a_container_without_a_node_is_not_healthy(image: Image) -> None:
     answer = image.container(NODE).run(*image.healthcheck)
     assert answer.returncode == 1
-    assert "the node does not answer: cannot read /etc/ostraka/certs/ca.crt" in answer.stderr
+    assert "the node does not respond: cannot read /etc/ostraka/certs/ca.crt" in answer.stderr
 
 
 def test_it_holds_no_tools_for_building(image: Image) -> None:

@@ -365,7 +365,7 @@ OF_EXCHANGE: tuple[Metric[ExchangeService], ...] = (
     Metric(
         C,
         "ostraka_exchange_replies_dropped_total",
-        "Read responses dropped because too much data was unsent. The clients were told to retry.",
+        "Read responses dropped because too much data was unsent. The clients received a retryable error.",
         lambda e: e.replies_dropped,
     ),
 )
