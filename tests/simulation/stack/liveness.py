@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from math import inf
+from types import SimpleNamespace
 from typing import Any
 
 from ostraka.errors import OutcomeUnknown, Retryable
@@ -99,7 +100,9 @@ class Liveness:
             self._time(client, client, name)
         self._time_results(client, "range", "page")
         self._time_results(client, "lease", "grant", "revoke")
-        self._time_results(client, "lock", "_ask", "_release")
+        lock_request = SimpleNamespace(write=client._leasing.write)  # It sends each acquire and each release.
+        self._time(client, lock_request, "write")
+        client._leasing.write = lambda command, key, timeout=None: lock_request.write(command, key, timeout=timeout)
 
     def _time_results(self, client: SimulatedClient, factory: str, *methods: str) -> None:
         """Time the given methods of every object that a method of the client returns."""

@@ -44,8 +44,8 @@ def test_who_is_restarted_meanwhile_may_catch_up_in_its_next_process() -> None:
 def test_while_a_dead_leader_is_heard_nobody_has_to_lead() -> None:
     async def scenario(cluster: Cluster) -> None:
         scene: Any = SimpleNamespace(start=lambda host: None)
-        cluster.wires.frames.conditions = Conditions(duplicate=1.0, straggle_s=5.0)
-        await cluster.sleep(5.0)
+        cluster.wires.frames.conditions = Conditions(duplicate=1.0, straggle_s=10.0)
+        await cluster.sleep(10.0)
         cluster.wires.calm()
         cluster.must_lead.kill()
         died = cluster.now
