@@ -142,7 +142,7 @@ def test_the_command_line_talks_to_the_installed_nodes(cli: Environment, served:
     ostraka = (*cli.command("ostraka"), "--endpoints", served)
     assert output(*ostraka, "put", "installed", "yes").startswith("revision ")
     assert output(*ostraka, "get", "installed") == "yes\n"
-    assert "Commands:" in output(*ostraka, "--help")
+    assert "transfer-leader" in output(*ostraka, "--help")
 
 
 def test_the_shell_completes_the_installed_command(cli: Environment) -> None:
