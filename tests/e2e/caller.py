@@ -47,8 +47,10 @@ async def _features(endpoints, prefix):
         return
     from tests.e2e.feature_load import TIMEOUT_S, FeatureLoad
 
-    async with Client(endpoints, timeout=TIMEOUT_S) as client:
-        async with FeatureLoad(client, f"{prefix}features/") as load:
+    async with Client(endpoints, timeout=TIMEOUT_S) as client, Client(endpoints, timeout=TIMEOUT_S) as second:
+        # The SDK of feature level 9 raises Aborted if a revoke meets a claim while it is batched with a lock request.
+        lease_client = client if hasattr(Client, "raise_token_floor") else second
+        async with FeatureLoad(client, lease_client, f"{prefix}features/") as load:
             yield counts
         await load.verify()
     counts.update(completed=load.completed, rejected=load.rejected)

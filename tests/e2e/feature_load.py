@@ -18,10 +18,11 @@ ROUNDS_BEFORE_SPLIT = 20
 class FeatureLoad:
     """Repeats each operation in a task of its own while the context manager is entered."""
 
-    def __init__(self, client, prefix):
+    def __init__(self, client, lease_client, prefix):
         self.completed = Counter()
         self.rejected = Counter()
         self._client = client
+        self._lease_client = lease_client
         self._prefix = prefix
         self._tasks = []
         self._stopping = False
@@ -70,10 +71,10 @@ class FeatureLoad:
 
     async def lease(self):
         key = f"{self._prefix}leased"
-        async with self._client.lease(ttl=60, near=key) as lease:
-            await self._client.put(key, "", lease=lease, timeout=TIMEOUT_S)
-            assert (await self._client.read(key, timeout=TIMEOUT_S)).lease == lease.id
-        assert await self._client.get(key, timeout=TIMEOUT_S) is None
+        async with self._lease_client.lease(ttl=60, near=key) as lease:
+            await self._lease_client.put(key, "", lease=lease, timeout=TIMEOUT_S)
+            assert (await self._lease_client.read(key, timeout=TIMEOUT_S)).lease == lease.id
+        assert await self._lease_client.get(key, timeout=TIMEOUT_S) is None
 
     async def lock(self):
         async with self._client.lock(f"{self._prefix}lock", timeout=60) as lock:
