@@ -8,8 +8,9 @@ from random import Random
 from typing import Any, NoReturn, cast
 
 import grpc
-from google.protobuf.message import Message
+from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
+from grpc_health.v1.health_pb2 import HealthCheckRequest
 from grpc_reflection.v1alpha import reflection_pb2
 
 from ostraka.clock import next_turn
@@ -62,6 +63,10 @@ def decoders(traffic: Traffic) -> list[Decoder]:
             "reflection request", ("rpc.reflection:parse_request",), parse_request,
             [reflection_pb2.ServerReflectionRequest(list_services="").SerializeToString()],
             shape=reflection_pb2.ServerReflectionRequest, share=2,
+        ),
+        Decoder(
+            "health request", ("rpc.health:Health.handler",), HealthCheckRequest.FromString,
+            [HealthCheckRequest(service="shard-1").SerializeToString()], (DecodeError,), HealthCheckRequest, share=1,
         ),
         Decoder(
             "request for load reports", ("rpc.load:LoadService.handler",), _load_stream,

@@ -33,7 +33,7 @@ def test_quadrupling_ends_at_the_first_bound_that_holds_the_last_size(last: int,
 
 
 def test_bounds_must_rise() -> None:
-    with pytest.raises(AssertionError, match="bounds rise"):
+    with pytest.raises(AssertionError, match="strictly increasing"):
         Histogram((2, 1))
 
 
