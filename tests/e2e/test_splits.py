@@ -42,7 +42,7 @@ def test_nodes_that_start_again_find_the_same_shards(tmp_path):
 
 def test_a_directory_of_the_first_release_is_split(tmp_path):
     """Once it is raised to today's feature level. What it held is there, now and then."""
-    archive = releases.folder(min(releases.levels())) / "killed-3.tar.xz"
+    archive = releases.folder(releases.RELEASED[0]) / "killed-3.tar.xz"
     contents = releases.unpack(archive, tmp_path / "kept")
 
     async def run(cluster):

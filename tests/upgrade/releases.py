@@ -1,4 +1,4 @@
-"""Releases that came before: their wheels, and the data directories that they wrote, in `level-N` by feature level."""
+"""The stored releases. `level-N` holds the wheel of feature level N and data directories that it wrote."""
 
 from __future__ import annotations
 
@@ -22,38 +22,33 @@ RELEASED = (4, 9)
 """The feature levels that were released."""
 
 
-def levels() -> list[int]:
-    """The feature levels of which there are directories."""
-    return sorted(int(folder.name.removeprefix("level-")) for folder in HERE.glob("level-*"))
-
-
 def folder(level: int) -> Path:
-    """Where the wheel and the packed directories of a level are."""
+    """Return the directory in which a release is stored."""
     return HERE / f"level-{level}"
 
 
 def archives(level: int) -> list[Path]:
-    """The packed directories of a level."""
+    """Return the archives of the single-shard data directories that a release wrote."""
     return sorted(folder(level).glob("*.tar.xz"))
 
 
 def wheel(level: int) -> Path:
-    """The release that wrote them."""
+    """Return the wheel of a release."""
     (file,) = folder(level).glob("*.whl")
     return file
 
 
 def level_of(data: Path) -> int:
-    """The feature level of a data directory that no node uses."""
+    """Return the feature level of a data directory. No node may be running on it."""
     with closing(sqlite3.connect(f"{(data / f'group-{GROUP}.db').as_uri()}?mode=ro", uri=True)) as store:
         ((text,),) = store.execute("SELECT value FROM meta WHERE name = 'format'")
     return int(text)
 
 
 def install(wheel: Path, directory: Path) -> tuple[str, ...]:
-    """Unpack a release beside today's code. Returns what begins a command that is to run it.
+    """Install a release into `directory`, and return the prefix that makes a command use it.
 
-    What it depends on comes from this environment.
+    The release's dependencies come from the current environment.
     """
     pip = (sys.executable, "-m", "pip", "--disable-pip-version-check", "install", "--quiet", "--no-index", "--no-deps")
     output(*pip, "--target", str(directory), str(wheel))
@@ -61,7 +56,7 @@ def install(wheel: Path, directory: Path) -> tuple[str, ...]:
 
 
 def pack(archive: Path, directories: Mapping[str, Path], contents: object) -> None:
-    """Keep the data directories, by node, and what is to be found in them. The same files give the same archive."""
+    """Write a reproducible archive of each node's data directory and of their expected contents."""
     with lzma.open(archive, "wb", preset=9) as packed, tarfile.open(fileobj=packed, mode="w") as tar:
         _add(tar, CONTENTS, json.dumps(contents, indent=1).encode())
         for node, directory in directories.items():
@@ -76,7 +71,7 @@ def _add(tar: tarfile.TarFile, name: str, content: bytes) -> None:
 
 
 def unpack(archive: Path, directory: Path) -> Any:
-    """Write the data directories into a directory, each under its node's name. Returns what is to be found in them."""
+    """Extract each data directory to `directory`, under its node's name. Return their expected contents."""
     with tarfile.open(archive) as tar:
         for entry in tar:
             file, content = directory / entry.name, tar.extractfile(entry)
