@@ -1,11 +1,12 @@
-"""What the repository holds, for the tests that read it: our own Python, without what is generated."""
+"""Access to the repository's hand-written Python files, for the tests that apply a rule to all of them."""
 
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterator
-from functools import cache
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
+
+import pytest
 
 ROOT = Path(__file__).parent.parent.parent
 SHIPPED = ("client", "server")
@@ -13,23 +14,29 @@ ALL = (*SHIPPED, "tests", "bench", "scripts", "examples")
 
 
 def python_files(*folders: str) -> list[Path]:
-    """Every module below the folders, in order."""
+    """Return the hand-written modules in `folders`, sorted by path."""
     found = (path for folder in folders for path in (ROOT / folder).rglob("*.py"))
     return sorted(path for path in found if not path.stem.endswith(("_pb2", "_pb2_grpc")))
 
 
-@cache
 def parsed(path: Path) -> ast.Module:
     return ast.parse(path.read_text(), filename=str(path))
 
 
 def name(path: Path) -> str:
-    """Of a file, as a test's id and message show it."""
+    """Return `path` relative to the root of the repository."""
     return str(path.relative_to(ROOT))
 
 
+def check_each(paths: Iterable[Path], violations: Callable[[Path], Iterable[str]]) -> None:
+    """Apply a rule to every file, and fail with a list of all violations, each with its file."""
+    found = [f"{name(path)}: {violation}" for path in paths for violation in violations(path)]
+    if found:
+        pytest.fail("\n".join([f"Violations ({len(found)}):", *found]), pytrace=False)
+
+
 def dotted(node: ast.expr) -> str:
-    """`a.b.c` for a plain chain of names, with `()` where a part of it is called; the rest is `?`."""
+    """Return an expression such as `a.b().c` as text, without arguments. Any other syntax becomes `?`."""
     match node:
         case ast.Name(id=identifier):
             return identifier
@@ -45,7 +52,7 @@ def calls(tree: ast.AST) -> Iterator[ast.Call]:
 
 
 def imports(tree: ast.AST) -> Iterator[str]:
-    """The modules that a tree imports anywhere, by their full names; `from a import b` gives both a and a.b."""
+    """Yield the full name of every imported module. `from a import b` yields both `a` and `a.b`."""
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)

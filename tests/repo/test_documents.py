@@ -5,10 +5,9 @@ from __future__ import annotations
 import re
 import subprocess
 import tomllib
+from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path
-
-import pytest
 
 from ostraka.cli.app import COMMANDS
 from scripts import soak
@@ -25,30 +24,33 @@ CODE = "\n".join("\n".join(re.findall(r"```.*?```|`[^`\n]+`", text, flags=re.DOT
 MAKEFILE = (sources.ROOT / "Makefile").read_text()
 TARGETS = set(re.findall(r"^([a-z]+):", MAKEFILE, flags=re.MULTILINE))
 UNFINISHED = re.compile("TO" + r"DO|FIX" + r"ME|\bX" + r"XX\b")
-PACKAGES = [path for path in sorted((sources.ROOT / "server" / "ostraka_server").iterdir()) if path.is_dir()]
+LINK = re.compile(r"\]\(([^)\s]+)\)")
+SERVER = sources.ROOT / "server" / "ostraka_server"
 
 
-@pytest.mark.parametrize("target", sorted(set(re.findall(r"\bmake ([a-z]+)", CODE))))
-def test_make_target_in_the_documents_exists(target: str) -> None:
-    assert target in TARGETS
+def mentioned(pattern: str) -> set[str]:
+    """Return the matches of `pattern` in the code of all documents. There must be at least one."""
+    found = set(re.findall(pattern, CODE, flags=re.MULTILINE))
+    assert found, f"no document matches {pattern}"
+    return found
 
 
-@pytest.mark.parametrize(
-    "command",
-    sorted(set(re.findall(r"(?:^|[/`]|\$ )ostraka (?:--endpoints \S+ )?([a-z][a-z-]*)", CODE, flags=re.MULTILINE))),
-)
-def test_ostraka_command_in_the_documents_exists(command: str) -> None:
-    assert command in COMMANDS
+def test_the_make_targets_in_the_documents_exist() -> None:
+    assert mentioned(r"\bmake ([a-z]+)") - TARGETS == set()
 
 
-@pytest.mark.parametrize("module", sorted(set(re.findall(r"python3? -m ((?:bench|scripts|tests)(?:\.\w+)+)", CODE))))
-def test_module_that_the_documents_run_exists(module: str) -> None:
-    assert find_spec(module) is not None
+def test_the_ostraka_commands_in_the_documents_exist() -> None:
+    assert mentioned(r"(?:^|[/`]|\$ )ostraka (?:--endpoints \S+ )?([a-z][a-z-]*)") - set(COMMANDS) == set()
 
 
-@pytest.mark.parametrize("part", sorted(set(" ".join(re.findall(r"PARTS=\"?([a-z -]+)", CODE)).split())))
-def test_part_of_the_soak_in_the_documents_exists(part: str) -> None:
-    assert part in {each.name for each in soak.PARTS}
+def test_the_modules_that_the_documents_run_exist() -> None:
+    modules = mentioned(r"python3? -m ((?:bench|scripts|tests)(?:\.\w+)+)")
+    assert {module for module in modules if find_spec(module) is None} == set()
+
+
+def test_the_soak_parts_in_the_documents_exist() -> None:
+    parts = {part for names in mentioned(r"PARTS=\"?([a-z -]+)") for part in names.split()}
+    assert parts - {each.name for each in soak.PARTS} == set()
 
 
 def test_make_help_lists_every_target() -> None:
@@ -58,26 +60,21 @@ def test_make_help_lists_every_target() -> None:
     assert phony and set(phony[1].split()) == TARGETS
 
 
-@pytest.mark.parametrize(
-    "package", [path for path in PACKAGES if path.name not in ("wire", "__pycache__")], ids=sources.name
-)
-def test_package_of_the_server_explains_its_design(package: Path) -> None:
-    assert (package / "DESIGN.md").is_file()
+def test_every_package_of_the_server_explains_its_design() -> None:
+    packages = [path for path in SERVER.iterdir() if path.name != "wire" and any(path.glob("*.py"))]
+    sources.check_each(packages, lambda package: [] if (package / "DESIGN.md").is_file() else ["has no DESIGN.md"])
 
 
-@pytest.mark.parametrize("path", sources.python_files(*sources.ALL), ids=sources.name)
-def test_nothing_is_left_for_later(path: Path) -> None:
-    assert UNFINISHED.findall(path.read_text()) == []
+def test_nothing_is_left_for_later() -> None:
+    sources.check_each(sources.python_files(*sources.ALL), lambda path: UNFINISHED.findall(path.read_text()))
 
 
-def links() -> list[tuple[str, str]]:
-    """Every link into the repository, with the document that contains it."""
-    return [
-        (name, link)
-        for name, text in DOCUMENTS.items()
-        for link in sorted(set(re.findall(r"\]\(([^)\s]+)\)", text)))
-        if ":" not in link
-    ]
+def links(document: Path) -> Iterator[tuple[str, Path, str]]:
+    """Yield the text, the target file and the anchor of each link from `document` into the repository."""
+    for link in sorted(set(LINK.findall(document.read_text()))):
+        target, _, anchor = link.partition("#")
+        if ":" not in link:
+            yield link, (document.parent / target).resolve() if target else document, anchor
 
 
 def anchors(text: str) -> set[str]:
@@ -86,24 +83,25 @@ def anchors(text: str) -> set[str]:
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-@pytest.mark.parametrize(("document", "link"), links())
-def test_a_link_leads_somewhere(document: str, link: str) -> None:
-    target, _, anchor = link.partition("#")
-    path = (sources.ROOT / document).parent / target if target else sources.ROOT / document
-    assert path.exists()
-    assert not anchor or anchor in anchors(path.read_text())
+def broken_links(document: Path) -> Iterator[str]:
+    for link, target, anchor in links(document):
+        if not target.exists() or (anchor and anchor not in anchors(target.read_text())):
+            yield f"the link to {link} is broken"
+
+
+def test_every_link_leads_somewhere() -> None:
+    sources.check_each((sources.ROOT / name for name in DOCUMENTS), broken_links)
 
 
 def test_the_package_index_shows_a_text_without_links_into_the_repository() -> None:
     readme = tomllib.loads((sources.ROOT / "pyproject.toml").read_text())["project"]["readme"]
-    links = re.findall(r"\]\(([^)\s]+)\)", (sources.ROOT / readme).read_text())
+    links = LINK.findall((sources.ROOT / readme).read_text())
     assert [link for link in links if not link.startswith("https://")] == []
 
 
 def linked_from(document: str) -> set[str]:
     """The files that `document` links to, as paths from the root of the repository."""
-    folder = (sources.ROOT / document).parent
-    return {sources.name((folder / link.partition("#")[0]).resolve()) for name, link in links() if name == document}
+    return {sources.name(target) for _, target, _ in links(sources.ROOT / document)}
 
 
 def test_the_index_lists_every_page() -> None:

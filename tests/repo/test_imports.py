@@ -1,4 +1,4 @@
-"""What importing a package loads, seen in a fresh interpreter: import-linter does not follow packages' `__init__`."""
+"""Checks in a fresh interpreter what an import loads, because import-linter does not follow `__init__` files."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ print(*sorted({name.partition(".")[0] for name in sys.modules}))
 
 
 def loaded_by(module: str) -> set[str]:
-    """The top-level modules in an interpreter that has imported a module and, of a package, all that is in it."""
+    """Return the top-level modules that are loaded after importing `module` and all of its submodules."""
     command = [sys.executable, "-c", LOAD_ALL, module]
     return set(subprocess.run(command, capture_output=True, text=True, check=True).stdout.split())
 

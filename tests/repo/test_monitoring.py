@@ -1,4 +1,4 @@
-"""The dashboard is what its script makes; each alert has its entry in the runbook."""
+"""The dashboard matches the script that generates it, and each alert has an entry in the runbook."""
 
 from __future__ import annotations
 
@@ -26,12 +26,11 @@ def test_each_alert_has_its_entry_in_the_runbook() -> None:
     assert re.findall(r"^## (\w+)$", RUNBOOK, flags=re.MULTILINE) == list(ALERTS)
 
 
-@pytest.mark.parametrize("alert", ALERTS)
-def test_an_alert_names_its_entry(alert: str) -> None:
-    assert ALERTS[alert]["annotations"]["runbook"] == f"docs/runbook.md#{alert.lower()}"
+def test_each_alert_links_to_its_entry() -> None:
+    links = {name: alert["annotations"]["runbook"] for name, alert in ALERTS.items()}
+    assert links == {name: f"docs/runbook.md#{name.lower()}" for name in ALERTS}
 
 
-@pytest.mark.parametrize("alert", ALERTS)
-def test_entries_of_critical_alerts_say_so(alert: str) -> None:
-    _, _, entry = RUNBOOK.partition(f"\n## {alert}\n\n")
-    assert entry.startswith("*Critical.* ") == (ALERTS[alert]["labels"]["severity"] == "critical")
+def test_the_entries_of_critical_alerts_say_so() -> None:
+    marked = re.findall(r"^## (\w+)\n\n\*Critical\.\* ", RUNBOOK, flags=re.MULTILINE)
+    assert marked == [name for name, alert in ALERTS.items() if alert["labels"]["severity"] == "critical"]

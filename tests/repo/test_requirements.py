@@ -1,4 +1,4 @@
-"""What is installed is pinned, by hash, and nothing says from where: that is each machine's own affair."""
+"""Dependencies are pinned by hash. No file names a package index, because each machine configures its own."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ FILES = [
 ]
 
 
-@pytest.mark.parametrize("path", FILES, ids=sources.name)
-def test_no_file_names_an_index(path: Path) -> None:
-    assert re.findall(r"\S*(?:://|index-url|find-links|trusted-host)\S*", path.read_text()) == []
+def test_no_file_names_an_index() -> None:
+    index = re.compile(r"\S*(?:://|index-url|find-links|trusted-host)\S*")
+    sources.check_each(FILES, lambda path: index.findall(path.read_text()))
 
 
 def _pins(locked: Path) -> set[str]:
@@ -58,7 +58,7 @@ def test_the_server_extra_selects_a_grpcio_that_has_wheels(python: str, version:
 
 
 def _version(pin: str) -> str:
-    """Without the marker, which says where the package is needed: tests need some in more places."""
+    """Return a pin without its environment marker. The tests need some packages on more platforms than a node does."""
     return re.sub(r" ; .*?(?= +--hash)", "", pin)
 
 

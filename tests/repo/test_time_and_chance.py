@@ -1,13 +1,12 @@
-"""Time comes from the injected Clock and chance from the injected Random: what ruff's banned names cannot see.
+"""Time comes from the injected Clock and randomness from the injected Random, so that simulations are deterministic.
 
-Ruff knows `asyncio.sleep` and `time.monotonic` by their names, but neither a method of a loop nor a keyword.
+Ruff bans functions such as `asyncio.sleep` by name. This test covers what it cannot see: methods and keyword arguments.
 """
 
 from __future__ import annotations
 
 import ast
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -15,7 +14,7 @@ from tests.repo import sources
 
 CLOCK = sources.ROOT / "client" / "ostraka" / "clock.py"
 SIMULATED = [path for path in sources.python_files(*sources.SHIPPED) if path != CLOCK]
-# What `random` offers besides its shared generator.
+# The names in `random` that do not use the global generator.
 INJECTED = {"random.Random", "random.SystemRandom"}
 
 
@@ -24,18 +23,18 @@ def _offences(tree: ast.AST) -> Iterator[str]:
         if module == "time" or module.startswith("time."):
             yield "imports time"
         if module.startswith("random.") and module not in INJECTED:
-            yield f"imports {module}, of the shared generator"
-    shared_generator = "random" if _imports_whole(tree, "random") else None  # else `random` is an argument's name
+            yield f"imports {module}, which uses the global generator"
+    random_module = "random" if _imports_whole(tree, "random") else None  # Otherwise it names a variable.
     for call in sources.calls(tree):
         function = sources.dotted(call.func)
         if function.endswith((".time", ".call_later")):
             yield f"calls {function}() in line {call.lineno}"
-        elif function.partition(".")[0] == shared_generator and function not in INJECTED:
-            yield f"calls {function}(), of the shared generator, in line {call.lineno}"
+        elif function.partition(".")[0] == random_module and function not in INJECTED:
+            yield f"calls {function}(), which uses the global generator, in line {call.lineno}"
         elif function == "asyncio.get_event_loop":
-            yield f"calls {function}(), which may make a loop, in line {call.lineno}"
+            yield f"calls {function}(), which may create a loop, in line {call.lineno}"
         elif function == "asyncio.wait" and any(keyword.arg == "timeout" for keyword in call.keywords):
-            yield f"gives {function}() a timeout by the loop's own clock in line {call.lineno}"
+            yield f"gives {function}() a timeout on the event loop's clock in line {call.lineno}"
 
 
 def _imports_whole(tree: ast.AST, module: str) -> bool:
@@ -43,9 +42,8 @@ def _imports_whole(tree: ast.AST, module: str) -> bool:
     return any(alias.name == module for node in imports for alias in node.names)
 
 
-@pytest.mark.parametrize("path", SIMULATED, ids=sources.name)
-def test_no_time_or_chance_but_the_injected(path: Path) -> None:
-    assert list(_offences(sources.parsed(path))) == []
+def test_the_product_uses_only_the_injected_clock_and_random_source() -> None:
+    sources.check_each(SIMULATED, lambda path: _offences(sources.parsed(path)))
 
 
 @pytest.mark.parametrize(
