@@ -21,7 +21,7 @@ from bench import clusters, machine
 from bench.cost import node_pids
 from bench.histogram import Histogram
 from bench.slowing import Detour, delaying, throttled
-from ostraka._balancer import Name
+from ostraka._routing.policies import Name
 from ostraka.aio import Client
 from ostraka.clock import BootClock
 

@@ -21,7 +21,7 @@ from bench import clusters, machine
 from bench.balance_compare import follower
 from bench.cost import node_pids
 from bench.slowing import throttled
-from ostraka._balancer import Name
+from ostraka._routing.policies import Name
 from ostraka.aio import Client
 from ostraka.clock import BootClock
 from ostraka.errors import OstrakaError

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from ostraka._caller import Caller
+from ostraka._calls.caller import Caller
+from ostraka._calls.writer import Writer
 from ostraka._codec import SMALLEST_KEY, check_revision
-from ostraka._writer import Writer
 from ostraka.clock import Clock
 from ostraka.errors import Compacted, DeadlineExceeded, OstrakaError, OutcomeUnknown
 from ostraka.position import Position

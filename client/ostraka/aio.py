@@ -17,10 +17,11 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
-from ostraka._administration import Administration, checked_timeout
-from ostraka._balancer import Balancer, policy, with_weights
-from ostraka._batcher import Batcher
-from ostraka._caller import Caller
+from ostraka._admin import Administration, checked_timeout
+from ostraka._calls.batcher import Batcher
+from ostraka._calls.caller import Caller
+from ostraka._calls.scan import PAGE_KEYS, Scan
+from ostraka._calls.writer import CLOSE_TIMEOUT_S, Writer
 from ostraka._codec import (
     END_OF_KEYS,
     SMALLEST_KEY,
@@ -40,7 +41,9 @@ from ostraka._codec import (
     routing_key,
     single_revision,
 )
-from ostraka._endpoints import (
+from ostraka._leases.lease import DEFAULT_TTL_S, Lease, Leasing, Lost
+from ostraka._over_shards import OverShards
+from ostraka._routing.endpoints import (
     DEFAULT_HOST,
     DEFAULT_PORT,
     DEFAULT_TIMEOUT_S,
@@ -49,13 +52,10 @@ from ostraka._endpoints import (
     endpoints_of,
     tls_of,
 )
-from ostraka._leasing import DEFAULT_TTL_S, Lease, Leasing, Lost
-from ostraka._nodes import Nodes
-from ostraka._over_shards import OverShards
-from ostraka._router import Router
-from ostraka._scan import PAGE_KEYS, Scan
+from ostraka._routing.nodes import Nodes
+from ostraka._routing.policies import Balancer, policy, with_weights
+from ostraka._routing.router import Router
 from ostraka._transactional import Decorated
-from ostraka._writer import CLOSE_TIMEOUT_S, Writer
 from ostraka.clock import BootClock, Clock
 from ostraka.election import Election
 from ostraka.errors import NotUpgraded

@@ -7,9 +7,9 @@ from math import inf
 from types import TracebackType
 from typing import Self
 
-from ostraka._call_site import CallSite
 from ostraka._codec import as_bytes
-from ostraka._leasing import RETRY_PAUSE_S, Leasing, describe, logging_failure
+from ostraka._leases.call_site import CallSite
+from ostraka._leases.lease import RETRY_PAUSE_S, Leasing, describe, logging_failure
 from ostraka.errors import Retryable
 from ostraka.locks import Lock
 from ostraka.v1.exchange_pb2 import Command

@@ -19,10 +19,10 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Final, Self
 
-from ostraka._call_site import CallSite
 from ostraka._codec import as_bytes, ms_of, ttl_of
-from ostraka._held import Held
-from ostraka._leasing import DEFAULT_TTL_S, RETRY_PAUSE_S, WAIT_S, Hold, Leasing, Lost, describe, logging_failure
+from ostraka._leases.call_site import CallSite
+from ostraka._leases.lease import DEFAULT_TTL_S, RETRY_PAUSE_S, WAIT_S, Hold, Leasing, Lost, describe, logging_failure
+from ostraka._leases.validity import Held
 from ostraka._loop_thread import caller
 from ostraka.errors import LockError, LockNotOwnedError, OstrakaError, OutcomeUnknown, Permanent, Retryable
 from ostraka.v1.exchange_pb2 import Command

@@ -17,9 +17,9 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, cast, overload
 
 from ostraka import aio
-from ostraka._endpoints import Named
+from ostraka._calls.scan import Scan
 from ostraka._loop_thread import Portal
-from ostraka._scan import Scan
+from ostraka._routing.endpoints import Named
 from ostraka._transactional import Decorated
 from ostraka.balancing import Balancing
 from ostraka.position import Position

@@ -20,9 +20,10 @@ from contextlib import suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar
 
-from ostraka import _leasing, election, locks
-from ostraka._call_site import CallSite
-from ostraka._leasing import await_callback, logging_failure
+from ostraka import election, locks
+from ostraka._leases import lease as _leasing
+from ostraka._leases.call_site import CallSite
+from ostraka._leases.lease import await_callback, logging_failure
 from ostraka._loop_thread import Portal, called_here, is_exiting
 
 Parameters = ParamSpec("Parameters")

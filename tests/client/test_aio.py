@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from ostraka import errors
-from ostraka._scan import PAGE_KEYS
+from ostraka._calls.scan import PAGE_KEYS
 from ostraka.aio import Client
 from ostraka.errors import Status
 from ostraka.v1 import common_pb2 as pb

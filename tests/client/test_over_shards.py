@@ -18,8 +18,8 @@ from ostraka.position import Position
 from ostraka.v1.common_pb2 import Position as Wire
 from ostraka.v1.common_pb2 import Reason
 from tests.client.fake_cluster import client_of
+from tests.client.leases.test_copies import TTL_S, holding
 from tests.client.lone_cluster import ADDRESS, LoneCluster
-from tests.client.test_leases_over_shards import TTL_S, holding
 from tests.client.virtual_time import turns, virtual_time
 from tests.gateway.test_gateway import Entrance
 from tests.machine.splitting import split_shard

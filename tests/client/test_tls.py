@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import (
 
 import ostraka
 from ostraka import aio
-from ostraka._endpoints import tls_of
+from ostraka._routing.endpoints import tls_of
 from ostraka.tls import CertificateError, MadeOfFiles, Tls, flaw_of, why_not_connected
 from tests.certificates import EXPIRED, made
 

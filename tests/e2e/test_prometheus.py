@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from ostraka._batcher import CALLS_MAX
+from ostraka._calls.batcher import CALLS_MAX
 from ostraka.cli.dev_plan import HOST
 from tests.e2e.commands import run
 from tests.e2e.harness import GROUP, configured, tool, until

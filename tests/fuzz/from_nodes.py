@@ -9,9 +9,9 @@ from random import Random
 import grpc
 from google.protobuf.message import DecodeError
 
-from ostraka._balancer import policy
-from ostraka._nodes import Nodes
-from ostraka._router import Router
+from ostraka._routing.nodes import Nodes
+from ostraka._routing.policies import policy
+from ostraka._routing.router import Router
 from ostraka.aio import Client
 from ostraka.errors import OstrakaError, Status, from_wire, to_wire
 from ostraka.transport import DETAIL_KEY, TransportError

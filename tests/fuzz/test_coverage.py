@@ -23,7 +23,7 @@ READING = {
 LOADING = {"json.load", "json.loads", "tomllib.load", "tomllib.loads", "pickle.loads", "marshal.loads"}
 
 OWN_BYTES = {
-    "ostraka._failover:_is_long_poll",
+    "ostraka._calls.failover:_is_long_poll",
     "store.blocks:Block.__init__",
     "calls.leasing_responses:_fill_owner",
     "node.load:OrcaLoad.report",

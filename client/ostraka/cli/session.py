@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from ostraka._endpoints import LOCAL_ENDPOINTS, asks_for_tls, endpoints_of, with_scheme
+from ostraka._routing.endpoints import LOCAL_ENDPOINTS, asks_for_tls, endpoints_of, with_scheme
 from ostraka.cli import paths
 from ostraka.cli.exits import Exit
 from ostraka.cli.times import Seconds

@@ -10,7 +10,7 @@ from threading import Condition, Thread
 
 import click
 
-from ostraka._endpoints import checked
+from ostraka._routing.endpoints import checked
 from ostraka.parsing.addresses import host_and_port
 
 PATIENCE_S = 1.0

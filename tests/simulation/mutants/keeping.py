@@ -7,8 +7,8 @@ from typing import Any
 from unittest.mock import patch
 from weakref import WeakKeyDictionary
 
-from ostraka._batcher import Batcher
-from ostraka._writer import Writer
+from ostraka._calls.batcher import Batcher
+from ostraka._calls.writer import Writer
 from ostraka.errors import OutcomeUnknown
 from ostraka.transport.connection import Connection
 from ostraka.v1.exchange_pb2 import Reply

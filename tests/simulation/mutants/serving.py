@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from unittest.mock import patch
 
-from ostraka._nodes import Nodes
+from ostraka._routing.nodes import Nodes
 from ostraka.balancing import Endpoint
 from ostraka_server.paxos.leadership import Leadership
 from ostraka_server.paxos.messages import Heartbeat

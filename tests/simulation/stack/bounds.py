@@ -19,10 +19,10 @@ from ostraka_server.replication.pace import APPLY_S, Pace
 from tests.simulation.coverage import REACHED
 
 LOWERED: Mapping[str, tuple[int, int]] = {
-    "ostraka._batcher.CALLS_MAX": (1, 5),
-    "ostraka._batcher.CALL_BYTES_MAX": (0, 20),
-    "ostraka._lease_keeper.RENEWED_TOGETHER_MAX": (1, 2),
-    "ostraka._writer.SPAN_MAX": (2, 20),
+    "ostraka._calls.batcher.CALLS_MAX": (1, 5),
+    "ostraka._calls.batcher.CALL_BYTES_MAX": (0, 20),
+    "ostraka._leases.keepalive.RENEWED_TOGETHER_MAX": (1, 2),
+    "ostraka._calls.writer.SPAN_MAX": (2, 20),
     "ostraka.transport.connection.FRAME_BYTES_MAX": (10, 300),
     "ostraka.transport.connection.FRAME_CALLS_MAX": (1, 4),
     "ostraka.transport.connection.UNANSWERED_CALLS_MAX": (3, 30),

@@ -31,14 +31,14 @@ KEPT: Mapping[str, Set[str]] = {
     "source.SnapshotSource": {"_used_at", "taken", "sent_bytes"},
     "sink.SnapshotSink": {"installed", "refused", "received_bytes", "_too_large", "_owner"},
     # in clients, and between nodes
-    "_batcher.Batcher": set(),
-    "_batcher._Queue": {"_took"},
-    "_batcher._GetQueue": {"_took", "_mixes"},
-    "_writer.Sessions": {"_current", "_registrations"},
-    "_writer.Writer": set(),
-    "_writer.Session": {"client", "shard", "key", "_next", "_lowest"},
+    "batcher.Batcher": set(),
+    "batcher._Queue": {"_took"},
+    "batcher._GetQueue": {"_took", "_mixes"},
+    "writer.Sessions": {"_current", "_registrations"},
+    "writer.Writer": set(),
+    "writer.Session": {"client", "shard", "key", "_next", "_lowest"},
     "connection.Connection": {"address", "_expiry_at", "_retiring"},
-    "_leasing.Leasing": {"timeout", "holds"},
+    "lease.Leasing": {"timeout", "holds"},
 }
 """By module and class: times, names, settings, and what only ever rises."""
 

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from ostraka._caller import Caller
+from ostraka._calls.caller import Caller
 from ostraka.v1.exchange_pb2 import Command
 from tests.simulation.stack.cluster import Cluster, run
 

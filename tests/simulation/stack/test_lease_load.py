@@ -6,8 +6,8 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from ostraka._lease_keeper import LeaseKeeper
-from ostraka._lease_shards import LeaseCall
+from ostraka._leases.copies import LeaseCall
+from ostraka._leases.keepalive import LeaseKeeper
 from tests.simulation.stack.tier import LeasesTier
 
 pytestmark = pytest.mark.simulation

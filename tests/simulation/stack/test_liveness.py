@@ -5,8 +5,8 @@ from unittest.mock import patch
 
 import pytest
 
-from ostraka._failover import Failover
-from ostraka._nodes import Nodes
+from ostraka._calls.failover import Failover
+from ostraka._routing.nodes import Nodes
 from tests.simulation.faults import Fault
 from tests.simulation.plan import Injection
 from tests.simulation.stack import liveness

@@ -7,8 +7,8 @@ from unittest.mock import patch
 
 import pytest
 
-from ostraka._batcher import Batcher
-from ostraka._caller import Caller
+from ostraka._calls.batcher import Batcher
+from ostraka._calls.caller import Caller
 from ostraka.errors import InvalidRequest, OutcomeUnknown
 from ostraka.v1.exchange_pb2 import Command
 from tests.simulation.stack.cluster import run

@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-from ostraka._caller import Caller
+from ostraka._calls.caller import Caller
 from ostraka.errors import Compacted, InvalidRequest, OstrakaError, OutcomeUnknown, TooLarge
 from ostraka.txn import Put
 from ostraka.v1.kv_pb2 import DESCENDING, RangeRequest

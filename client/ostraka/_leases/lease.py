@@ -16,13 +16,13 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
-from ostraka._batcher import Batcher
-from ostraka._call_site import CallSite
-from ostraka._caller import Caller
+from ostraka._calls.batcher import Batcher
+from ostraka._calls.caller import Caller
 from ostraka._codec import ms_of, ttl_of
-from ostraka._held import Held
-from ostraka._lease_keeper import LeaseKeeper
-from ostraka._lease_shards import LeaseCall
+from ostraka._leases.call_site import CallSite
+from ostraka._leases.copies import LeaseCall
+from ostraka._leases.keepalive import LeaseKeeper
+from ostraka._leases.validity import Held
 from ostraka.clock import Clock
 from ostraka.errors import ClientClosed, DeadlineExceeded, OstrakaError
 from ostraka.v1.exchange_pb2 import Command, Reply

@@ -21,8 +21,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from ostraka._nodes import SILENT_S
-from ostraka._router import SYSTEM_SHARD, Router
+from ostraka._routing.nodes import SILENT_S
+from ostraka._routing.router import SYSTEM_SHARD, Router
 from ostraka.background import Background
 from ostraka.clock import Clock, Timer
 from ostraka.errors import Status, to_wire

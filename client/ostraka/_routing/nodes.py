@@ -18,7 +18,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from ostraka._balancer import DEFAULT_WEIGHT, SmoothWeighted
+from ostraka._routing.policies import DEFAULT_WEIGHT, SmoothWeighted
 from ostraka.balancing import Endpoint, EndpointState, Policy
 from ostraka.v1.cluster_pb2 import Member
 from ostraka.v1.load_pb2 import LoadReport

@@ -18,11 +18,11 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from math import floor
 from typing import Final, TypeVar
 
-from ostraka._batcher import Batcher
-from ostraka._caller import Caller
+from ostraka._calls.batcher import Batcher
+from ostraka._calls.caller import Caller
 from ostraka._codec import SMALLEST_KEY, ms_of
-from ostraka._held import Held, NewTtl
-from ostraka._lease_keeper import LeaseKeeper
+from ostraka._leases.keepalive import LeaseKeeper
+from ostraka._leases.validity import Held, NewTtl
 from ostraka.clock import Clock
 from ostraka.errors import DeadlineExceeded, NoSuchLease, OstrakaError, OutcomeUnknown, Permanent, Retryable
 from ostraka.v1.exchange_pb2 import Command, Reply

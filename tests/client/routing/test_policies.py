@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ostraka._balancer import UPDATE_S, policy
+from ostraka._routing.policies import UPDATE_S, policy
 from ostraka.aio import Client
 from ostraka.balancing import BLACKOUT_S, EXPIRY_S, Endpoint
 from ostraka.v1.load_pb2 import LoadReport

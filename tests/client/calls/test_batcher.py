@@ -8,7 +8,7 @@ import gc
 import pytest
 
 from ostraka import errors
-from ostraka._batcher import CALL_BYTES_MAX, CALLS_MAX
+from ostraka._calls.batcher import CALL_BYTES_MAX, CALLS_MAX
 from ostraka.aio import Client
 from ostraka.clock import next_turn
 from ostraka.errors import Status
@@ -309,7 +309,7 @@ async def test_calls_leave_no_cycles_behind(clock: VirtualClock) -> None:
                 await asyncio.gather(*(client.put(f"k{i}", "v") for i in range(5)), return_exceptions=True)
                 await asyncio.gather(*(client.get(f"k{i}") for i in range(5)), return_exceptions=True)
             await turns()
-            kept = [each for each in gc.get_objects() if type(each).__module__ == "ostraka._batcher"]
+            kept = [each for each in gc.get_objects() if type(each).__module__ == "ostraka._calls.batcher"]
         finally:
             gc.enable()
         assert {type(each).__name__ for each in kept} == {"Batcher", "_Queue", "_GetQueue"}

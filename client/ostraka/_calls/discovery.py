@@ -9,7 +9,7 @@ from collections import Counter
 from typing import Final
 
 from ostraka._codec import SMALLEST_KEY
-from ostraka._router import Router
+from ostraka._routing.router import Router
 from ostraka.background import Background
 from ostraka.clock import Clock
 from ostraka.transport import MEMBERS, SHARDS, TransportError

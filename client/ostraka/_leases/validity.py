@@ -62,9 +62,9 @@ class Held:
         self.shards: tuple[int, frozenset[int]] | None = None
         """Of this and its parts, as of so many changes of the layout."""
         self.guesses: dict[Held, None] = {}
-        """What may come to be parts (rule 6 of `_lease_keeper.py`), while it is kept."""
+        """What may come to be parts (rule 6 of `_leases/keepalive.py`), while it is kept."""
         self.group_size = 0
-        """So many at most are in its next renewal (rule 7 of `_lease_keeper.py`); 0 for any number."""
+        """So many at most are in its next renewal (rule 7 of `_leases/keepalive.py`); 0 for any number."""
         self.id = lease
         self.key = key
         """Of the shard that has it."""

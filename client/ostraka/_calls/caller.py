@@ -2,7 +2,7 @@
 
 The router decides, this module does: it keeps the connections, waits between tries, and asks the cluster for members
 and layout when the router finds its own outdated. A write of keys that may have taken effect is never sent again from
-here: only the writer knows how to do that safely. `_failover.py` ends attempts that wait at the wrong node.
+here: only the writer knows how to do that safely. `_calls/failover.py` ends attempts that wait at the wrong node.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
 
-from ostraka._discovery import REFRESH_TIMEOUT_S, Discovery
-from ostraka._failover import Failover
-from ostraka._retries import BACKOFF_MAX_S
-from ostraka._router import Router
-from ostraka._second_tries import SecondTries
+from ostraka._calls.discovery import REFRESH_TIMEOUT_S, Discovery
+from ostraka._calls.failover import Failover
+from ostraka._calls.hedging import SecondTries
+from ostraka._routing.retries import BACKOFF_MAX_S
+from ostraka._routing.router import Router
 from ostraka.balancing import Balancing, Endpoint
 from ostraka.clock import Clock
 from ostraka.errors import (
@@ -66,7 +66,7 @@ class Caller:
     """The calls of one client, on one event loop."""
 
     def __init__(self, router: Router, transport: Transport, clock: Clock, *, hedge: bool = False) -> None:
-        """`hedge`: whether reads get their second tries early (`_second_tries.py`)."""
+        """`hedge`: whether reads get their second tries early (`_calls/hedging.py`)."""
         self._router = router
         self._nodes = router.nodes
         self._any_cluster = transport

@@ -7,7 +7,7 @@ costs a forward or a retry, never correctness.
 
 - What only a leader can do goes to the leader of its key's shard where that is known, unless it is ejected: others may
   reach it, and forward.
-- Reads, and what any node can do, go to the node that the balancer picks (`_nodes.py`).
+- Reads, and what any node can do, go to the node that the balancer picks (`_routing/nodes.py`).
 - What goes wrong in one of several shards tells nothing of the others at the same node.
 """
 
@@ -20,8 +20,8 @@ from itertools import takewhile
 from math import ceil
 from typing import Final
 
-from ostraka._nodes import Nodes
-from ostraka._retries import BACKOFF_MAX_S, BACKOFF_POOR_S, Budget, backoff
+from ostraka._routing.nodes import Nodes
+from ostraka._routing.retries import BACKOFF_MAX_S, BACKOFF_POOR_S, Budget, backoff
 from ostraka.balancing import Endpoint
 from ostraka.errors import DeadlineExceeded, OstrakaError, Retryable, SessionExpired, Status, from_wire
 from ostraka.v1 import common_pb2 as pb

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from ostraka import errors
-from ostraka._discovery import REFRESH_PAUSE_S
+from ostraka._calls.discovery import REFRESH_PAUSE_S
 from ostraka.aio import Client
 from ostraka.errors import Status
 from ostraka.transport.connection import CONNECT_TIMEOUT_S

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any, cast
 
-from ostraka._batcher import CALLS_MAX, HELD_S, HELD_SHARE, _Queue
-from ostraka._caller import Caller
+from ostraka._calls.batcher import CALLS_MAX, HELD_S, HELD_SHARE, _Queue
+from ostraka._calls.caller import Caller
 from ostraka.errors import ConnectionLost
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 

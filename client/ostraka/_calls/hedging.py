@@ -16,8 +16,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-from ostraka._nodes import SILENT_S, Nodes
-from ostraka._retries import Budget
+from ostraka._routing.nodes import SILENT_S, Nodes
+from ostraka._routing.retries import Budget
 from ostraka.background import Background
 from ostraka.balancing import Endpoint
 from ostraka.clock import Clock, Timer

@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from collections import Counter
 
-from ostraka._balancer import policy
-from ostraka._nodes import EJECTION_MAX_S, EJECTION_MIN_S, SILENT_S, SPREAD, Nodes
+from ostraka._routing.nodes import EJECTION_MAX_S, EJECTION_MIN_S, SILENT_S, SPREAD, Nodes
+from ostraka._routing.policies import policy
 from ostraka.v1.cluster_pb2 import Member
 
 MEMBERS = [Member(node=f"n{i}", client_address=f"a{i}:1", zone=f"z{i % 2}") for i in range(1, 6)]

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from ostraka import errors
-from ostraka._scan import Scan
+from ostraka._calls.scan import Scan
 from ostraka.aio import Client
 from ostraka.clock import next_turn
 from ostraka.v1 import common_pb2 as pb

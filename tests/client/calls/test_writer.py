@@ -6,7 +6,8 @@ import asyncio
 
 import pytest
 
-from ostraka import _writer, errors
+from ostraka import errors
+from ostraka._calls import writer as _writer
 from ostraka.errors import Status, to_wire
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Call, Command, Reply

@@ -4,10 +4,10 @@ import random
 
 import pytest
 
-from ostraka._balancer import policy
-from ostraka._nodes import Nodes
-from ostraka._retries import BACKOFF_MAX_S, BACKOFF_POOR_S, RETRIES_SAVED_MAX
-from ostraka._router import HINTS_AT_ONCE, Router
+from ostraka._routing.nodes import Nodes
+from ostraka._routing.policies import policy
+from ostraka._routing.retries import BACKOFF_MAX_S, BACKOFF_POOR_S, RETRIES_SAVED_MAX
+from ostraka._routing.router import HINTS_AT_ONCE, Router
 from ostraka.errors import DeadlineExceeded, InvalidRequest, OutcomeUnknown, Status, to_wire
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.cluster_pb2 import Member, Shard

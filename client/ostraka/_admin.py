@@ -6,10 +6,10 @@ import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from ostraka._caller import Caller
+from ostraka._calls.caller import Caller
 from ostraka._codec import SMALLEST_KEY, as_bytes
-from ostraka._endpoints import checked
 from ostraka._over_shards import OverShards
+from ostraka._routing.endpoints import checked
 from ostraka.balancing import Balancing
 from ostraka.errors import Unsupported, _RpcNotUpgraded
 from ostraka.transport import FINISH_UPGRADE, MEMBERS, SHARDS, STATUS, TRANSFER_LEADER

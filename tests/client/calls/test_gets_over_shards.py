@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
-from ostraka._batcher import APART_S
+from ostraka._calls.batcher import APART_S
 from ostraka._codec import by_key
 from ostraka.errors import InvalidRequest, ServerFault
 from ostraka.v1.kv_pb2 import RangeResponse
