@@ -12,10 +12,10 @@ from collections.abc import Callable, Iterator, Mapping, Set
 from types import SimpleNamespace
 from typing import Any, cast
 
-from ostraka_server.log import AcceptorLog
-from ostraka_server.log.index import SlotIndex
+from ostraka_server.disk.log import AcceptorLog
+from ostraka_server.disk.log.index import SlotIndex
 from ostraka_server.machine import Machine
-from ostraka_server.machine.rows import Base
+from ostraka_server.machine.mvcc.rows import Base
 from ostraka_server.paxos.acceptor import Acceptor, Durable
 from ostraka_server.values import Faulty, MachineState
 

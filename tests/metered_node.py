@@ -12,32 +12,32 @@ from prometheus_client import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
 from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka_server.api.grpc.counting import Rpcs
+from ostraka_server.api.v1.exchange_service import ExchangeService
 from ostraka_server.config import Address, Config, Limits, Member
+from ostraka_server.disk.directory.data_directory import cluster_id
+from ostraka_server.disk.directory.storage import open_log
+from ostraka_server.disk.log import MemoryDirectory
+from ostraka_server.disk.store import MemoryFactory
 from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.layout import SHARDS
 from ostraka_server.gateway.router import Router
-from ostraka_server.log import MemoryDirectory
 from ostraka_server.metrics.registry import Metrics
 from ostraka_server.node import metric_definitions
 from ostraka_server.node.replicas import Replicas
-from ostraka_server.node.status import NodeStatus
 from ostraka_server.node.surroundings import Surroundings
 from ostraka_server.paxos.formation import Announcement, Identity, Stage
 from ostraka_server.peers.connections import Handler, Peers
 from ostraka_server.peers.handshake import Handshake
 from ostraka_server.peers.links import Links
 from ostraka_server.peers.sockets import Sockets
-from ostraka_server.rpc.counting import Rpcs
-from ostraka_server.rpc.exchange_service import ExchangeService
-from ostraka_server.storage.data_directory import cluster_id
-from ostraka_server.storage.storage import open_log
-from ostraka_server.store import MemoryFactory
+from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.tls.certificates import Certificates
+from tests.api.cluster import ManualClock, Wire
+from tests.api.loads import SteadyLoad
 from tests.gateway.coordinating import coordinator_of
-from tests.replication.script import StoppedWall
-from tests.rpc.cluster import ManualClock, Wire
-from tests.rpc.loads import SteadyLoad
+from tests.shard.script import StoppedWall
 
 T = TypeVar("T")
 SYNC_S = 0.003

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from ostraka_server.config import SEGMENT_OVERHEAD_BYTES, Address, Config, ConfigError, Limits, Member, Paxos
-from ostraka_server.log import LogConfig
+from ostraka_server.disk.log import LogConfig
 
 MINIMAL = """
 cluster = "dev"

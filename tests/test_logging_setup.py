@@ -12,7 +12,7 @@ from typing import Any, Literal
 import pytest
 
 from ostraka_server.logging_setup import AGAIN_S, Told, configure, fields
-from tests.rpc.cluster import ManualClock
+from tests.api.cluster import ManualClock
 
 log = logging.getLogger("ostraka.test")
 

@@ -19,18 +19,18 @@ from ostraka.clock import SystemWallClock
 from ostraka.parsing.paths import literal_reason, path
 from ostraka.tls import CertificateError
 from ostraka_server import logging_setup
+from ostraka_server.api.grpc.server import PortTaken
 from ostraka_server.config import Config, ConfigError
+from ostraka_server.disk.directory.data_directory import DirectoryRefused
+from ostraka_server.disk.log import LogError
+from ostraka_server.disk.store import StoreError, check_sqlite
 from ostraka_server.levels import UnknownLevel
-from ostraka_server.log import LogError
 from ostraka_server.logging_setup import fields
 from ostraka_server.node.endpoints import MachinePorts
 from ostraka_server.node.node import Node
 from ostraka_server.node.open_files import warn_of_few, with_room_for_connections
 from ostraka_server.node.surroundings import this_machine
 from ostraka_server.paxos.formation import FormationError
-from ostraka_server.rpc.server import PortTaken
-from ostraka_server.storage.data_directory import DirectoryRefused
-from ostraka_server.store import StoreError, check_sqlite
 from ostraka_server.tls.certificates import Certificates
 
 REFUSALS = (CertificateError, DirectoryRefused, FormationError, LogError, PortTaken, StoreError, UnknownLevel)

@@ -9,7 +9,7 @@ from ostraka.v1.kv_pb2 import Compare
 from ostraka_server.calls import refusals
 from ostraka_server.calls.call import Call
 from tests.machine.commands import txn
-from tests.replication.asking import Asked, delete, get, local_get, put, whole_range
+from tests.shard.asking import Asked, delete, get, local_get, put, whole_range
 
 
 def test_only_the_first_answer_counts() -> None:

@@ -13,8 +13,8 @@ from ostraka_server.machine import Machine, Refused
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.machine.bases import apply, empty
 from tests.machine.commands import compact, entry, gets, puts, txn
-from tests.replication.asking import Asked, delete, get, put
-from tests.replication.script import ANSWERS
+from tests.shard.asking import Asked, delete, get, put
+from tests.shard.script import ANSWERS
 
 
 def write(machine: Machine, command: Command) -> Asked:

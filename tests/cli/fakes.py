@@ -21,8 +21,8 @@ from ostraka.values import DeleteResult, KeyValue, PutResult
 from ostraka_server.machine import Machine
 from tests.machine.bases import apply, empty
 from tests.machine.commands import entry
-from tests.replication.asking import Asked
-from tests.replication.script import ANSWERS
+from tests.shard.asking import Asked
+from tests.shard.script import ANSWERS
 
 
 def given(how: dict[str, object]) -> dict[str, object]:

@@ -8,7 +8,7 @@ import pytest
 
 from ostraka.cli.dev_plan import node_toml, plan
 from ostraka_server.config import Config
-from ostraka_server.settings import ConfigError
+from ostraka_server.config.settings import ConfigError
 
 
 def configured(tmp_path: Path, *split_at: str) -> tuple[bytes, ...]:

@@ -23,7 +23,7 @@ from tests.client.lone_cluster import ADDRESS, LoneCluster
 from tests.client.virtual_time import turns, virtual_time
 from tests.gateway.test_gateway import Entrance
 from tests.machine.splitting import split_shard
-from tests.replication.asking import whole_range
+from tests.shard.asking import whole_range
 from tests.simulation.stack.cluster import run
 
 

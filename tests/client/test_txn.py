@@ -32,8 +32,8 @@ from ostraka_server.machine import Machine, validate
 from tests.client.fake_cluster import FakeCluster
 from tests.machine.bases import apply, empty
 from tests.machine.commands import entry
-from tests.replication.asking import Asked
-from tests.replication.script import ANSWERS
+from tests.shard.asking import Asked
+from tests.shard.script import ANSWERS
 
 
 class Shard:

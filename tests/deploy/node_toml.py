@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from itertools import groupby
 
 from ostraka_server.config import Config
-from ostraka_server.settings import Setting
+from ostraka_server.config.settings import Setting
 from tests.repo.sources import ROOT
 
 FILE = ROOT / "deploy" / "node.toml"

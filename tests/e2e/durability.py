@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
-from ostraka_server.log.format import ENTRY, HEADER_BYTES, Unreadable, unpack_header
+from ostraka_server.disk.log.format import ENTRY, HEADER_BYTES, Unreadable, unpack_header
+from ostraka_server.driver import codec
 from ostraka_server.paxos.messages import Accepted
 from ostraka_server.peers.frames import FrameReader
-from ostraka_server.replication import codec
 from tests.e2e.strace import Syscall
 
 

@@ -9,7 +9,7 @@ import signal
 import sys
 from typing import Any
 
-from ostraka_server.transactions.asking import Asking
+from ostraka_server.coordination.txn.asking import Asking
 
 MOMENTS = tuple(f"{when} {step}" for step in ("stage", "commit", "resolve", "forget") for when in ("before", "after"))
 """Of the node that coordinates it."""

@@ -1,6 +1,6 @@
 """What a power loss would have left of a directory at any moment of a trace.
 
-The model is `ostraka_server.log.MemoryDirectory`'s: of what was written since a file's last sync any sectors, of the
+The model is that of `MemoryDirectory`: of what was written since a file's last sync any sectors, of the
 names that changed since the last sync of their directory the first few. So a rename counts once that is synced.
 """
 
@@ -13,7 +13,7 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
-from ostraka_server.log import MemoryDirectory
+from ostraka_server.disk.log import MemoryDirectory
 from tests.e2e.strace import NAMES, OTHERS, Syscall
 
 SHARED_MEMORY = "-shm"

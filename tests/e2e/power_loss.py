@@ -18,12 +18,12 @@ from random import Random
 
 from ostraka.aio import Client
 from ostraka_server.config import Config
+from ostraka_server.disk.directory.data_directory import NodeDirectory, cluster_id
+from ostraka_server.disk.directory.storage import FileStorage, open_log
+from ostraka_server.disk.log import AcceptorLog
+from ostraka_server.disk.store import Owner, Store
 from ostraka_server.gateway.layout import SHARDS
-from ostraka_server.log import AcceptorLog
 from ostraka_server.paxos.formation import Stage
-from ostraka_server.storage.data_directory import NodeDirectory, cluster_id
-from ostraka_server.storage.storage import FileStorage, open_log
-from ostraka_server.store import Owner, Store
 from tests.e2e import strace
 from tests.e2e.away import SNAPSHOT
 from tests.e2e.durability import RecordName

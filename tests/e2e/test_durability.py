@@ -7,10 +7,10 @@ from dataclasses import replace
 
 import pytest
 
-from ostraka_server.log.format import ENTRY, pack_header, pack_name
+from ostraka_server.disk.log.format import ENTRY, pack_header, pack_name
+from ostraka_server.driver import codec
 from ostraka_server.paxos.messages import Accepted
 from ostraka_server.peers import frames
-from ostraka_server.replication import codec
 from ostraka_server.values import Ballot
 from ostraka_server.wire.replica_pb2 import Frame
 from tests.e2e.durability import NodeTrace, too_early_accepts, too_early_replies

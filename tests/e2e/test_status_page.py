@@ -119,7 +119,7 @@ DOCUMENT = {
 @pytest.fixture(scope="module")
 def scripted_browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Chrome, str]]:
     """A phone-sized browser that runs SCRIPTED, and the URL of the page's static files."""
-    handler = partial(SimpleHTTPRequestHandler, directory=str(files("ostraka_server.http") / "static"))
+    handler = partial(SimpleHTTPRequestHandler, directory=str(files("ostraka_server.api.http") / "static"))
     with ThreadingHTTPServer((HOST, 0), handler) as server, browser(tmp_path_factory.mktemp("scripted")) as page:
         Thread(target=server.serve_forever, daemon=True).start()
         size = {"width": 360, "height": 800, "deviceScaleFactor": 1, "mobile": True}

@@ -19,22 +19,22 @@ from ostraka.v1 import cluster_pb2, kv_pb2, session_pb2
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, ExchangeRequest, ExchangeResponse, Reply
 from ostraka.v1.load_pb2 import LoadReportRequest
+from ostraka_server.api.grpc.orca import INTERVAL_MAX_S, LoadService
+from ostraka_server.api.grpc.parsing import Malformed, lenient
+from ostraka_server.api.grpc.reflection import parse_request
+from ostraka_server.api.http.server import HttpServer, Page
+from ostraka_server.api.v1.exchange_service import ExchangeService
 from ostraka_server.config import Limits
 from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import PARKED_RETRY_S, Gateway
 from ostraka_server.gateway.router import Router
-from ostraka_server.http.server import HttpServer, Page
-from ostraka_server.rpc.exchange_service import ExchangeService
-from ostraka_server.rpc.load import INTERVAL_MAX_S, LoadService
-from ostraka_server.rpc.parsing import Malformed, lenient
-from ostraka_server.rpc.reflection import parse_request
+from tests.api.cluster import ManualClock, Wire
+from tests.api.loads import SteadyLoad
 from tests.client.virtual_time import VirtualClock, virtual_time
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.traffic import Traffic
 from tests.gateway.coordinating import coordinator_of
-from tests.replication.script import Script, new_group
-from tests.rpc.cluster import ManualClock, Wire
-from tests.rpc.loads import SteadyLoad
+from tests.shard.script import Script, new_group
 
 REFUSALS = (
     Reason.INVALID,
@@ -55,21 +55,21 @@ def decoders(traffic: Traffic) -> list[Decoder]:
     return [
         Decoder("command", ("gateway.gateway:Gateway.submit",), _command, commands, shape=Command, share=20),
         Decoder(
-            "frame of calls", ("rpc.exchange_service:ExchangeService.handler",), _frame,
+            "frame of calls", ("api.v1.exchange_service:ExchangeService.handler",), _frame,
             traffic.samples("calls"), shape=ExchangeRequest,
         ),
         *(_unary(kind) for kind in _unary_requests()),
         Decoder(
-            "reflection request", ("rpc.reflection:parse_request",), parse_request,
+            "reflection request", ("api.grpc.reflection:parse_request",), parse_request,
             [reflection_pb2.ServerReflectionRequest(list_services="").SerializeToString()],
             shape=reflection_pb2.ServerReflectionRequest, share=2,
         ),
         Decoder(
-            "health request", ("rpc.health:Health.handler",), HealthCheckRequest.FromString,
+            "health request", ("api.grpc.health:Health.handler",), HealthCheckRequest.FromString,
             [HealthCheckRequest(service="shard-1").SerializeToString()], (DecodeError,), HealthCheckRequest, share=1,
         ),
         Decoder(
-            "request for load reports", ("rpc.load:LoadService.handler",), _load_stream,
+            "request for load reports", ("api.grpc.orca:LoadService.handler",), _load_stream,
             [LoadReportRequest().SerializeToString()], shape=LoadReportRequest, share=2,
         ),
         Decoder(

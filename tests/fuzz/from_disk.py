@@ -17,8 +17,10 @@ from ostraka.cli.records import BadFile, BadRecord, decode_record, encode_record
 from ostraka.position import Position
 from ostraka.v1.common_pb2 import INVALID
 from ostraka_server.config import Config, ConfigError
-from ostraka_server.log.errors import LogRefused
-from ostraka_server.log.format import (
+from ostraka_server.disk.directory import rollback_guard
+from ostraka_server.disk.directory.data_directory import DirectoryRefused, NodeDirectory
+from ostraka_server.disk.log.errors import LogRefused
+from ostraka_server.disk.log.format import (
     HEADER_BYTES,
     SECTOR,
     GroupState,
@@ -40,16 +42,14 @@ from ostraka_server.machine import (
     PutResult,
     RangeResult,
     Refused,
-    revision_times,
 )
-from ostraka_server.machine.history import History
-from ostraka_server.machine.leases import Leases
-from ostraka_server.machine.locks import Locks
+from ostraka_server.machine.lease.leases import Leases
+from ostraka_server.machine.lease.locks import Locks
+from ostraka_server.machine.mvcc import revision_times
+from ostraka_server.machine.mvcc.history import History
 from ostraka_server.machine.records import MalformedRecord
 from ostraka_server.machine.results import ReadResult, TxnResult
 from ostraka_server.machine.sessions import decode_session, encode_session
-from ostraka_server.storage import rollback_guard
-from ostraka_server.storage.data_directory import DirectoryRefused, NodeDirectory
 from ostraka_server.values import Row
 from ostraka_server.wire.record_pb2 import Compacted, Lease, Leased, Lock, LockClaim, Moments, Session
 from ostraka_server.wire.replica_pb2 import Hello, Seen
@@ -72,15 +72,15 @@ def decoders(directory: Path) -> list[Decoder]:
     write_cluster_json(cluster, nodes, {each.name: 7 for each in nodes}, 1)
     return [
         Decoder(
-            "log record", ("log.format:unpack_header", "log.format:unpack_headers"), _record,
+            "log record", ("disk.log.format:unpack_header", "disk.log.format:unpack_headers"), _record,
             [_logged()], (Unreadable,),
         ),
         Decoder(
-            "log manifest", ("log.format:Manifest.groups", "log.format:unpack_manifest"), _manifest,
+            "log manifest", ("disk.log.format:Manifest.groups", "disk.log.format:unpack_manifest"), _manifest,
             [_listed().pack()], (Unreadable,),
         ),
         Decoder(
-            "log identity", ("log.format:unpack_identity",), unpack_identity,
+            "log identity", ("disk.log.format:unpack_identity",), unpack_identity,
             [Identity(1, 1 << 20, b"c/n1").pack()], (Unreadable, LogRefused),
         ),
         Decoder(
@@ -93,16 +93,16 @@ def decoders(directory: Path) -> list[Decoder]:
         ),
         *_records_by_id(),
         Decoder(
-            "seen logs", ("storage.rollback_guard:load",), _in_file(directory / rollback_guard.FILE, _seen_logs),
+            "seen logs", ("disk.directory.rollback_guard:load",), _in_file(directory / rollback_guard.FILE, _seen_logs),
             [b'{"n2": 9, "n3": 1}', b'{"n2": 1e3, "n3": -1, "n1": Infinity}'],
         ),
         Decoder(
-            "identity of a directory", ("storage.data_directory:_load",),
+            "identity of a directory", ("disk.directory.data_directory:_load",),
             _in_file(node / "identity.json", lambda _: _open(node)),
             [(node / "identity.json").read_bytes()], (DirectoryRefused,), share=4,
         ),
         Decoder(
-            "configuration file", ("settings:_load",), _in_file(directory / "node.toml", _configured),
+            "configuration file", ("config.settings:_load",), _in_file(directory / "node.toml", _configured),
             [node_toml(nodes[0], nodes, "c").encode(), b"a = 1979-05-27T07:32:00Z\nb.c = [1, 0x7f, 1_0, inf]\n"],
             (ConfigError,), share=2,
         ),

@@ -13,10 +13,16 @@ import grpc
 from ostraka.v1 import cluster_pb2
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server import values
+from ostraka_server.api.v1.cluster_service import ClusterService
 from ostraka_server.config import Address, Config, Member
+from ostraka_server.coordination.txn.asking import Asking
+from ostraka_server.disk.directory.storage import Storage
+from ostraka_server.disk.log import MemoryDirectory
+from ostraka_server.disk.store import MemoryFactory, Owner, Store, StoreError, complete
+from ostraka_server.driver import codec
+from ostraka_server.driver.errands import Errand
 from ostraka_server.gateway.layout import FIRST_LAYOUT, SHARDS, Layout, MalformedLayout, Shard
 from ostraka_server.gateway.router import Router
-from ostraka_server.log import MemoryDirectory
 from ostraka_server.machine import Machine, UnknownEntry
 from ostraka_server.paxos.formation import (
     Announcement,
@@ -27,25 +33,20 @@ from ostraka_server.paxos.formation import (
 )
 from ostraka_server.peers.frames import HEADER_BYTES, FrameReader, MalformedFrame, seal
 from ostraka_server.peers.handshake import WIRE_FORMAT, Handshake
-from ostraka_server.replication import codec, pace
-from ostraka_server.replication.errands import Errand
-from ostraka_server.replication.group import Group
-from ostraka_server.replication.snapshots.messages import Chunk, OfferSnapshot
-from ostraka_server.replication.snapshots.sink import Delivery
-from ostraka_server.rpc.cluster_service import ClusterService
-from ostraka_server.storage.storage import Storage
-from ostraka_server.store import MemoryFactory, Owner, Store, StoreError, complete
-from ostraka_server.transactions.asking import Asking
+from ostraka_server.shard import pace
+from ostraka_server.shard.group import Group
+from ostraka_server.shard.snapshots.messages import Chunk, OfferSnapshot
+from ostraka_server.shard.snapshots.sink import Delivery
 from ostraka_server.values import EMPTY_STATE, NO_BALLOT, ReplicaId
 from ostraka_server.wire import layout_pb2, replica_pb2
 from ostraka_server.wire.entry_pb2 import Entry
+from tests.api.cluster import Cluster, ManualClock, SplitterSeen, SpreaderSeen, UpgradeSeen, View, Wire
 from tests.client.virtual_time import VirtualClock, virtual_time
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.traffic import Traffic
 from tests.machine.bases import DictBase, apply, empty, flush
 from tests.machine.commands import delete, entry, put
-from tests.replication.receiving import answers
-from tests.rpc.cluster import Cluster, ManualClock, SplitterSeen, SpreaderSeen, UpgradeSeen, View, Wire
+from tests.shard.receiving import answers
 
 _HELLO_TAG = replica_pb2.Frame(hello=replica_pb2.Hello()).SerializeToString()[:1]
 OWNER = Owner("cluster", "n1", 1)
@@ -56,7 +57,7 @@ def decoders(traffic: Traffic) -> list[Decoder]:
     hellos = [_hello_of(1, stage).SerializeToString() for stage in Stage]
     entries = [*traffic.samples("entry"), entry(put(b"a", b"v", prev_kv=True), delete(b"a", b"c", prev_kv=True))]
     transfers = [cluster_pb2.TransferLeaderResponse().SerializeToString(), *traffic.samples("response")]
-    pass_on = ("rpc.cluster_service:ClusterService._pass_on",)
+    pass_on = ("api.v1.cluster_service:ClusterService._pass_on",)
     return [
         Decoder(
             "frames", ("peers.frames:FrameReader.feed", "peers.frames:_described"), _frames,
@@ -67,17 +68,17 @@ def decoders(traffic: Traffic) -> list[Decoder]:
             [frame[HEADER_BYTES:] for frame in frames], (MalformedFrame,), replica_pb2.Frame,
         ),
         Decoder(
-            "replica message", ("replication.codec:_opened",), _replica_message,
+            "replica message", ("driver.codec:_opened",), _replica_message,
             traffic.samples("replica"), (codec.MalformedMessage,), replica_pb2.Message, share=40,
         ),
-        Decoder("errand", ("transactions.asking:_decoded",), _errand, traffic.samples("command"), shape=Command),
+        Decoder("errand", ("coordination.txn.asking:_decoded",), _errand, traffic.samples("command"), shape=Command),
         Decoder("hello", (), _hello, hellos, (MalformedFrame, Stranger), replica_pb2.Hello),
         Decoder(
             "entry", ("machine.entry:opened", "machine.machine:Machine._execute"), _entry,
             entries, (UnknownEntry,), Entry,
         ),
         Decoder(
-            "decided command", ("machine.machine:Machine._execute", "replication.pace:_deletes_ranges"), _decided,
+            "decided command", ("machine.machine:Machine._execute", "shard.pace:_deletes_ranges"), _decided,
             traffic.samples("command"), shape=Command,
         ),
         Decoder(

@@ -24,13 +24,13 @@ LOADING = {"json.load", "json.loads", "tomllib.load", "tomllib.loads", "pickle.l
 
 OWN_BYTES = {
     "ostraka._calls.failover:_is_long_poll",
-    "store.blocks:Block.__init__",
-    "calls.leasing_responses:_fill_owner",
-    "node.load:OrcaLoad.report",
-    "node.overview:Overview._locks",
+    "disk.store.blocks:Block.__init__",
+    "calls.lease_responses:_fill_owner",
+    "status.node_load:OrcaLoad.report",
+    "status.overview:Overview._locks",
     "gateway.spread_gets:SpreadGets._take",
 }
-"""Read bytes that the same process wrote, or whose CRC they have checked (tests/store/test_damage.py damages them)."""
+"""Functions that read bytes which the same process wrote, or whose CRC they have checked."""
 
 
 def _sites(tree: ast.AST, scope: str = "") -> Iterator[str]:

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 from ostraka.clock import Clock
 from ostraka_server.calls.call import Call
+from ostraka_server.coordination.txn.asking import Asking
+from ostraka_server.coordination.txn.coordinator import Coordinator
 from ostraka_server.gateway.router import Router
-from ostraka_server.transactions.asking import Asking
-from ostraka_server.transactions.coordinator import Coordinator
 
 
 def coordinator_of(begin: Callable[[Call], None], router: Router, clock: Clock) -> Coordinator:

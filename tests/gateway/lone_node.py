@@ -18,11 +18,11 @@ from ostraka_server.gateway.router import Router
 from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import Machine
 from ostraka_server.paxos import Durable, PaxosConfig, Replica
-from ostraka_server.replication.group import Group
+from ostraka_server.shard.group import Group
 from tests.client.fake_cluster import FakeCluster
 from tests.gateway.coordinating import coordinator_of
 from tests.machine.bases import DictBase
-from tests.replication.script import RecordingHost, Script, StoppedWall
+from tests.shard.script import RecordingHost, Script, StoppedWall
 
 ELECTED_S = 10.0
 """By the groups' clock, when that of the test begins: by then a replica that is alone has stood for election."""

@@ -12,7 +12,7 @@ from ostraka_server.calls.call import Call
 from ostraka_server.gateway.forwarder import Forwarder
 from tests.client.fake_cluster import FakeCluster, failing, silent
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
-from tests.replication.asking import Asked, get, put
+from tests.shard.asking import Asked, get, put
 
 
 class Onward:

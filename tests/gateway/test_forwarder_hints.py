@@ -9,7 +9,7 @@ from ostraka_server.gateway.forwarder import HINTS_AT_ONCE
 from tests.client.fake_cluster import Behaviour, failing
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.gateway.test_forwarder import Onward
-from tests.replication.asking import get, put
+from tests.shard.asking import get, put
 
 
 def naming(node: str) -> Behaviour:

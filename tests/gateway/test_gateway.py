@@ -23,8 +23,8 @@ from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.gateway.coordinating import coordinator_of
 from tests.machine.commands import batch, delete, gets, puts
 from tests.machine.splitting import split_shard
-from tests.replication.asking import bounded_get, get, local_get, put
-from tests.replication.script import Script, new_group
+from tests.shard.asking import bounded_get, get, local_get, put
+from tests.shard.script import Script, new_group
 
 LIMITS = Limits(calls_in_flight_max=3, default_timeout_ms=2000, timeout_ms_max=4000)
 WAIT_S = LIMITS.read_point_wait_ms / 1000

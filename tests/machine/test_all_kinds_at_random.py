@@ -9,11 +9,11 @@ import pytest
 
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.config import Limits
+from ostraka_server.disk.store import MemoryFactory, Owner, Store, begin_with
 from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.machine import Machine, validate
 from ostraka_server.machine.result_codec import fill_answer
 from ostraka_server.machine.results import StagedResult
-from ostraka_server.store import MemoryFactory, Owner, Store, begin_with
 from ostraka_server.values import EMPTY_STATE
 from ostraka_server.wire.entry_pb2 import Entry
 from ostraka_server.wire.record_pb2 import Answer

@@ -17,7 +17,7 @@ from ostraka_server.machine import (
     Refused,
     read,
 )
-from ostraka_server.machine.cache import Cache
+from ostraka_server.machine.mvcc.cache import Cache
 from ostraka_server.values import Row
 from tests.machine.bases import DictBase, apply, empty, flush, ranged
 from tests.machine.commands import delete, entry, put, puts, txn

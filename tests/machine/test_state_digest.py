@@ -12,7 +12,7 @@ from ostraka.v1.lease_pb2 import GrantRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, ReleaseRequest
 from ostraka_server.levels import Level
 from ostraka_server.machine import Machine, sessions
-from ostraka_server.machine.cache import Cache
+from ostraka_server.machine.mvcc.cache import Cache
 from ostraka_server.values import Row
 from tests.machine.bases import DictBase, apply, empty, flush
 from tests.machine.commands import close, delete, entry, numbered, put, puts, register

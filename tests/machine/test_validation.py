@@ -21,7 +21,7 @@ from ostraka.v1.kv_pb2 import (
 from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, Fence, FencedRequest, LockClient, ProclaimRequest, ReleaseRequest
 from ostraka_server.machine import PutResult, Refused, validate
-from ostraka_server.machine.leases import TTL_MS_MAX, TTL_MS_MIN
+from ostraka_server.machine.lease.leases import TTL_MS_MAX, TTL_MS_MIN
 from ostraka_server.machine.txn_validation import TXN_DEPTH_MAX
 from ostraka_server.machine.validation import (
     FENCES_MAX,

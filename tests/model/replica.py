@@ -8,10 +8,10 @@ from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.responses import Answers, refused
+from ostraka_server.disk.store import ConnectionFactory, Owner, Store, complete, take
 from ostraka_server.machine import Machine, ScanBudget, validate
-from ostraka_server.machine.cache import Cache
-from ostraka_server.replication.local_reads import LongRead
-from ostraka_server.store import ConnectionFactory, Owner, Store, complete, take
+from ostraka_server.machine.mvcc.cache import Cache
+from ostraka_server.shard.reads.local_reads import LongRead
 from ostraka_server.values import EMPTY_STATE, Delta
 from tests import audit
 from tests.model.outcome import Outcome, Refusal

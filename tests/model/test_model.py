@@ -14,11 +14,11 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
 
-from ostraka_server.machine.history import History
-from ostraka_server.machine.layers import Layers
-from ostraka_server.machine.overlay import Overlay
+from ostraka_server.disk.store import Store
+from ostraka_server.machine.mvcc.history import History
+from ostraka_server.machine.mvcc.layers import Layers
+from ostraka_server.machine.mvcc.overlay import Overlay
 from ostraka_server.machine.sessions import Sessions
-from ostraka_server.store import Store
 from ostraka_server.values import MachineState
 from tests.model.runs import Failure, bounds_within_reach, in_memory, run, shrunk
 

@@ -17,7 +17,7 @@ from ostraka.v1.transaction_pb2 import Part, StageRequest
 from ostraka_server.machine import Refused
 from ostraka_server.machine.results import StagedResult
 from tests.machine.commands import delete, put
-from tests.machine.test_staging import Shard, attempt, leased, resolve
+from tests.machine.txn.test_staging import Shard, attempt, leased, resolve
 from tests.simulation.mutants.registry import MUTANTS
 
 KEY, GAP, LEASE, OWNER = b"k", b"ka", 7, 9

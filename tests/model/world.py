@@ -13,7 +13,7 @@ from random import Random
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import RangeRequest
-from ostraka_server.store import ConnectionFactory
+from ostraka_server.disk.store import ConnectionFactory
 from tests.machine.commands import entry
 from tests.model import requests
 from tests.model.draws import Draws

@@ -30,13 +30,16 @@ class Package:
 LOCKS = ("tests/simulation/stack/test_lock_api.py", "tests/simulation/stack/test_locks.py")
 SNAPSHOTS = "tests/simulation/stack/test_snapshots.py"
 """Tested between whole nodes and clients, in simulated time."""
+REPLICATION = ("tests/shard", "tests/driver", "tests/hosting", SNAPSHOTS, *LOCKS)
 
 PACKAGES = (
     Package("paxos", "server/ostraka_server/paxos", ("tests/paxos",)),
-    Package("log", "server/ostraka_server/log", ("tests/log", "tests/storage"), ("memory.py",)),  # a disk for tests
+    Package("log", "server/ostraka_server/disk/log", ("tests/disk/log", "tests/disk/directory"), ("memory.py",)),
     Package("machine", "server/ostraka_server/machine", ("tests/machine", "tests/model")),
-    Package("store", "server/ostraka_server/store", ("tests/store", "tests/model")),
-    Package("replication", "server/ostraka_server/replication", ("tests/replication", SNAPSHOTS, *LOCKS)),
+    Package("store", "server/ostraka_server/disk/store", ("tests/disk/store", "tests/model")),
+    Package("shard", "server/ostraka_server/shard", REPLICATION),
+    Package("driver", "server/ostraka_server/driver", REPLICATION),
+    Package("hosting", "server/ostraka_server/hosting", REPLICATION),
     Package("SDK", "client/ostraka", ("tests/client", "tests/parsing", *LOCKS), ("cli/", "checking/", "v1/")),
 )
 

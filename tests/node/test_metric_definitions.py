@@ -14,11 +14,11 @@ from prometheus_client.core import CounterMetricFamily
 
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import GetRequest, PutRequest
-from ostraka_server.log import FaultySlot, RecoveredGroup
+from ostraka_server.disk.log import FaultySlot, RecoveredGroup
+from ostraka_server.disk.store import DamagedStore
 from ostraka_server.metrics.registry import Metric
 from ostraka_server.node import metric_definitions
-from ostraka_server.replication.divergence import Mismatch
-from ostraka_server.store import DamagedStore
+from ostraka_server.shard.divergence import Mismatch
 from tests.metered_node import FREE, NEEDED, SYNC_S, MeteredNode
 
 DECLARED = [

@@ -14,27 +14,27 @@ from typing import cast
 import pytest
 
 from ostraka.clock import BootClock, Clock
+from ostraka_server.api.http.pages import readiness
 from ostraka_server.config import Limits
+from ostraka_server.disk.directory.data_directory import cluster_id
+from ostraka_server.disk.directory.storage import FileStorage, Storage, open_log
+from ostraka_server.disk.store import MemoryFactory, Owner, Store, complete, take
+from ostraka_server.disk.store.verification import verify
 from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.layout import FIRST_GROUP, SHARDS
-from ostraka_server.http.pages import readiness
 from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import UnknownEntry
 from ostraka_server.node.replicas import Replicas
 from ostraka_server.node.surroundings import Surroundings
 from ostraka_server.peers.sockets import Sockets
-from ostraka_server.storage.data_directory import cluster_id
-from ostraka_server.storage.storage import FileStorage, Storage, open_log
-from ostraka_server.store import MemoryFactory, Owner, Store, complete, take
-from ostraka_server.store.verification import verify
 from ostraka_server.values import NO_BALLOT
 from ostraka_server.wire.entry_pb2 import Entry
+from tests.api.cluster import ManualClock, Wire
 from tests.client.virtual_time import turns
+from tests.disk.store.histories import some_delta
 from tests.metered_node import CONFIG, FORMED
-from tests.replication.script import StoppedWall
-from tests.rpc.cluster import ManualClock, Wire
-from tests.store.histories import some_delta
+from tests.shard.script import StoppedWall
 
 
 class Nobody:
@@ -62,7 +62,7 @@ def test_stores_are_read_whole_beside_the_loop_and_once(tmp_path: Path, monkeypa
         readers.append(threading.current_thread())
         return verify(connection, name)
 
-    monkeypatch.setattr("ostraka_server.store.store.verify", watched)
+    monkeypatch.setattr("ostraka_server.disk.store.store.verify", watched)
 
     async def start() -> None:
         storage = FileStorage(tmp_path)

@@ -12,7 +12,7 @@ from ostraka_server.paxos.formation import Stranger
 from ostraka_server.peers import connections as peers_module
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.frames import FRAME_BYTES_MAX, FrameReader, encode
-from ostraka_server.replication.handover import within
+from ostraka_server.shard.transfer import within
 from ostraka_server.wire.replica_pb2 import Frame, Hello, Identity
 
 HERE = Address("127.0.0.1", 0)

@@ -8,7 +8,7 @@ from ostraka_server.levels import HIGHEST, UnknownLevel
 from ostraka_server.paxos.formation import Stranger
 from ostraka_server.peers.member_levels import Known, MemberLevels
 from ostraka_server.wire.replica_pb2 import Hello
-from tests.rpc.cluster import ManualClock
+from tests.api.cluster import ManualClock
 
 OLD = Hello()
 """Of a release that knows of no levels."""

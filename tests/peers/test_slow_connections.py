@@ -17,10 +17,10 @@ from ostraka_server.logging_setup import AGAIN_S
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.resolver import SLOW_LOOKUP_S, Resolver
 from ostraka_server.peers.sockets import CONNECT_TIMEOUT_S, TLS_TIMEOUT_S, TcpSockets
+from tests.api.cluster import ManualClock
 from tests.certificates import made
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.peers.test_connections import Handler, listening
-from tests.rpc.cluster import ManualClock
 from tests.tls.test_listening import LOOPS, of
 
 

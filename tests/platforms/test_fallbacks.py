@@ -17,7 +17,7 @@ from ostraka.cli import app
 from ostraka.cli.output_file import replacing
 from ostraka.clock import BootClock
 from ostraka_server import file_system
-from ostraka_server.log.files import PosixDirectory
+from ostraka_server.disk.log.files import PosixDirectory
 
 F_FULLFSYNC = 51
 

@@ -6,7 +6,7 @@ from itertools import groupby
 
 from ostraka.cli.exits import MEANINGS
 from ostraka_server.config import Config
-from ostraka_server.settings import Setting
+from ostraka_server.config.settings import Setting
 from scripts.commands import commands
 from scripts.documents import Block
 from scripts.tables import table

@@ -13,8 +13,11 @@ from ostraka.parsing.numbers import size
 from ostraka.transport import connection
 from ostraka_server.config import Config
 from ostraka_server.gateway import layout
-from ostraka_server.machine import deleting, leases, locks, sessions, transaction, txn_validation, validation
-from ostraka_server.replication import proposals
+from ostraka_server.machine import sessions, txn_validation, validation
+from ostraka_server.machine.lease import leases, locks
+from ostraka_server.machine.mvcc import deleting
+from ostraka_server.machine.txn import evaluation as transaction
+from ostraka_server.shard import proposals
 from tests.repo import sources
 
 FIXED_LIMITS = {

@@ -23,7 +23,7 @@ from ostraka.tls import CertificateError, GrpcCredentials, MadeOfFiles, Tls
 from ostraka.transport import TransportError
 from ostraka.transport import grpc as grpc_transport
 from ostraka_server import config
-from ostraka_server.rpc.server import listen, new_server
+from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.tls.certificates import Certificates
 from tests.certificates import authority, made
 

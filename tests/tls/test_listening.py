@@ -16,7 +16,7 @@ import uvloop
 
 from ostraka.clock import BootClock
 from ostraka_server.config import Address, Tls
-from ostraka_server.replication.handover import within
+from ostraka_server.shard.transfer import within
 from ostraka_server.tls.certificates import Certificates
 from ostraka_server.tls.listening import HANDSHAKES_MAX, listen
 from tests.certificates import EXPIRED, made

@@ -22,7 +22,7 @@ from ostraka.cli.extras import unable_to_run_nodes
 from ostraka.cli.session import Failure, Session
 from ostraka.clock import BootClock
 from ostraka_server.config import Config, ConfigError
-from ostraka_server.settings import variable_of
+from ostraka_server.config.settings import variable_of
 
 CLUSTER = "dev"
 

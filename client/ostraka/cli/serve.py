@@ -12,7 +12,7 @@ from ostraka.cli.exits import Exit
 from ostraka.cli.extras import unable_to_run_nodes
 from ostraka.cli.session import Failure
 from ostraka_server.config import Config, ConfigError
-from ostraka_server.settings import Setting
+from ostraka_server.config.settings import Setting
 
 
 def _option(setting: Setting) -> click.Option:

@@ -23,7 +23,7 @@ from ostraka.v1.kv_pb2 import (
 )
 from ostraka_server.calls import refusals
 from ostraka_server.calls.call import MAY_BE_SPREAD, Call
-from ostraka_server.calls.leasing_responses import fill_leasing, fill_numbers, tell_leases
+from ostraka_server.calls.lease_responses import fill_leasing, fill_numbers, tell_leases
 from ostraka_server.machine import (
     AnswerLost,
     CompactResult,
@@ -38,7 +38,8 @@ from ostraka_server.machine import (
     Result,
     read,
 )
-from ostraka_server.machine.range_scan import MESSAGE_BYTES
+from ostraka_server.machine.mvcc.range_scan import MESSAGE_BYTES
+from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.machine.result_codec import fill_range, fill_response, fill_row
 from ostraka_server.machine.results import (
     BatchResult,
@@ -48,7 +49,6 @@ from ostraka_server.machine.results import (
     StagedResult,
     TxnResult,
 )
-from ostraka_server.machine.rows import Rows
 from ostraka_server.machine.sessions import is_never_done
 from ostraka_server.values import Row
 

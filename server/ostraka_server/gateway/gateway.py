@@ -32,8 +32,8 @@ from ostraka_server.gateway.router import Router
 from ostraka_server.gateway.spread_gets import SpreadGets
 from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import Limits, reach, validate
-from ostraka_server.replication.group import Group
-from ostraka_server.replication.quorum_reads import QuorumReads
+from ostraka_server.shard.group import Group
+from ostraka_server.shard.reads.quorum_reads import QuorumReads
 
 PLACED_BY_KEY = frozenset(("grant", "renew", "revoke"))
 """Requests whose key says in which shard a lease is, and may be left out where there is one."""

@@ -26,13 +26,13 @@ from ostraka.v1.kv_pb2 import BY_KEY, DESCENDING, RangeRequest, RangeResponse
 from ostraka.v1.lease_pb2 import LeaseInfo
 from ostraka_server.calls import refusals
 from ostraka_server.calls.call import Call
-from ostraka_server.calls.leasing_responses import KEYS_MAX, PAGE_MAX
+from ostraka_server.calls.lease_responses import KEYS_MAX, PAGE_MAX
+from ostraka_server.disk.log import MAX_GROUPS
 from ostraka_server.gateway.layout import Shard
-from ostraka_server.log import MAX_GROUPS
 from ostraka_server.machine.clipping import clipped
-from ostraka_server.machine.range_merge import compares_revisions, keep_values, merge_rows, tell_position
-from ostraka_server.machine.range_scan import MESSAGE_BYTES
-from ostraka_server.machine.rows import span
+from ostraka_server.machine.mvcc.range_merge import compares_revisions, keep_values, merge_rows, tell_position
+from ostraka_server.machine.mvcc.range_scan import MESSAGE_BYTES
+from ostraka_server.machine.mvcc.rows import span
 
 PATIENCE_S: Final = 0.5
 """A part for which a node has no room is asked for again for so long: the others of the same call may take it. Not for

@@ -14,7 +14,7 @@ from itertools import pairwise
 
 from google.protobuf.message import DecodeError
 
-from ostraka_server.log import MAX_GROUPS
+from ostraka_server.disk.log import MAX_GROUPS
 from ostraka_server.machine import Domain
 from ostraka_server.wire.layout_pb2 import Layout as StoredLayout
 

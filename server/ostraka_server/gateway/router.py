@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from ostraka_server.gateway.layout import FIRST_LAYOUT, SYSTEM_GROUP, Shard, layout_of
-from ostraka_server.replication.group import Group
+from ostraka_server.shard.group import Group
 
 
 class Router:

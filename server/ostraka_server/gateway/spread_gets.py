@@ -1,7 +1,7 @@
 """Gets of keys in several shards, as one command: a client's batch stays whole, however many shards there are.
 
 Rule 1. Each shard's keys are read at a read point of their own, as if they had been asked for by themselves. Shards
-at rest get theirs together (`replication/quorum_reads.py`).
+at rest get theirs together (`shard/reads/quorum_reads.py`).
 Rule 2. No key waits long for another shard. Where a part fails, finds no room in the answer or comes long after the
 first, the whole is refused, and its caller asks each shard by itself.
 """
@@ -18,8 +18,8 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls import refusals
 from ostraka_server.calls.call import Call
 from ostraka_server.gateway.layout import Shard
-from ostraka_server.replication.group import Group
-from ostraka_server.replication.quorum_reads import QuorumReads
+from ostraka_server.shard.group import Group
+from ostraka_server.shard.reads.quorum_reads import QuorumReads
 
 PATIENCE_S: Final = 0.1
 PATIENCE_SHARE: Final = 0.25

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, TypeVar
 
 from ostraka.v1.kv_pb2 import Operation
-from ostraka_server.machine.rows import FROM_KEY_ON, span
+from ostraka_server.machine.mvcc.rows import FROM_KEY_ON, span
 
 M = TypeVar("M", bound=Any)
 

@@ -16,15 +16,16 @@ from ostraka.v1.kv_pb2 import CompactRequest, DeleteRequest, LeasedPutRequest, P
 from ostraka.v1.lock_pb2 import FencedRequest
 from ostraka.v1.session_pb2 import CloseRequest, RegisterRequest
 from ostraka_server.levels import Level
-from ostraka_server.machine.cache import Cache
-from ostraka_server.machine.claims import Span, spans
-from ostraka_server.machine.deleting import rows_to_delete
-from ostraka_server.machine.domain import Domain
 from ostraka_server.machine.entry import opened
-from ostraka_server.machine.history import History
-from ostraka_server.machine.layers import Layers, RowsAt
-from ostraka_server.machine.leases import LEASES_MAX
-from ostraka_server.machine.leasing import KINDS, Leasing
+from ostraka_server.machine.key_range import Domain
+from ostraka_server.machine.lease.handlers import KINDS, Leasing
+from ostraka_server.machine.lease.leases import LEASES_MAX
+from ostraka_server.machine.mvcc.cache import Cache
+from ostraka_server.machine.mvcc.deleting import rows_to_delete
+from ostraka_server.machine.mvcc.history import History
+from ostraka_server.machine.mvcc.layers import Layers, RowsAt
+from ostraka_server.machine.mvcc.revision_times import RevisionTimes
+from ostraka_server.machine.mvcc.rows import Base, Rows, row_put
 from ostraka_server.machine.records import Records
 from ostraka_server.machine.results import (
     BatchResult,
@@ -36,12 +37,11 @@ from ostraka_server.machine.results import (
     Result,
     TxnResult,
 )
-from ostraka_server.machine.revision_times import RevisionTimes
-from ostraka_server.machine.rows import Base, Rows, row_put
 from ostraka_server.machine.sessions import Session, Sessions, is_answer
-from ostraka_server.machine.staging import Staging
 from ostraka_server.machine.state_digest import StateDigest
-from ostraka_server.machine.transacting import CLAIMED, TRANSACTING, Transacting
+from ostraka_server.machine.txn.claims import Span, spans
+from ostraka_server.machine.txn.participant import CLAIMED, TRANSACTING, Transacting
+from ostraka_server.machine.txn.staging import Staging
 from ostraka_server.machine.txn_validation import needs_leases
 from ostraka_server.machine.validation import (
     refuse_batch,

@@ -14,7 +14,7 @@ from ostraka.v1.kv_pb2 import Operation, TxnRequest
 from ostraka.v1.lease_pb2 import LeasesRequest
 from ostraka.v1.lock_pb2 import FencedRequest, LocksRequest
 from ostraka.v1.transaction_pb2 import Attempt, Part
-from ostraka_server.machine.rows import span
+from ostraka_server.machine.mvcc.rows import span
 from ostraka_server.machine.txn_validation import pieces
 
 

@@ -14,7 +14,7 @@ from operator import eq, gt, lt, ne
 from typing import Any, NamedTuple
 
 from ostraka.v1.kv_pb2 import Compare, DeleteRequest, GetRequest, Operation, PutRequest, RangeRequest, TxnRequest
-from ostraka_server.machine.rows import span
+from ostraka_server.machine.mvcc.rows import span
 
 TXN_DEPTH_MAX = 8
 """The maximum nesting depth of transactions, counting the outermost one."""

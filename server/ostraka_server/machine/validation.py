@@ -41,10 +41,10 @@ from ostraka.v1.transaction_pb2 import (
     ResolveRequest,
     StageRequest,
 )
-from ostraka_server.machine.leases import TTL_MS_MAX, TTL_MS_MIN
-from ostraka_server.machine.locks import TOKEN_FLOOR_LIMIT
+from ostraka_server.machine.lease.leases import TTL_MS_MAX, TTL_MS_MIN
+from ostraka_server.machine.lease.locks import TOKEN_FLOOR_LIMIT
+from ostraka_server.machine.mvcc.rows import FROM_KEY_ON
 from ostraka_server.machine.results import Refused
-from ostraka_server.machine.rows import FROM_KEY_ON
 from ostraka_server.machine.txn_validation import OPERATORS, operations, pieces, problem_of
 
 

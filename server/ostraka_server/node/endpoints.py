@@ -7,23 +7,23 @@ from functools import partial
 
 from ostraka.background import Background
 from ostraka.clock import BootClock, cpu_seconds
-from ostraka_server.http.pages import pages
-from ostraka_server.http.server import HttpServer
-from ostraka_server.http.status_page import status_page
+from ostraka_server.api.grpc import server as rpc_server
+from ostraka_server.api.grpc.channelz import channelz_server
+from ostraka_server.api.grpc.counting import RpcCounter
+from ostraka_server.api.grpc.health import Health
+from ostraka_server.api.grpc.orca import LoadService
+from ostraka_server.api.grpc.services import SERVICES, add_services
+from ostraka_server.api.http.pages import pages
+from ostraka_server.api.http.server import HttpServer
+from ostraka_server.api.http.status_page import status_page
 from ostraka_server.logging_setup import fields
 from ostraka_server.metrics.registry import Metrics
 from ostraka_server.node import metric_definitions
-from ostraka_server.node.call_samples import CallSamples
-from ostraka_server.node.load import OrcaLoad
 from ostraka_server.node.node import Node
-from ostraka_server.node.overview import Overview
 from ostraka_server.node.replicas import Replicas
-from ostraka_server.rpc import server as rpc_server
-from ostraka_server.rpc.channelz import channelz_server
-from ostraka_server.rpc.counting import RpcCounter
-from ostraka_server.rpc.health import Health
-from ostraka_server.rpc.load import LoadService
-from ostraka_server.rpc.services import SERVICES, add_services
+from ostraka_server.status.call_samples import CallSamples
+from ostraka_server.status.node_load import OrcaLoad
+from ostraka_server.status.overview import Overview
 from ostraka_server.tls.certificates import Certificates
 
 log = logging.getLogger("ostraka.node")

@@ -15,28 +15,28 @@ from prometheus_client.core import GaugeMetricFamily as G
 from prometheus_client.core import HistogramMetricFamily as H
 
 from ostraka.v1.common_pb2 import Reason
+from ostraka_server.api.grpc.counting import Rpcs
+from ostraka_server.api.grpc.errors import code_name
+from ostraka_server.api.v1.exchange_service import ExchangeService
+from ostraka_server.coordination.txn.coordinator import Coordinator
+from ostraka_server.disk.directory.disk_reserve import DiskReserve
+from ostraka_server.disk.log import AcceptorLog
+from ostraka_server.driver.driver import Driver
 from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.levels import HIGHEST
-from ostraka_server.log import AcceptorLog
 from ostraka_server.metrics.registry import Labelled, Labels, Metric, Metrics
 from ostraka_server.node.replicas import Replicas
-from ostraka_server.node.status import NodeStatus
 from ostraka_server.peers.connections import Peers
-from ostraka_server.replication.divergence import DigestCheck
-from ostraka_server.replication.driver import Driver
-from ostraka_server.replication.flusher import Flusher
-from ostraka_server.replication.group import Group
-from ostraka_server.replication.hosted_group import HostedGroup
-from ostraka_server.replication.reclaimer import Reclaimer
-from ostraka_server.replication.snapshots.sink import SnapshotSink
-from ostraka_server.replication.snapshots.source import SnapshotSource
-from ostraka_server.rpc.counting import Rpcs
-from ostraka_server.rpc.errors import code_name
-from ostraka_server.rpc.exchange_service import ExchangeService
-from ostraka_server.storage.disk_reserve import DiskReserve
+from ostraka_server.shard.checkpoint.flusher import Flusher
+from ostraka_server.shard.checkpoint.reclaimer import Reclaimer
+from ostraka_server.shard.divergence import DigestCheck
+from ostraka_server.shard.group import Group
+from ostraka_server.shard.snapshots.sink import SnapshotSink
+from ostraka_server.shard.snapshots.source import SnapshotSource
+from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.tls.certificates import Certificates
-from ostraka_server.transactions.coordinator import Coordinator
 
 S = TypeVar("S")
 

@@ -12,27 +12,27 @@ from collections.abc import Awaitable
 from typing import NamedTuple, Protocol
 
 from ostraka.transport.identity import OneCluster
+from ostraka_server.api.v1.cluster_service import ClusterService
+from ostraka_server.api.v1.exchange_service import ExchangeService
+from ostraka_server.api.v1.kv_service import KvService
+from ostraka_server.api.v1.lease_service import LeaseService
+from ostraka_server.api.v1.lock_service import LockService
+from ostraka_server.api.v1.session_service import SessionService
+from ostraka_server.cluster.leader_balancer import Spreader
+from ostraka_server.cluster.splitter import Splitter
+from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.config import Config
 from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.logging_setup import fields
-from ostraka_server.node.load import Load
 from ostraka_server.node.replicas import Replicas
-from ostraka_server.node.reporter import Reporter
-from ostraka_server.node.splitter import Splitter
-from ostraka_server.node.spreader import Spreader
-from ostraka_server.node.status import NodeStatus
 from ostraka_server.node.surroundings import Surroundings
-from ostraka_server.node.upgrade import Upgrade
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.handshake import Handshake
 from ostraka_server.peers.links import Links
-from ostraka_server.rpc.cluster_service import ClusterService
-from ostraka_server.rpc.exchange_service import ExchangeService
-from ostraka_server.rpc.kv_service import KvService
-from ostraka_server.rpc.lease_service import LeaseService
-from ostraka_server.rpc.lock_service import LockService
-from ostraka_server.rpc.session_service import SessionService
+from ostraka_server.status.node_load import Load
+from ostraka_server.status.node_status import NodeStatus
+from ostraka_server.status.reporter import Reporter
 
 AWAITED_FIRST_S, AWAITED_AGAIN_S = 2.0, 30.0
 """When a node that is not ready says whom it waits for."""

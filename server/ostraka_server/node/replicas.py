@@ -9,30 +9,30 @@ from collections.abc import Mapping, Sequence
 from ostraka.background import Background
 from ostraka_server.calls import refusals
 from ostraka_server.calls.call import Call
+from ostraka_server.cluster.layout_publisher import LayoutPublisher
 from ostraka_server.config import Config
+from ostraka_server.coordination.txn.asking import Asking
+from ostraka_server.coordination.txn.coordinator import Coordinator
+from ostraka_server.disk.directory.data_directory import cluster_id
+from ostraka_server.disk.directory.disk_reserve import DiskReserve
+from ostraka_server.disk.directory.storage import open_log
+from ostraka_server.driver.driver import EXPIRY_STEP_S, Driver
+from ostraka_server.driver.outbox import Transport
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.layout import FIRST_GROUP, SHARDS, SYSTEM_GROUP
-from ostraka_server.gateway.layout_publisher import LayoutPublisher
 from ostraka_server.gateway.router import Router
+from ostraka_server.hosting.child_shards import Births
+from ostraka_server.hosting.hosted_group import Descriptor, HostedGroup, NodeParts
 from ostraka_server.levels import UnknownLevel
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import Birth, Caches
 from ostraka_server.node.surroundings import Surroundings
 from ostraka_server.paxos.formation import Announcement, members_of
-from ostraka_server.replication.births import Births
-from ostraka_server.replication.divergence import DigestCheck
-from ostraka_server.replication.driver import EXPIRY_STEP_S, Driver
-from ostraka_server.replication.group import Group
-from ostraka_server.replication.handover import hand_over, within
-from ostraka_server.replication.hosted_group import Descriptor, HostedGroup, NodeParts
-from ostraka_server.replication.outbox import Transport
-from ostraka_server.replication.quorum_reads import QuorumReads
-from ostraka_server.replication.unflushed import Unflushed
-from ostraka_server.storage.data_directory import cluster_id
-from ostraka_server.storage.disk_reserve import DiskReserve
-from ostraka_server.storage.storage import open_log
-from ostraka_server.transactions.asking import Asking
-from ostraka_server.transactions.coordinator import Coordinator
+from ostraka_server.shard.divergence import DigestCheck
+from ostraka_server.shard.group import Group
+from ostraka_server.shard.reads.quorum_reads import QuorumReads
+from ostraka_server.shard.transfer import hand_over, within
+from ostraka_server.shard.unflushed import Unflushed
 
 EPOCH = 1
 

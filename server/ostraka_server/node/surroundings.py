@@ -10,8 +10,8 @@ from ostraka.clock import BootClock, Clock, SystemWallClock, WallClock, cpu_seco
 from ostraka.transport import Transport
 from ostraka.transport.grpc import GrpcTransport
 from ostraka_server.config import Config
+from ostraka_server.disk.directory.storage import FileStorage, Storage
 from ostraka_server.peers.sockets import Sockets, TcpSockets
-from ostraka_server.storage.storage import FileStorage, Storage
 from ostraka_server.tls.certificates import Certificates
 
 

@@ -2,7 +2,7 @@
 other's log. Here it is decided whether this node may serve, and whom it listens to.
 
 Rule 1: a step of the formation is recorded before it is told (`paxos/formation.py`).
-Rule 2: no message is taken from a node whose log is behind what was seen of it (`storage/rollback_guard.py`).
+Rule 2: no message is taken from a node whose log is behind what was seen of it (`disk/directory/rollback_guard.py`).
 Rule 3: a node that learns that it must not go on stops, and says why.
 Rule 4: who does not know the cluster's feature level takes no part (`member_levels.py`).
 """
@@ -19,16 +19,16 @@ from typing import NoReturn
 
 from ostraka.clock import Clock
 from ostraka_server.config import Config
+from ostraka_server.disk.directory.data_directory import DirectoryRefused, cluster_id
+from ostraka_server.disk.directory.rollback_guard import RollbackGuard
+from ostraka_server.disk.directory.storage import Storage, open_log
+from ostraka_server.disk.log import AcceptorLog, LogError
+from ostraka_server.driver.driver import Driver
 from ostraka_server.gateway.layout import SHARDS
 from ostraka_server.levels import HIGHEST, UnknownLevel
-from ostraka_server.log import AcceptorLog, LogError
 from ostraka_server.logging_setup import fields
 from ostraka_server.paxos.formation import Announcement, Formation, FormationError, Identity, Stage, Stranger
 from ostraka_server.peers.member_levels import MemberLevels
-from ostraka_server.replication.driver import Driver
-from ostraka_server.storage.data_directory import DirectoryRefused, cluster_id
-from ostraka_server.storage.rollback_guard import RollbackGuard
-from ostraka_server.storage.storage import Storage, open_log
 from ostraka_server.wire import replica_pb2 as wire
 
 WIRE_FORMAT = 1

@@ -18,7 +18,7 @@ from ipaddress import ip_address
 
 from ostraka.clock import Clock
 from ostraka_server.logging_setup import Told, fields
-from ostraka_server.replication.handover import within
+from ostraka_server.shard.transfer import within
 
 SLOW_LOOKUP_S = 1.0
 """A lookup that takes longer is logged, and callers use the previous addresses if there are any."""

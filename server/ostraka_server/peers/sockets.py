@@ -14,7 +14,7 @@ from typing import Protocol, TypeVar
 from ostraka.clock import Clock
 from ostraka_server.config import Address
 from ostraka_server.peers.resolver import Resolver
-from ostraka_server.replication.handover import within
+from ostraka_server.shard.transfer import within
 from ostraka_server.tls import listening
 from ostraka_server.tls.certificates import Certificates
 

@@ -12,7 +12,7 @@ from ostraka._codec import by_key
 from ostraka.errors import InvalidRequest, ServerFault
 from ostraka.v1.kv_pb2 import RangeResponse
 from ostraka_server.gateway.spread_gets import PATIENCE_S
-from ostraka_server.machine.claims import of_key
+from ostraka_server.machine.txn.claims import of_key
 from tests.client.fake_cluster import client_of
 from tests.client.lone_cluster import LoneCluster
 from tests.client.virtual_time import virtual_time

@@ -12,7 +12,7 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.gateway.forwarder import Forwarder
 from tests.client.fake_cluster import FakeCluster, FakeStream, client_of
 from tests.client.virtual_time import VirtualClock, virtual_time
-from tests.replication.asking import Asked, put
+from tests.shard.asking import Asked, put
 
 
 class Distant(FakeCluster):

@@ -15,8 +15,8 @@ from ostraka.errors import Status
 from ostraka.transport import TransportError
 from ostraka.transport import grpc as transport_module
 from ostraka.transport.grpc import GrpcTransport
+from ostraka_server.api.grpc import server as server_module
 from ostraka_server.config import Limits
-from ostraka_server.rpc import server as server_module
 from tests.client.transport.test_reaching_nodes import SetClock, answered, started
 
 BELOW_GRPC_DEFAULT_S = 45

@@ -10,18 +10,18 @@ from ostraka.v1.common_pb2 import LINEARIZABLE
 from ostraka.v1.kv_pb2 import TxnRequest
 from ostraka.v1.transaction_pb2 import Attempt, OutcomeRequest, ResolveRequest, Staged, StageRequest
 from ostraka_server.calls.call import READS, Call
+from ostraka_server.coordination.txn import resolver
+from ostraka_server.coordination.txn.plan import Keys
+from ostraka_server.coordination.txn.resolver import Resolver
 from ostraka_server.machine import Machine
-from ostraka_server.machine.claims import Claims, Span
-from ostraka_server.machine.staging import Stage, Staging
 from ostraka_server.machine.state_digest import StateDigest
-from ostraka_server.machine.transacting import Answer, Transacting
-from ostraka_server.machine.transaction import write_again
-from ostraka_server.machine.workspace import Workspace
-from ostraka_server.replication import claim_waits
-from ostraka_server.replication.claim_waits import ClaimWaits
-from ostraka_server.transactions import resolver
-from ostraka_server.transactions.plan import Keys
-from ostraka_server.transactions.resolver import Resolver
+from ostraka_server.machine.txn.claims import Claims, Span
+from ostraka_server.machine.txn.evaluation import write_again
+from ostraka_server.machine.txn.participant import Answer, Transacting
+from ostraka_server.machine.txn.staging import Stage, Staging
+from ostraka_server.machine.txn.workspace import Workspace
+from ostraka_server.shard.waits import claim_waits
+from ostraka_server.shard.waits.claim_waits import ClaimWaits
 from tests.simulation.mutants.mutant import WAKES_AT, Patches
 
 
@@ -78,7 +78,7 @@ def _claiming(less: Callable[[Span], Span | None]) -> Patches:
                 self._staging.claims.add(each.name, each.claimed)
         return answer
 
-    return [patch.dict("ostraka_server.machine.transacting.TRANSACTING", {"stage": stage})]
+    return [patch.dict("ostraka_server.machine.txn.participant.TRANSACTING", {"stage": stage})]
 
 
 def reads_not_claimed() -> Patches:
@@ -98,7 +98,7 @@ def writes_pass_claims() -> Patches:
         self._staging.claims = claims
         return answer
 
-    return [patch.dict("ostraka_server.machine.transacting.TRANSACTING", {"txn": transact})]
+    return [patch.dict("ostraka_server.machine.txn.participant.TRANSACTING", {"txn": transact})]
 
 
 def dropped_parts_done() -> Patches:
@@ -111,7 +111,7 @@ def dropped_parts_done() -> Patches:
             request = ResolveRequest(attempt=request.attempt, staged=named)
         return original(self, request, revision, digest)
 
-    return [patch.dict("ostraka_server.machine.transacting.TRANSACTING", {"resolve": resolve})]
+    return [patch.dict("ostraka_server.machine.txn.participant.TRANSACTING", {"resolve": resolve})]
 
 
 def parts_done_when_staged() -> Patches:
@@ -126,7 +126,7 @@ def parts_done_when_staged() -> Patches:
             revision, each.writes = self._write(workspace, digest), ()
         return result, revision
 
-    return [patch.dict("ostraka_server.machine.transacting.TRANSACTING", {"stage": stage})]
+    return [patch.dict("ostraka_server.machine.txn.participant.TRANSACTING", {"stage": stage})]
 
 
 def staged_parts_forgotten() -> Patches:

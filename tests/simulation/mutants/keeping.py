@@ -13,9 +13,9 @@ from ostraka.errors import OutcomeUnknown
 from ostraka.transport.connection import Connection
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.values import KeyValue
+from ostraka_server.api.v1.exchange_service import _Session
 from ostraka_server.machine.sessions import Sessions
-from ostraka_server.replication.read_index import PendingReads
-from ostraka_server.rpc.exchange_service import _Session
+from ostraka_server.shard.reads.read_index import PendingReads
 from tests.simulation.mutants.mutant import Patches
 from tests.simulation.mutants.retrying import WAKES_AFTER_USES, after_doubts
 

@@ -2,9 +2,9 @@
 
 from unittest.mock import patch
 
-from ostraka_server.machine.leasing import Leasing
-from ostraka_server.machine.locks import Lock, Locks
-from ostraka_server.replication.group_time import GroupTime
+from ostraka_server.machine.lease.handlers import Leasing
+from ostraka_server.machine.lease.locks import Lock, Locks
+from ostraka_server.shard.waits.group_time import GroupTime
 
 WAKES_AT_MS = 5000
 """Of the group's time. Unit tests hardly get so far."""

@@ -12,14 +12,14 @@ from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse
 from ostraka_server.calls.call import Call
 from ostraka_server.gateway import gathering
 from ostraka_server.gateway.gathering import Gathering
+from ostraka_server.hosting.child_shards import Births
+from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.machine import Birth, Domain
 from ostraka_server.machine.results import Refused
 from ostraka_server.machine.sessions import Sessions
 from ostraka_server.paxos import Replica
-from ostraka_server.replication.births import Births
-from ostraka_server.replication.flusher import Flusher
-from ostraka_server.replication.hosted_group import HostedGroup
-from ostraka_server.replication.quorum_reads import Highest, QuorumReads
+from ostraka_server.shard.checkpoint.flusher import Flusher
+from ostraka_server.shard.reads.quorum_reads import Highest, QuorumReads
 from tests.simulation.mutants.mutant import WAKES_AT, Patches, decided_through, method, sleeping
 
 

@@ -9,19 +9,19 @@ from typing import Any
 from unittest.mock import patch
 
 from ostraka_server.calls.call import Call
+from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.config import Config
+from ostraka_server.disk.directory.rollback_guard import RollbackGuard
+from ostraka_server.disk.directory.storage import Storage, open_log
+from ostraka_server.disk.log import AcceptorLog, RecoveredGroup
+from ostraka_server.disk.store import Store
+from ostraka_server.disk.store.snapshot import Image, MemoryImage
 from ostraka_server.levels import HIGHEST
-from ostraka_server.log import AcceptorLog, RecoveredGroup
 from ostraka_server.machine import Machine
 from ostraka_server.node import replicas
-from ostraka_server.node.upgrade import Upgrade
 from ostraka_server.peers.member_levels import Known
-from ostraka_server.replication.group import Group
-from ostraka_server.replication.snapshots.installer import Installer
-from ostraka_server.storage.rollback_guard import RollbackGuard
-from ostraka_server.storage.storage import Storage, open_log
-from ostraka_server.store import Store
-from ostraka_server.store.snapshot import Image, MemoryImage
+from ostraka_server.shard.group import Group
+from ostraka_server.shard.snapshots.installer import Installer
 from ostraka_server.values import NO_BALLOT
 from tests.simulation.mutants.mutant import WAKES_AT, Patches, decided_through, method
 

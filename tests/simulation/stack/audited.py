@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ostraka_server.log import LogCorrupt
+from ostraka_server.disk.log import LogCorrupt
 from ostraka_server.node.replicas import Replicas
 from tests import audit
 from tests.simulation.stack.host import Host

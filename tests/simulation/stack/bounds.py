@@ -15,7 +15,7 @@ from types import ModuleType
 from typing import Any
 from unittest.mock import patch
 
-from ostraka_server.replication.pace import APPLY_S, Pace
+from ostraka_server.shard.pace import APPLY_S, Pace
 from tests.simulation.coverage import REACHED
 
 LOWERED: Mapping[str, tuple[int, int]] = {
@@ -26,27 +26,27 @@ LOWERED: Mapping[str, tuple[int, int]] = {
     "ostraka.transport.connection.FRAME_BYTES_MAX": (10, 300),
     "ostraka.transport.connection.FRAME_CALLS_MAX": (1, 4),
     "ostraka.transport.connection.UNANSWERED_CALLS_MAX": (3, 30),
-    "ostraka_server.machine.leasing.ENDED_MAX": (1, 2),
-    "ostraka_server.machine.leases.STALE_MAX": (0, 3),
-    "ostraka_server.machine.locks.FREE_MAX": (1, 2),
-    "ostraka_server.machine.locks.WAITERS_MAX": (1, 3),
-    "ostraka_server.machine.revision_times.POINTS_MAX": (4, 20),
+    "ostraka_server.machine.lease.handlers.ENDED_MAX": (1, 2),
+    "ostraka_server.machine.lease.leases.STALE_MAX": (0, 3),
+    "ostraka_server.machine.lease.locks.FREE_MAX": (1, 2),
+    "ostraka_server.machine.lease.locks.WAITERS_MAX": (1, 3),
+    "ostraka_server.machine.mvcc.revision_times.POINTS_MAX": (4, 20),
     "ostraka_server.machine.sessions.SESSIONS_MAX": (2, 8),
     "ostraka_server.machine.sessions.SESSION_ANSWER_BYTES_MAX": (10, 500),
     "ostraka_server.peers.connections.MESSAGES_BYTES_MAX": (50, 500),
-    "ostraka_server.replication.applier.BACKLOG_BYTES_MAX": (50, 1000),
-    "ostraka_server.replication.applier.TURN_BYTES_MAX": (50, 1000),
-    "ostraka_server.replication.unflushed.UNFLUSHED_BYTES_MAX": (5000, 50_000),
-    "ostraka_server.replication.driver.DECIDED_BYTES_MAX": (50, 1000),
-    "ostraka_server.replication.inbox.INBOX_BYTES_MAX": (500, 5000),
-    "ostraka_server.replication.local_reads.PAGES_MAX": (1, 1),
-    "ostraka_server.replication.proposals.ENTRY_COMMANDS_MAX": (1, 4),
-    "ostraka_server.replication.snapshots.sink.MESSAGES_MAX": (1, 2),
-    "ostraka_server.replication.snapshots.source.ORDERS_MAX": (1, 2),
-    "ostraka_server.rpc.exchange_service.TURN_CALLS_MAX": (1, 4),
-    "ostraka_server.store.blocks.BLOCK_ROWS_MAX": (2, 5),
-    "ostraka_server.store.past.MERGED_ROWS_MAX": (10, 30),
-    "ostraka_server.store.past.RUN_ROWS_MAX": (4, 20),
+    "ostraka_server.shard.applier.BACKLOG_BYTES_MAX": (50, 1000),
+    "ostraka_server.shard.applier.TURN_BYTES_MAX": (50, 1000),
+    "ostraka_server.shard.unflushed.UNFLUSHED_BYTES_MAX": (5000, 50_000),
+    "ostraka_server.driver.driver.DECIDED_BYTES_MAX": (50, 1000),
+    "ostraka_server.shard.inbox.INBOX_BYTES_MAX": (500, 5000),
+    "ostraka_server.shard.reads.local_reads.PAGES_MAX": (1, 1),
+    "ostraka_server.shard.proposals.ENTRY_COMMANDS_MAX": (1, 4),
+    "ostraka_server.shard.snapshots.sink.MESSAGES_MAX": (1, 2),
+    "ostraka_server.shard.snapshots.source.ORDERS_MAX": (1, 2),
+    "ostraka_server.api.v1.exchange_service.TURN_CALLS_MAX": (1, 4),
+    "ostraka_server.disk.store.blocks.BLOCK_ROWS_MAX": (2, 5),
+    "ostraka_server.disk.store.past.MERGED_ROWS_MAX": (10, 30),
+    "ostraka_server.disk.store.past.RUN_ROWS_MAX": (4, 20),
 }
 """From where to where. Others have to fit to one another, or to what is configured."""
 

@@ -20,7 +20,7 @@ from typing import Any
 from ostraka.aio import Client
 from ostraka.v1.lock_pb2 import LockClient
 from ostraka_server.config import Address, Config, History, Limits, Log, Member, Paxos, Store
-from ostraka_server.replication.group import Group
+from ostraka_server.shard.group import Group
 from tests.simulation.clock import Clock
 from tests.simulation.network import Conditions
 from tests.simulation.stack import loop

@@ -6,8 +6,8 @@ from collections import deque
 from collections.abc import Mapping
 from random import Random
 
-from ostraka_server.log import MemoryDirectory
-from ostraka_server.log.format import (
+from ostraka_server.disk.log import MemoryDirectory
+from ostraka_server.disk.log.format import (
     DATA_AT,
     MARKS_AT,
     SECTOR,

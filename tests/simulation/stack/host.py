@@ -20,7 +20,7 @@ from ostraka_server.gateway.layout import FIRST_GROUP
 from ostraka_server.node.node import Node
 from ostraka_server.node.replicas import Replicas
 from ostraka_server.node.surroundings import Surroundings
-from ostraka_server.replication.group import Group
+from ostraka_server.shard.group import Group
 from tests.simulation.clock import Clock, WallClock
 from tests.simulation.coverage import DEATH
 from tests.simulation.faults import Fault

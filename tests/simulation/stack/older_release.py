@@ -10,7 +10,7 @@ from typing import Any
 from ostraka_server.levels import Level
 from ostraka_server.node.node import Node
 from ostraka_server.peers.member_levels import Known
-from ostraka_server.replication.group import Group
+from ostraka_server.shard.group import Group
 from ostraka_server.values import Entry
 from ostraka_server.wire.entry_pb2 import Entry as Payload
 from ostraka_server.wire.replica_pb2 import Hello

@@ -1,4 +1,4 @@
-"""What one process sees of its machine's disk: the twin of `ostraka_server.storage.storage`."""
+"""What one process sees of its machine's disk: the twin of `ostraka_server.disk.directory.storage`."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from random import Random
 from typing import Any, Protocol, TypeVar
 from zlib import crc32
 
-from ostraka_server.log import MemoryDirectory
+from ostraka_server.disk.directory.data_directory import REPLICA_ID_BITS
+from ostraka_server.disk.log import MemoryDirectory
+from ostraka_server.disk.store import MemoryFactory
 from ostraka_server.paxos.formation import Announcement, Identity, Stage
-from ostraka_server.storage.data_directory import REPLICA_ID_BITS
-from ostraka_server.store import MemoryFactory
 from tests.simulation.stack.disk import Disk
 from tests.simulation.stack.process import Process, resolve
 from tests.simulation.timeline import Timeline
@@ -50,7 +50,7 @@ class Mortal(Protocol):
 
 
 class ProcessStorage:
-    """See `ostraka_server.storage.storage.Storage`. Once the process is dead nothing reaches the disk any more."""
+    """A simulated `Storage`. Once the process is dead, nothing more reaches the disk."""
 
     def __init__(
         self,
@@ -116,7 +116,7 @@ class ProcessStorage:
 
 
 class ProcessRecord:
-    """See `ostraka_server.storage.storage.Record`."""
+    """See `ostraka_server.disk.directory.storage.Record`."""
 
     def __init__(self, disk: Disk, process: Process) -> None:
         assert disk.record is not None

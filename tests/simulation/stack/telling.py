@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from google.protobuf.message import DecodeError
 
 from ostraka.v1.exchange_pb2 import ExchangeRequest, ExchangeResponse
+from ostraka_server.driver.codec import MalformedMessage, decode
 from ostraka_server.peers.frames import FrameReader, MalformedFrame
-from ostraka_server.replication.codec import MalformedMessage, decode
 
 CHARACTERS_MAX = 300
 """Of one message of a frame."""

@@ -8,9 +8,9 @@ import logging
 import pytest
 
 from ostraka_server.config import Log
-from ostraka_server.node import reporter
-from ostraka_server.node.overview import Overview
-from ostraka_server.replication import divergence
+from ostraka_server.shard import divergence
+from ostraka_server.status import reporter
+from ostraka_server.status.overview import Overview
 from tests.simulation.stack.cluster import ROUGH, Cluster, run
 from tests.simulation.stack.host import Host
 

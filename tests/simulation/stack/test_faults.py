@@ -9,8 +9,8 @@ import pytest
 
 from ostraka.checking import longest_gap
 from ostraka.errors import OutcomeUnknown, Retryable
+from ostraka_server.disk.log import LogFailed
 from ostraka_server.gateway.layout import FIRST_SHARD
-from ostraka_server.log import LogFailed
 from tests.simulation.network import Conditions
 from tests.simulation.stack.callers import Load
 from tests.simulation.stack.cluster import ROUGH, Cluster, run

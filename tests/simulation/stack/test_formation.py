@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from ostraka_server.log import LogFailed
+from ostraka_server.disk.log import LogFailed
 from ostraka_server.paxos.formation import FormationError, Stage
 from tests.simulation.stack import loop
 from tests.simulation.stack.cluster import LIMITS, LOG, PAXOS, STORE, Cluster, configs

@@ -5,8 +5,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 from ostraka.v1.cluster_pb2 import StatusResponse
+from ostraka_server.cluster import leader_balancer as spreader
 from ostraka_server.gateway.layout import SYSTEM_GROUP
-from ostraka_server.node import spreader
 from tests.simulation.stack.cluster import Cluster, run
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from ostraka.errors import ClientClosed, Fenced, LockNotOwnedError, OstrakaError
 from ostraka_server.config import Store
-from ostraka_server.replication.lock_waits import ABSENT_S
+from ostraka_server.shard.waits.lock_waits import ABSENT_S
 from tests.simulation.stack.cluster import run
 from tests.simulation.stack.leaderless import without_a_leader
 

@@ -5,8 +5,8 @@ from unittest.mock import patch
 import pytest
 
 from ostraka.v1.exchange_pb2 import Command
-from ostraka_server.replication.quorum_reads import PATIENCE_S, AskHighest, QuorumReads
-from ostraka_server.replication.read_index import AskReadPoint
+from ostraka_server.shard.reads.quorum_reads import PATIENCE_S, AskHighest, QuorumReads
+from ostraka_server.shard.reads.read_index import AskReadPoint
 from tests.simulation.stack.cluster import run
 from tests.simulation.stack.test_reads import Asking
 

@@ -9,9 +9,9 @@ import pytest
 
 from ostraka.errors import Fenced, FutureRevision, NoSuchLease, TooLarge
 from ostraka.txn import Get, Put, Range, absent, exists
+from ostraka_server.coordination.txn.asking import Asking
+from ostraka_server.coordination.txn.attempt import Try
 from ostraka_server.gateway.layout import SYSTEM_GROUP
-from ostraka_server.transactions.asking import Asking
-from ostraka_server.transactions.attempt import Try
 from tests.simulation.stack.cluster import Cluster, run
 from tests.simulation.stack.test_spread_transactions import nothing_is_left, three_shards
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from ostraka.v1.exchange_pb2 import Call, Command, Error, ExchangeRequest, ExchangeResponse, Reply
 from ostraka.v1.kv_pb2 import GetRequest, PutResponse
+from ostraka_server.driver import codec
 from ostraka_server.paxos.messages import Accepted
 from ostraka_server.peers import frames
-from ostraka_server.replication import codec
 from ostraka_server.values import Ballot
 from ostraka_server.wire.replica_pb2 import Frame, Hello, Identity
 from tests.simulation.stack.telling import CHARACTERS_MAX, describe

@@ -11,13 +11,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from ostraka_server.driver.codec import ReplicaMessage
 from ostraka_server.gateway.layout import SHARDS
 from ostraka_server.machine import Birth, Machine
 from ostraka_server.node.replicas import Replicas
 from ostraka_server.paxos import Ready
 from ostraka_server.paxos.messages import Promise
-from ostraka_server.replication.codec import ReplicaMessage
-from ostraka_server.replication.group import Group
+from ostraka_server.shard.group import Group
 from ostraka_server.values import Ballot, Entry, ReplicaId
 from tests.simulation.agreement import Agreement
 from tests.simulation.execution import Execution

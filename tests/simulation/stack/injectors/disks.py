@@ -6,9 +6,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from random import Random
 
+from ostraka_server.disk.log.format import SECTOR
+from ostraka_server.disk.log.memory import LOST
 from ostraka_server.gateway.layout import SHARDS
-from ostraka_server.log.format import SECTOR
-from ostraka_server.log.memory import LOST
 from tests.simulation.faults import Fault
 from tests.simulation.nemesis import Injector
 from tests.simulation.stack.disk import PLENTY, Disk

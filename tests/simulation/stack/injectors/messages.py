@@ -13,8 +13,8 @@ from random import Random
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import refusals
 from ostraka_server.calls.call import BETWEEN_NODES, Call
+from ostraka_server.coordination.txn import asking, resolver
 from ostraka_server.machine import reach
-from ostraka_server.transactions import asking, resolver
 from tests.simulation.faults import Fault
 from tests.simulation.stack.cluster import Cluster
 from tests.simulation.stack.host import Host

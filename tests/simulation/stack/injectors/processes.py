@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from functools import partial
 from random import Random
 
-from ostraka_server.replication.handover import transfer
+from ostraka_server.shard.transfer import transfer
 from tests.simulation.faults import Fault
 from tests.simulation.nemesis import Injector
 from tests.simulation.recorder import State

@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 
-from ostraka_server.log import EntryDamaged, LogCorrupt, LogFailed, LogRefused
+from ostraka_server.disk.directory.data_directory import DirectoryRefused
+from ostraka_server.disk.log import EntryDamaged, LogCorrupt, LogFailed, LogRefused
+from ostraka_server.disk.store import StoreError
 from ostraka_server.paxos.formation import FormationError
-from ostraka_server.storage.data_directory import DirectoryRefused
-from ostraka_server.store import StoreError
 from tests.simulation.faults import Fault
 from tests.simulation.recorder import Link
 from tests.simulation.stack.cluster import Cluster

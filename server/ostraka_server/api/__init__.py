@@ -1,0 +1,1 @@
+"""Protocol front ends, which translate requests into commands for the gateway."""

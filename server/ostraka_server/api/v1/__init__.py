@@ -1,0 +1,1 @@
+"""The services of the `ostraka.v1` API."""

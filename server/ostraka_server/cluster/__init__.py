@@ -1,0 +1,1 @@
+"""The control plane: the shard layout, splits, leader balancing and upgrades."""

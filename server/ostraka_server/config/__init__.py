@@ -1,0 +1,246 @@
+"""Declares a node's settings and checks that they are consistent. `settings.py` reads them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated
+
+from ostraka_server.config.parsers import (
+    Address,
+    Member,
+    is_loopback,
+    parse_directory,
+    parse_keys,
+    parse_loopback,
+    parse_members,
+    parse_name,
+    parse_zone,
+)
+from ostraka_server.config.sections import History, KiB, Limits, Log, Logging, Paxos, Split, Store, Tls, Upgrade
+from ostraka_server.config.settings import About, ConfigError, Setting, build, read, settings_of
+
+__all__ = [
+    "Address",
+    "Config",
+    "ConfigError",
+    "History",
+    "Limits",
+    "Log",
+    "Logging",
+    "Member",
+    "Paxos",
+    "Split",
+    "Store",
+    "Tls",
+    "Upgrade",
+]
+
+BLOCK_BYTES = 4 * KiB
+"""Files of the log consist of whole blocks."""
+
+SEGMENT_OVERHEAD_BYTES = 144 * KiB
+"""Space that a log segment needs in addition to its entries, including the largest footer. A test checks it."""
+
+
+# Where the first node of a development cluster listens, so that the client's defaults find it.
+CLIENT, REPLICA, HTTP = Address("127.0.0.1", 7401), Address("127.0.0.1", 7501), Address("127.0.0.1", 9401)
+
+AS_LISTENED = Address("", 0)
+"""Placeholder for an advertised address that is not set. `Config` replaces it with the listen address."""
+
+
+def _listen(purpose: str) -> About:
+    return About(f"Address to listen on for {purpose}. Port 0 selects a free port.", parse=Address.parse)
+
+
+def _advertise(listened: str) -> About:
+    meaning = f"Address at which other hosts reach {listened}. Required if {listened} is 0.0.0.0 or [::]."
+    return About(meaning, parse=Address.parse, default=listened)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Config:
+    """The complete configuration of one node.
+
+    Constructing it raises ConfigError unless all of the following hold:
+
+    1. `members` lists every node once, and lists this node with its advertised addresses.
+    2. No advertised address is a wildcard, and none has port 0 unless this is the only node.
+    3. The election timeout is more than twice the heartbeat interval.
+    4. The largest put fits in a request, a request in the proposal window, and the window in a log segment. The
+       largest key and value fit in one page of a range.
+    5. One request fits in the limit on bytes in flight, and Exchange streams cannot use up all RPCs.
+    6. Every request reaches its deadline before its stream is closed because of the connection's age.
+    7. A certificate is configured together with its key and the CA of the other nodes. With `require_tls`, either
+       there is a certificate or every port listens on a loopback address.
+    """
+
+    cluster: Annotated[
+        str, About("Name of the cluster. A node rejects connections from nodes of other clusters.", parse=parse_name)
+    ]
+    node: Annotated[str, About("Name of this node. It must be unique in the cluster.", parse=parse_name)]
+    data_dir: Annotated[
+        Path,
+        About("Directory for this node's data. Created if missing. Each node needs its own.", parse=parse_directory),
+    ]
+    members: Annotated[
+        tuple[Member, ...],
+        About(
+            "All nodes of the cluster, including this one. Write NODE=REPLICA_ADDRESS/CLIENT_ADDRESS,... or, in the "
+            "file, one [[members]] table per node with the keys node, replica_address and client_address.",
+            parse=parse_members,
+        ),
+    ]
+    listen_client: Annotated[Address, _listen("client requests")] = CLIENT
+    advertise_client: Annotated[Address, _advertise("listen_client")] = AS_LISTENED
+    listen_replica: Annotated[Address, _listen("replication traffic from other nodes")] = REPLICA
+    advertise_replica: Annotated[Address, _advertise("listen_replica")] = AS_LISTENED
+    listen_http: Annotated[Address, _listen("HTTP: /metrics, /healthz, /readyz and the status page")] = HTTP
+    advertise_http: Annotated[Address, _advertise("listen_http")] = AS_LISTENED
+    listen_channelz: Annotated[
+        Address | None,
+        About(
+            "Loopback address for gRPC channelz, a debugging service that lists every connection. Port 0 selects a "
+            "free port.",
+            parse=parse_loopback,
+            default="off",
+        ),
+    ] = None
+    zone: Annotated[
+        str,
+        About(
+            "Location of this node, such as a data center or a rack. Clients in the same zone can prefer this "
+            "node for reads.",
+            parse=parse_zone,
+            default="none",
+        ),
+    ] = ""
+    status_page: Annotated[
+        bool,
+        About(
+            "Serve a status page at / on the HTTP port. The page reveals lock names and the keys at shard boundaries."
+        ),
+    ] = True
+    reflection: Annotated[bool, About("Serve gRPC reflection, so that grpcurl works without .proto files.")] = True
+    require_tls: Annotated[bool, About("Do not start without TLS unless every port listens on a loopback address.")] = (
+        False
+    )
+    split_at: Annotated[
+        tuple[bytes, ...],
+        About(
+            "Keys at which shards must begin. Write KEY,... or, in the file, a list. A shard that contains one of "
+            "these keys is split there. Removing a key does not merge shards.",
+            parse=parse_keys,
+            default="none",
+        ),
+    ] = ()
+    paxos: Paxos = Paxos()
+    log: Log = Log()
+    store: Store = Store()
+    history: History = History()
+    split: Split = Split()
+    upgrade: Upgrade = Upgrade()
+    tls: Tls = Tls()
+    limits: Limits = Limits()
+    logging: Logging = Logging()
+
+    @classmethod
+    def from_sources(cls, file: Path | None, environ: Mapping[str, str], flags: Mapping[str, str]) -> Config:
+        """Build the configuration from a TOML file, OSTRAKA_* variables and flags (strings by dotted key).
+
+        A flag overrides a variable, and a variable overrides the file. Raises ConfigError, whose message names the
+        setting, its source and the remedy.
+        """
+        config = build(cls, read(cls, file, environ, flags))
+        assert isinstance(config, Config)
+        return config
+
+    @staticmethod
+    def describe() -> tuple[Setting, ...]:
+        """Return all settings in declaration order. `ostraka serve --help` and the manual are generated from them."""
+        return tuple(settings_of(Config).values())
+
+    def __post_init__(self) -> None:
+        for kind in ("client", "replica", "http"):
+            if getattr(self, f"advertise_{kind}") == AS_LISTENED:
+                object.__setattr__(self, f"advertise_{kind}", getattr(self, f"listen_{kind}"))
+        problems = (
+            self._problems_of_addresses,
+            self._problems_of_members,
+            self._problems_of_sizes,
+            self._problems_of_tls,
+        )
+        for problem in (problem for of in problems for problem in of()):
+            raise ConfigError(problem)
+
+    @property
+    def open_to_others(self) -> list[Address]:
+        """The listen addresses at which other hosts can connect without TLS."""
+        listened = [self.listen_client, self.listen_replica, self.listen_http]
+        own = [address for address in listened if address.host == "localhost" or is_loopback(address.host)]
+        return [] if self.tls.cert else [address for address in listened if address not in own]
+
+    def _problems_of_addresses(self) -> Iterator[str]:
+        for kind in ("client", "replica", "http"):
+            advertised: Address = getattr(self, f"advertise_{kind}")
+            if advertised.host in ("0.0.0.0", "::"):
+                yield (
+                    f"cannot advertise the wildcard address {advertised}: "
+                    f"set advertise_{kind} to an address that other hosts can reach"
+                )
+        listened = [self.listen_client, self.listen_replica, self.listen_http, self.listen_channelz]
+        fixed = [address for address in listened if address is not None and address.port]
+        if len(set(fixed)) < len(fixed):
+            yield "listen_client, listen_replica, listen_http and listen_channelz must be different addresses"
+
+    def _problems_of_members(self) -> Iterator[str]:
+        own = Member(self.node, self.advertise_replica, self.advertise_client)
+        if self.node not in {member.node for member in self.members}:
+            yield f"members does not list this node, {self.node}: add it to members, or correct the node setting"
+        elif own not in self.members:
+            yield (
+                f"the addresses of {self.node} in members differ from advertise_replica ({own.replica_address}) and "
+                f"advertise_client ({own.client_address}): use the same addresses in both places"
+            )
+        if len({member.node for member in self.members}) < len(self.members):
+            yield "members lists a node name twice: give each node its own name"
+        if len(self.members) > 1:
+            addresses = [a for member in self.members for a in (member.replica_address, member.client_address)]
+            if any(address.port == 0 for address in addresses):
+                yield "members contains port 0, which other nodes cannot connect to: use fixed ports"
+            if len(set(addresses)) < len(addresses):
+                yield "members lists an address twice: give each node its own replica and client address"
+
+    def _problems_of_tls(self) -> Iterator[str]:
+        tls = self.tls
+        if any((tls.cert, tls.key, tls.ca, tls.client_ca, tls.http_ca)) and not (tls.cert and tls.key and tls.ca):
+            yield "the TLS settings are incomplete: set tls.cert, tls.key and tls.ca, or remove all tls settings"
+        if self.require_tls and self.open_to_others:
+            ports = ", ".join(map(str, self.open_to_others))
+            yield f"require_tls does not allow listening on {ports} without TLS: set tls.cert, tls.key and tls.ca"
+
+    def _problems_of_sizes(self) -> Iterator[str]:
+        paxos, limits = self.paxos, self.limits
+        if paxos.election_timeout_ms <= 2 * paxos.heartbeat_ms:
+            yield "paxos.election_timeout_ms must be more than twice paxos.heartbeat_ms"
+        row = limits.key_bytes_max + limits.value_bytes_max
+        if row >= limits.request_bytes_max:
+            yield "limits.request_bytes_max must exceed limits.key_bytes_max + limits.value_bytes_max"
+        if row > limits.range_response_bytes_max:
+            yield "limits.range_response_bytes_max must be at least limits.key_bytes_max + limits.value_bytes_max"
+        if limits.request_bytes_max > paxos.window_bytes:
+            yield "paxos.window_bytes must be at least limits.request_bytes_max"
+        if paxos.window_bytes + SEGMENT_OVERHEAD_BYTES > self.log.segment_bytes:
+            yield f"log.segment_bytes must exceed paxos.window_bytes by at least {SEGMENT_OVERHEAD_BYTES} bytes"
+        if self.log.segment_bytes % BLOCK_BYTES:
+            yield f"log.segment_bytes must be a multiple of {BLOCK_BYTES}"
+        if limits.calls_in_flight_bytes_max < limits.request_bytes_max:
+            yield "limits.calls_in_flight_bytes_max must be at least limits.request_bytes_max"
+        if limits.streams_max >= limits.rpcs_max:
+            yield "limits.rpcs_max must exceed limits.streams_max, so that unary RPCs remain possible"
+        if limits.default_timeout_ms > limits.timeout_ms_max:
+            yield "limits.timeout_ms_max must be at least limits.default_timeout_ms"
+        if limits.connection_age_grace_ms <= limits.timeout_ms_max:
+            yield "limits.connection_age_grace_ms must exceed limits.timeout_ms_max, so that requests can finish"

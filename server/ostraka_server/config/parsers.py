@@ -1,0 +1,121 @@
+"""Parsers for structured settings: addresses, names, paths, keys and members. Each raises ValueError."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, fields
+from ipaddress import ip_address
+from pathlib import Path
+from typing import NamedTuple, Self
+
+from ostraka.parsing import addresses, paths
+from ostraka.parsing.text import check_unquoted
+from ostraka_server.config.settings import nearest
+
+
+class Address(NamedTuple):
+    """A host name or IP address, and a port. Port 0 selects any free port."""
+
+    host: str
+    port: int
+
+    @classmethod
+    def parse(cls, raw: object) -> Self:
+        """Parse `host:port`, with brackets around an IPv6 address. Raises ValueError."""
+        return cls(*addresses.host_and_port(raw if isinstance(raw, str) else str(raw)))
+
+    def __str__(self) -> str:
+        return addresses.written(*self)
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """A node of the cluster and its advertised addresses."""
+
+    node: str
+    replica_address: Address
+    client_address: Address
+
+
+def parse_name(raw: object) -> str:
+    # Names are used in metric labels, file names and log lines.
+    name = raw.strip() if isinstance(raw, str) else ""
+    check_unquoted(name)
+    if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", name):
+        raise ValueError(
+            f"{raw!r} is not a valid name: use 1 to 63 ASCII letters, digits, dots, underscores or hyphens, "
+            "starting with a letter or digit"
+        )
+    return name
+
+
+def parse_zone(raw: object) -> str:
+    return "" if raw == "" else parse_name(raw)
+
+
+def parse_directory(raw: object) -> Path:
+    if not isinstance(raw, str) or not raw.strip():
+        raise ValueError(f"expected the path of a directory, got {raw!r}")
+    return paths.path(raw, "identity.json")
+
+
+def parse_file(raw: object) -> Path | None:
+    if not isinstance(raw, str):
+        raise ValueError(f"expected the path of a file, got {raw!r}")
+    return paths.path(raw) if raw.strip() else None
+
+
+def parse_loopback(raw: object) -> Address | None:
+    if raw is False or (isinstance(raw, str) and raw.strip().lower() == "off"):
+        return None
+    address = Address.parse(raw)
+    if not is_loopback(address.host):
+        raise ValueError(f"{address} is not a loopback address: use 127.0.0.1:PORT, [::1]:PORT or off")
+    return address
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether `host` is a literal loopback IP address."""
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return False  # A host name can later resolve to another address.
+
+
+def parse_keys(raw: object) -> tuple[bytes, ...]:
+    texts = addresses.several(raw) if isinstance(raw, str) else raw
+    if not isinstance(texts, list) or not all(isinstance(each, str) and each for each in texts):
+        raise ValueError(f"expected KEY,... or a list of non-empty strings, got {raw!r}")
+    return tuple(sorted({each.encode() for each in texts}))
+
+
+def parse_members(raw: object) -> tuple[Member, ...]:
+    if isinstance(raw, list) and all(isinstance(each, str) for each in raw):
+        raw = ",".join(raw)
+    tables = _members_of_text(raw) if isinstance(raw, str) else raw
+    if not isinstance(tables, list) or not tables:
+        raise ValueError("expected one [[members]] table for each node, or NODE=REPLICA_ADDRESS/CLIENT_ADDRESS,...")
+    return tuple(_member(table) for table in tables)
+
+
+def _members_of_text(text: str) -> list[dict[str, str]]:
+    check_unquoted(text.strip())
+    spaced = re.sub(r"\s*([=/])\s*", r"\1", text)
+    plain = re.sub(r"(?<=[=/])[a-z]+://", "", spaced, flags=re.IGNORECASE)
+    return [
+        dict(zip(("node", "replica_address", "client_address"), re.split("[=/]", part.rstrip("/")), strict=False))
+        for part in addresses.several(plain)
+    ]
+
+
+def _member(table: object) -> Member:
+    names = [field.name for field in fields(Member)]
+    if not isinstance(table, dict):
+        raise ValueError(f"a member must be a table with the keys {', '.join(names)}; got {table!r}")
+    for name in table:
+        if name not in names:
+            raise ValueError(f"unknown member key {name}{nearest(name, names)}")
+    if missing := [name for name in names if name not in table]:
+        raise ValueError(f"member {table.get('node', '')!r} is missing {', '.join(missing)}")
+    replica, client = Address.parse(table["replica_address"]), Address.parse(table["client_address"])
+    return Member(parse_name(table["node"]), replica, client)

@@ -1,0 +1,293 @@
+"""The sections of a node's configuration."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Literal
+
+from ostraka_server.config.parsers import parse_file
+from ostraka_server.config.settings import About
+
+KiB = 1024
+MiB = 1024 * KiB
+WEEK_MS = 7 * 24 * 3600 * 1000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Paxos:
+    """Timing and pipelining of the consensus protocol."""
+
+    heartbeat_ms: Annotated[
+        int, About("Longest interval between two messages from a leader to a follower.", high=60_000)
+    ] = 150
+    election_timeout_ms: Annotated[
+        int,
+        About(
+            "A replica starts an election if it receives nothing from a leader for a random time between this value "
+            "and twice this value.",
+            high=600_000,
+        ),
+    ] = 700
+    window_entries: Annotated[
+        int,
+        About(
+            "Maximum number of log entries that a leader has proposed but that are not yet decided. Further writes "
+            "wait, and count as requests in flight."
+        ),
+    ] = 64
+    window_bytes: Annotated[int, About("Maximum total size of the entries that are proposed but not yet decided.")] = (
+        8 * MiB
+    )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Log:
+    """Segment size and retention of the acceptor log."""
+
+    segment_bytes: Annotated[int, About("Size of one log segment file. Segments are preallocated.", low=144 * KiB)] = (
+        64 * MiB
+    )
+    retain_entries: Annotated[
+        int,
+        About(
+            "Number of log entries that each shard keeps so that a lagging replica can catch up without a snapshot. "
+            "When there are more, the log is truncated to half this number."
+        ),
+    ] = 100_000
+    retain_bytes: Annotated[
+        int,
+        About(
+            "Total size of the log entries that each shard keeps for lagging replicas. When there are more, the log "
+            "is truncated to half this size."
+        ),
+    ] = 256 * MiB
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Store:
+    """Flushing and caching of the store, which holds a checkpoint of the applied log."""
+
+    flush_interval_ms: Annotated[
+        int,
+        About(
+            "Interval at which applied entries are flushed to the store. A flush starts earlier if they use too "
+            "much memory."
+        ),
+    ] = 10_000
+    unflushed_entries_max: Annotated[
+        int,
+        About(
+            "Maximum number of applied entries that are waiting to be flushed. At this limit a replica stops "
+            "applying, and a leader stops proposing, until the store catches up."
+        ),
+    ] = 4096
+    cache_bytes: Annotated[
+        int, About("Memory for cached rows of the store. Rows that were not used recently are evicted.", low=0)
+    ] = 64 * MiB
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class History:
+    """Automatic compaction. A version stays readable while it is within both limits; the leader's settings apply."""
+
+    age_ms: Annotated[
+        int,
+        About(
+            "How long a replaced or deleted version stays readable before it is compacted. 0 disables compaction by "
+            "age.",
+            low=0,
+            high=10 * 365 * 24 * 3600 * 1000,
+        ),
+    ] = 3_600_000
+    revisions: Annotated[
+        int,
+        About(
+            "Maximum number of recent revisions that stay readable in each shard. 0 disables compaction by count.",
+            low=0,
+        ),
+    ] = 1_000_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Upgrade:
+    """Automatic completion of a rolling upgrade."""
+
+    finish_after_ms: Annotated[
+        int,
+        About(
+            "Finish an upgrade automatically once all nodes have supported the new feature level for this long. "
+            "After that, the cluster cannot be downgraded. With 0, only `ostraka upgrade --finish` finishes an "
+            "upgrade.",
+            low=0,
+            high=365 * 24 * 3600 * 1000,
+        ),
+    ] = 24 * 3600 * 1000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Split:
+    """Thresholds above which a shard is automatically split in the middle."""
+
+    above_bytes: Annotated[
+        int,
+        About(
+            "Split a shard automatically when its current keys and values exceed this size. 0 disables splitting by "
+            "size.",
+            low=0,
+        ),
+    ] = 0
+    above_operations: Annotated[
+        int,
+        About(
+            "Split a shard automatically when more than this number of keys per second are read or written in it. 0 "
+            "disables splitting by load.",
+            low=0,
+        ),
+    ] = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Limits:
+    """Limits on requests and connections. The error for a rejected request names the limit."""
+
+    key_bytes_max: Annotated[int, About("Maximum size of a key.")] = 4 * KiB
+    value_bytes_max: Annotated[int, About("Maximum size of a value.", low=0)] = 1 * MiB
+    request_bytes_max: Annotated[int, About("Maximum size of a request, or of one frame on an Exchange stream.")] = (
+        4 * MiB
+    )
+    range_response_bytes_max: Annotated[
+        int, About("Maximum size of one page of a range. Clients fetch the rest in further pages.")
+    ] = 2 * MiB
+    txn_operations_max: Annotated[
+        int,
+        About(
+            "Maximum number of compares in a transaction, and of operations in each of its two branches. Nested "
+            "transactions count towards the limit."
+        ),
+    ] = 128
+    calls_in_flight_max: Annotated[
+        int,
+        About(
+            "Maximum number of requests that a node processes concurrently. Further requests are rejected as "
+            "overloaded."
+        ),
+    ] = 8192
+    calls_in_flight_bytes_max: Annotated[
+        int, About("Maximum total size of the requests that a node processes concurrently.")
+    ] = 64 * MiB
+    wait_ms_max: Annotated[
+        int,
+        About(
+            "Target for the queueing delay. New requests are rejected as overloaded once the expected delay has "
+            "been above it for 0.5 s."
+        ),
+    ] = 5
+    read_point_wait_ms: Annotated[
+        int,
+        About(
+            "How long a node waits for a leader, or for the leader's read index, before it rejects a request that "
+            "the client can send to another node."
+        ),
+    ] = 500
+    bite_rows: Annotated[
+        int,
+        About(
+            "Number of rows that a sorted, filtered or counted range reads before it yields to other requests. A "
+            "long value counts as several rows, and 64 keys that are only counted count as one."
+        ),
+    ] = 500
+    calls_per_stream_max: Annotated[int, About("Maximum number of requests in flight on one Exchange stream.")] = 4096
+    unsent_bytes_per_stream_max: Annotated[
+        int,
+        About(
+            "Maximum size of the responses that a client has not yet read from one Exchange stream. Above it, the "
+            "stream is closed."
+        ),
+    ] = 32 * MiB
+    unsent_bytes_max: Annotated[
+        int,
+        About(
+            "Maximum size of the unread responses on all Exchange streams. Above it, reads are rejected as overloaded."
+        ),
+    ] = 128 * MiB
+    streams_max: Annotated[int, About("Maximum number of open Exchange streams.")] = 512
+    rpcs_max: Annotated[int, About("Maximum number of concurrent RPCs. An Exchange stream counts as one.")] = 2048
+    streams_per_connection_max: Annotated[
+        int,
+        About("Maximum number of concurrent RPCs on one connection. Further RPCs wait in the client or are rejected."),
+    ] = 1024
+    connections_max: Annotated[
+        int, About("Maximum number of client connections. Further connections are closed immediately.")
+    ] = 1024
+    disk_reserve_bytes: Annotated[
+        int,
+        About(
+            "Disk space to keep free. Writes are rejected while the free space is below this value plus one log "
+            "segment.",
+            low=0,
+        ),
+    ] = 256 * MiB
+    connection_idle_ms: Annotated[int, About("Close a client connection that has had no RPC for this long.")] = 600_000
+    connection_age_ms: Annotated[
+        int,
+        About(
+            "Ask a client to reconnect when its connection is about this old. No request fails because of it.",
+            high=WEEK_MS,
+        ),
+    ] = 3_600_000
+    connection_age_grace_ms: Annotated[
+        int,
+        About(
+            "Close an Exchange stream that is still open this long after the client was asked to reconnect.",
+            high=WEEK_MS,
+        ),
+    ] = 90_000
+    default_timeout_ms: Annotated[int, About("Timeout for a request that has no deadline of its own.")] = 5_000
+    timeout_ms_max: Annotated[int, About("Maximum timeout of a request. Longer deadlines are shortened to it.")] = (
+        60_000
+    )
+
+
+def _file(meaning: str) -> About:
+    return About(meaning, parse=parse_file, default="none")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Tls:
+    """Certificate files in PEM format. A node reloads them when they change."""
+
+    cert: Annotated[
+        Path | None,
+        _file(
+            "PEM file with this node's certificate, followed by any intermediate CA certificates. The certificate "
+            "must contain the node's name. If set, all ports accept only TLS."
+        ),
+    ] = None
+    key: Annotated[Path | None, _file("PEM file with the private key for tls.cert.")] = None
+    ca: Annotated[Path | None, _file("PEM file with the certificates of the CAs that sign node certificates.")] = None
+    client_ca: Annotated[
+        Path | None,
+        _file(
+            "PEM file with the certificates of the CAs that sign client certificates. If set, the client port "
+            "requires a certificate (mutual TLS)."
+        ),
+    ] = None
+    http_ca: Annotated[
+        Path | None,
+        _file(
+            "PEM file with the certificates of the CAs that sign certificates for the HTTP port. If set, the HTTP "
+            "port requires a certificate."
+        ),
+    ] = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Logging:
+    """Level and format of the log that a node writes to standard error."""
+
+    level: Annotated[Literal["debug", "info", "warning", "error"], About("Lowest severity that is logged.")] = "info"
+    format: Annotated[
+        Literal["console", "json"],
+        About("Log format: console for human-readable lines, or json for one JSON object per line."),
+    ] = "console"

@@ -1,0 +1,1 @@
+"""Executes requests that span shards."""

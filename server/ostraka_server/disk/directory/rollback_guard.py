@@ -1,0 +1,92 @@
+"""Detects a data directory that was replaced by an old copy, by tracking how far each node's log has advanced.
+
+A log's durable sequence number never decreases. Every message frame carries the sender's sequence number, and every
+Hello carries the highest one that the sender has seen from the receiver. An old copy must not hide by writing until it
+has caught up. Therefore, until a peer's first Hello arrives, the node reports to that peer the sequence number at which
+its log was opened, and it compares that first Hello with the same number.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from ostraka_server.disk.directory.data_directory import DirectoryRefused, write_whole
+from ostraka_server.paxos.formation import Stranger
+from ostraka_server.wire.replica_pb2 import Hello, Seen
+
+FILE = "sightings.json"
+
+
+class RollbackGuard:
+    """Tracks the log sequence numbers that one node has seen from its peers, and that they have seen from it."""
+
+    def __init__(self, node: str, seen: Mapping[str, int]) -> None:
+        """`node` is this node's name. `seen` holds the saved sequence number of each node."""
+        self._node = node
+        self._seen = dict(seen)
+        self._heard: set[str] = set()
+        self._before_start = self._own = (0, "")
+        """The highest sequence number seen from this node, and by which peer: in first Hellos, and in any Hello."""
+
+    @property
+    def seen(self) -> Mapping[str, int]:
+        """The highest sequence number seen from each peer. It includes this node once a rollback was detected."""
+        return self._seen
+
+    def saw(self, node: str, sequence: int) -> None:
+        """Record that the log of `node` is durable through `sequence`. Raises Stranger if it has moved backwards."""
+        known = self._seen.get(node, 0)
+        if sequence < known:
+            raise Stranger(
+                f"its log ends at sequence number {sequence}, but had already reached {known}: "
+                "its data directory was replaced by an old copy"
+            )
+        self._seen[node] = sequence
+
+    def told(self, by: str, sequence: int) -> None:
+        """Record from a Hello that the peer `by` has seen this node's log at `sequence`, which is 0 if it never has."""
+        if by not in self._heard:
+            self._heard.add(by)
+            self._before_start = max(self._before_start, (sequence, by))
+        self._own = max(self._own, (sequence, by))
+
+    def to_tell(self, node: str, recovered: int, sequence: int) -> int:
+        """Return the number to report to `node`, for a log that was opened at `recovered` and is now at `sequence`."""
+        return sequence if node in self._heard else recovered
+
+    def check_own(self, recovered: int, sequence: int, directory: Path) -> None:
+        """Raise DirectoryRefused if a peer has seen this log further ahead, now or during an earlier start."""
+        for end, (seen, by) in ((recovered, self._before_start), (sequence, self._own)):
+            if end < seen:
+                self._seen[self._node] = seen
+                raise _old_copy(directory, f"its log ends at sequence number {end}, but node {by} has seen {seen}")
+        if self._node in self._seen:
+            raise _old_copy(directory, "during an earlier start, another node had seen its log further ahead")
+
+
+def _old_copy(directory: Path, why: str) -> DirectoryRefused:
+    return DirectoryRefused(
+        f"{directory} is an old copy: {why}. The node has lost its later votes, so it must not rejoin the cluster. "
+        "Replace the entire directory with the newest one. If that is lost, run `ostraka dump` against the "
+        "remaining majority and `ostraka load` into a new cluster"
+    )
+
+
+def load(directory: Path) -> dict[str, int]:
+    """Return the saved sequence numbers, or none if the file is unreadable. Detection then relies on new messages."""
+    try:
+        content = json.loads((directory / FILE).read_text(encoding="utf-8"))
+        # Validate the content as a Hello, which will carry it: UTF-8 names and unsigned 64-bit numbers.
+        wire = Hello(seen=[Seen(node=node, sequence=sequence) for node, sequence in content.items()])
+    except (OSError, ValueError, AttributeError, TypeError, RecursionError):
+        return {}
+    return {each.node: each.sequence for each in wire.seen if each.sequence}
+
+
+def save(directory: Path, seen: Mapping[str, int]) -> None:
+    """Save the sequence numbers atomically. If the write fails, the previous file remains. This function blocks."""
+    with suppress(OSError):
+        write_whole(directory / FILE, json.dumps(dict(seen), sort_keys=True))

@@ -1,0 +1,102 @@
+"""A node's interface to persistent storage and worker threads. The simulator implements it on simulated disks."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from random import Random
+from typing import Protocol
+
+from ostraka_server.config import Config
+from ostraka_server.disk.directory import rollback_guard
+from ostraka_server.disk.directory.data_directory import NodeDirectory
+from ostraka_server.disk.directory.disk_reserve import free_bytes
+from ostraka_server.disk.log import AcceptorLog, LogConfig
+from ostraka_server.disk.log.files import Directory, PosixDirectory
+from ostraka_server.disk.store import ConnectionFactory, FileFactory
+from ostraka_server.paxos.formation import Announcement
+from ostraka_server.runner import Runner, ThreadRunner
+
+
+class Record(Protocol):
+    """The directory's owner and the recorded progress of cluster formation. The directory is locked until `close`."""
+
+    @property
+    def announcement(self) -> Announcement:
+        """The most recently recorded step of cluster formation."""
+
+    def record(self, announcement: Announcement) -> None:
+        """Durably record a step of cluster formation. This method blocks."""
+
+    def close(self) -> None:
+        """Release the lock on the directory."""
+
+
+class Storage(Protocol):
+    """The persistent storage of one node."""
+
+    @property
+    def path(self) -> Path:
+        """The path of the data directory, for use in messages."""
+
+    def record(self, cluster: str, node: str, groups: Sequence[int], random: Random) -> Record:
+        """Open the record, or create it with new replica ids if nothing is stored.
+
+        This method blocks. Raises DirectoryRefused if the directory cannot be used.
+        """
+
+    def log(self) -> Directory:
+        """Return the directory of the acceptor log."""
+
+    def store(self, group: int) -> ConnectionFactory:
+        """Return the factory for connections to a group's store."""
+
+    def seen_logs(self) -> dict[str, int]:
+        """Load the log sequence numbers seen from other nodes (see `rollback_guard.py`). This method blocks."""
+
+    def save_seen_logs(self, seen: Mapping[str, int]) -> None:
+        """Save the log sequence numbers seen from other nodes. This method blocks."""
+
+    def free_bytes(self) -> int:
+        """Return the free disk space in bytes. This method blocks, and may raise OSError."""
+
+    def runner(self, name: str) -> Runner:
+        """Create a runner for one kind of blocking work."""
+
+
+class FileStorage:
+    """A `Storage` that uses files in the data directory, and one thread for each kind of blocking work."""
+
+    def __init__(self, data_dir: Path) -> None:
+        self.path = data_dir
+
+    def record(self, cluster: str, node: str, groups: Sequence[int], random: Random) -> NodeDirectory:
+        return NodeDirectory.open(self.path, cluster=cluster, node=node, groups=tuple(groups), random=random)
+
+    def log(self) -> Directory:
+        return PosixDirectory(self.path / "log")
+
+    def store(self, group: int) -> ConnectionFactory:
+        return FileFactory(self.path / f"group-{group}.db")
+
+    def seen_logs(self) -> dict[str, int]:
+        return rollback_guard.load(self.path)
+
+    def save_seen_logs(self, seen: Mapping[str, int]) -> None:
+        rollback_guard.save(self.path, seen)
+
+    def free_bytes(self) -> int:
+        return free_bytes(self.path)
+
+    def runner(self, name: str) -> Runner:
+        return ThreadRunner(name)
+
+
+def open_log(config: Config, cluster: int, storage: Storage, *, must_exist: bool) -> AcceptorLog:
+    """Open the acceptor log. It is created before formation is recorded as started, and must exist from then on."""
+    return AcceptorLog.open(
+        storage.log(),
+        f"{cluster:016x}/{config.node}".encode(),
+        LogConfig(segment_bytes=config.log.segment_bytes),
+        must_exist=must_exist,
+    )

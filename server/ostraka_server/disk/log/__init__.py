@@ -1,0 +1,32 @@
+"""The acceptor log, which persists the promises and accepted entries of all groups on a node.
+
+From the rest of the server, this package imports only `values`.
+"""
+
+from ostraka_server.disk.log.acceptor import AcceptorLog, RecoveredGroup
+from ostraka_server.disk.log.errors import Damage, EntryDamaged, LogCorrupt, LogError, LogFailed, LogRefused
+from ostraka_server.disk.log.files import Directory, File, PosixDirectory
+from ostraka_server.disk.log.format import MAX_GROUPS
+from ostraka_server.disk.log.index import Held
+from ostraka_server.disk.log.memory import MemoryDirectory
+from ostraka_server.disk.log.reader import FaultySlot
+from ostraka_server.disk.log.segment import LogConfig
+
+__all__ = [
+    "MAX_GROUPS",
+    "AcceptorLog",
+    "Damage",
+    "Directory",
+    "EntryDamaged",
+    "FaultySlot",
+    "File",
+    "Held",
+    "LogConfig",
+    "LogCorrupt",
+    "LogError",
+    "LogFailed",
+    "LogRefused",
+    "MemoryDirectory",
+    "PosixDirectory",
+    "RecoveredGroup",
+]

@@ -1,0 +1,388 @@
+"""The acceptor log. One sync makes the promises and accepted entries of all the node's groups durable.
+
+All calls block, and the log is not thread-safe. Unless a method says otherwise, it must not be called while another
+call is running, including a `flush` in an executor.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+from ostraka_server.disk.log.batch import Pending, batch_bytes, seal
+from ostraka_server.disk.log.errors import LogFailed, LogRefused
+from ostraka_server.disk.log.files import Directory
+from ostraka_server.disk.log.format import (
+    FIRST_SEGMENT,
+    HEADER_BYTES,
+    MAX_GROUPS,
+    MAX_RECORDS,
+    OWNER_BYTES_MAX,
+    UNFINISHED,
+    GroupState,
+    Identity,
+    digest,
+    first_manifest,
+    pack_name,
+    pack_state,
+    segment_name,
+    segment_numbers,
+)
+from ostraka_server.disk.log.index import Held
+from ostraka_server.disk.log.reader import FaultySlot, Reader
+from ostraka_server.disk.log.recovery import Recovered, recover
+from ostraka_server.disk.log.segment import LogConfig, create_segment
+from ostraka_server.values import Ballot, Entry
+
+RESCUE_SHARE = 8
+"""A truncation copies at most 1/RESCUE_SHARE of a segment's size in order to free old segments."""
+
+_NO_STATE = GroupState()
+
+_GONE = (
+    "the acceptor log is missing. It records this node's votes, so the node must not rejoin the cluster without it. "
+    "Move the directory `log` back into the node's data directory. If it is lost, run `ostraka dump` against the "
+    "remaining majority and `ostraka load` into a new cluster"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class RecoveredGroup:
+    """The state of a group when the log was opened.
+
+    `entries` are the readable entries above `decided_through`, in slot order. `faulty` are the slots above `base` whose
+    entries are unreadable.
+    """
+
+    promised: Ballot
+    decided_through: int
+    base: int
+    entries: list[Entry]
+    faulty: tuple[FaultySlot, ...] = ()
+
+
+class AcceptorLog:
+    """The log of one node. `promise`, `accept` and `decided` only buffer changes, and `flush` makes them durable.
+
+    1. Once `flush` has returned, `open` recovers everything that it covered, or reports the damage.
+    2. Changes that no completed `flush` covered may or may not be recovered. Nothing else is ever recovered.
+    3. After any disk error, every call raises LogFailed. Only the next `open` can determine what is durable.
+    """
+
+    def __init__(self, directory: Directory, owner: bytes, config: LogConfig, found: Recovered) -> None:
+        """Wrap a recovered log. Callers use `open` instead."""
+        self._directory = directory
+        self._owner = owner
+        self._config = config
+        self._segment = found.segment
+        self._last = found.last
+        self._oldest = found.last.oldest
+        self._reader = found.reader
+        self._states = found.last.groups()
+        self._packed = {group: pack_state(group, state) for group, state in self._states.items()}
+        self._records: list[Pending] = []
+        self._has_promise = False
+        self._has_decided = False
+        self._dead: str | None = None
+        self.recovered_sequence = found.last.sequence
+        """The value of `sequence` when the log was opened."""
+        self.recovered: Mapping[int, RecoveredGroup] = {
+            group: RecoveredGroup(*state, self.above(group, state.decided_through), self._reader.faulty(group))
+            for group, state in self._states.items()
+        }
+        """The state of each group when the log was opened. It is not updated afterwards."""
+
+    @classmethod
+    def open(
+        cls, directory: Directory, owner: bytes, config: LogConfig | None = None, *, must_exist: bool = False
+    ) -> AcceptorLog:
+        """Recover the log in `directory`, or create one if there is none and `must_exist` is false.
+
+        `owner` identifies the node and its cluster in at most 255 bytes.
+
+        Raises LogRefused if the log has another owner or format version, or is missing although it must exist. Raises
+        LogCorrupt if the log is damaged, and LogFailed if the disk fails.
+        """
+        if len(owner) > OWNER_BYTES_MAX:
+            raise ValueError(f"the name of the log's owner must be at most {OWNER_BYTES_MAX} bytes; got {len(owner)}")
+        config = config or LogConfig()
+        try:
+            numbers = segment_numbers(directory.list())
+            if not numbers and must_exist:
+                raise LogRefused(_GONE)
+            if numbers:
+                found = recover(directory, owner, numbers, config.blank_ahead_bytes)
+                _remove_unfinished(directory)
+                for number in numbers:
+                    if number < found.last.oldest:
+                        directory.remove(segment_name(number))
+            else:
+                _remove_unfinished(directory)
+                found = _begin(directory, owner, config)
+            return cls(directory, owner, config, found)
+        except OSError as error:
+            raise LogFailed(f"opening the acceptor log failed: {error}") from error
+
+    @property
+    def pending(self) -> bool:
+        """Whether a promise or an accepted entry is waiting for `flush`."""
+        return self._has_promise or bool(self._records)
+
+    @property
+    def sequence(self) -> int:
+        """The number of batches that have become durable since the log was created."""
+        return self._last.sequence
+
+    @property
+    def groups(self) -> tuple[int, ...]:
+        """The groups that have state in the log."""
+        return tuple(self._states)
+
+    @property
+    def segments(self) -> int:
+        """The number of segment files. Like `held`, this is safe to read during a flush."""
+        return self._last.segment - self._oldest + 1
+
+    def promise(self, group: int, ballot: Ballot) -> None:
+        """Record a promise of `ballot`, which must not be below an earlier promise of the group.
+
+        Raises LogRefused if the group is new and the log already has MAX_GROUPS groups.
+        """
+        self._check_alive()
+        state = self._state(group)
+        assert ballot >= state.promised, f"group {group} promised {state.promised}, now {ballot}"
+        self._raise_promise(group, state, ballot)
+
+    def accept(self, group: int, slot: int, ballot: Ballot, payload: bytes) -> None:
+        """Record `payload` as accepted for `slot`, replacing any earlier entry. This also promises `ballot`.
+
+        Raises ValueError if the payload exceeds `LogConfig.max_payload_bytes`. Raises LogRefused if the log would
+        exceed MAX_GROUPS groups, or if the slot is faulty and decided and `payload` differs from the lost payload.
+        """
+        self._check_alive()
+        if len(payload) > self._config.max_payload_bytes:
+            raise ValueError(f"payload must be at most {self._config.max_payload_bytes} bytes; got {len(payload)}")
+        self._check_repair(group, slot, payload)
+        record = Pending(pack_name(group, slot, ballot), payload)
+        self._raise_promise(group, state := self._state(group), ballot)
+        if slot > state.base:  # Otherwise a snapshot has just covered the slot.
+            self._records.append(record)
+
+    def decided(self, group: int, through: int) -> None:
+        """Record that all slots up to `through` are decided.
+
+        This never causes a sync of its own. It is written by the next flush that has other work, or by `close`.
+        """
+        self._check_alive()
+        state = self._state(group)
+        if through > state.decided_through:
+            self._set(group, GroupState(state.promised, through, state.base))
+            self._has_decided = True
+
+    def flush(self) -> None:
+        """Make all pending changes durable, with one write for the batch, one for its mark, and one sync.
+
+        More than 256 entries, or more bytes than fit in a segment, need several such rounds. Raises LogFailed.
+        """
+        self._check_alive()
+        if self.pending:
+            with self._alive_or_dead("writing"):
+                self._append_all()
+
+    def read(self, group: int, first: int, through: int, max_bytes: int) -> list[Entry]:
+        """Return the durable entries in [first, through], stopping at the first gap or faulty slot.
+
+        The payloads total at most `max_bytes`, except that the first entry is returned regardless of its size. `first`
+        must be above the base. Raises EntryDamaged if an entry cannot be read back.
+        """
+        self._check_alive()
+        assert first > self.base(group), f"group {group}, slot {first}: truncated through {self.base(group)}"
+        return self._reader.read(group, first, through, max_bytes)
+
+    def above(self, group: int, slot: int) -> list[Entry]:
+        """Return all durable, readable entries above `slot`, in slot order. Raises EntryDamaged."""
+        return list(self._reader.above(group, slot))
+
+    def base(self, group: int) -> int:
+        """Return the highest slot of the group that has been truncated."""
+        return self._states.get(group, _NO_STATE).base
+
+    def held(self, group: int) -> Held:
+        """Return the number and size of the group's entries above its base.
+
+        This is safe to call during a flush. The result is then correct for some point in time during that flush.
+        """
+        return self._reader.held(group)
+
+    def unreadable(self, group: int) -> int:
+        """Return the number of faulty slots above the base that have not been repaired yet.
+
+        Like `held`, this is safe to call during a flush. `recovered` lists the slots that were faulty at startup.
+        """
+        return self._reader.unreadable(group)
+
+    def lacks(self, group: int, through: int) -> int:
+        """Return the highest slot up to `through` that has no readable entry, or the base if all have one."""
+        return self._reader.lacks(group, self.base(group) + 1, through)
+
+    def truncate(self, group: int, base: int) -> None:
+        """Durably discard the group's entries through `base`. Their effects must already be durable elsewhere.
+
+        Segments without live entries are deleted. If a few entries of idle groups keep an old segment alive, they are
+        first copied to the end of the log. Pending changes are flushed as well.
+
+        Raises LogFailed, or EntryDamaged if an entry that must be copied is unreadable.
+        """
+        self._check_alive()
+        state = self._state(group)
+        if base <= state.base:
+            return
+        with self._alive_or_dead("truncating"):
+            self._set(group, state._replace(base=base, decided_through=max(base, state.decided_through)))
+            self._reader.drop(group, base)
+            self._records = [*self._rescued(), *self._records]  # The last record of a slot wins.
+            self._append_all()
+            self._reader.drop(group, base)  # Also drop the slots that were pending until now.
+            oldest = min(self._reader.segments(), default=self._last.segment)
+            if oldest > self._oldest:
+                self._delete_before(oldest)
+
+    def close(self) -> None:
+        """Flush pending changes, mark the last batch as durable, and close the files.
+
+        Raises LogFailed if writing fails. The files are closed in that case too.
+        """
+        try:
+            if self._dead is None:
+                with self._alive_or_dead("closing"):
+                    if self.pending or self._has_decided:
+                        self._append_all()
+                    self._segment.confirm(self._last, [1 - self._last.sequence % 2])
+        finally:
+            self._dead = self._dead or "the log is closed"
+            self._segment.file.close()
+            self._reader.close()
+
+    def _check_repair(self, group: int, slot: int, payload: bytes) -> None:
+        faulty = self._reader.faulty_slot(group, slot)
+        if faulty is not None and slot <= self._states[group].decided_through and digest(payload) != faulty.hash:
+            raise LogRefused(
+                f"group {group}, slot {slot}: the entry that another replica sent as a repair differs from the entry "
+                "that was decided here. The replicas disagree: stop all nodes and preserve their data directories"
+            )
+
+    def _rescued(self) -> list[Pending]:
+        """Return the live entries of the oldest segments, if they are few enough to be worth copying."""
+        rescued: list[Pending] = []
+        room = self._config.segment_bytes // RESCUE_SHARE
+        for segment, needed in sorted(self._reader.segments().items()):
+            room -= needed
+            if segment == self._last.segment or room < 0 or self._reader.has_faulty(segment):
+                break
+            for group, entry in self._reader.entries_in(segment):
+                rescued.append(Pending(pack_name(group, entry.slot, entry.ballot), entry.payload))
+        return rescued
+
+    def _delete_before(self, oldest: int) -> None:
+        """Durably record that the log starts at segment `oldest`, and then delete earlier segments, oldest first.
+
+        The entries that were copied out of those segments must already be durable.
+        """
+        former, self._oldest = self._oldest, oldest
+        self._append([])
+        self._reader.close()
+        for number in range(former, oldest):
+            self._directory.remove(segment_name(number))
+            self._directory.sync()  # Sync each removal, so that a power loss leaves no gap between segments.
+
+    def _append_all(self) -> None:
+        while True:
+            batch, self._records = self._split(self._records)
+            self._append(batch, is_last=not self._records)
+            if not self._records:
+                break
+        self._has_promise = self._has_decided = False
+
+    def _split(self, records: list[Pending]) -> tuple[list[Pending], list[Pending]]:
+        """Split `records` into those that fit in one batch and the rest."""
+        room = self._config.max_payload_bytes + HEADER_BYTES
+        for count, record in enumerate(records):
+            room -= record.size
+            if count == MAX_RECORDS or room < 0:
+                return records[:count], records[count:]
+        return records, []
+
+    def _append(self, records: list[Pending], *, is_last: bool = True) -> None:
+        if not self._segment.has_room(batch_bytes(records, len(self._packed))):
+            self._roll()
+        states = b"".join(self._packed.values()) if is_last else self._states_so_far()
+        batch = seal(records, states, self._segment.start, self._last, self._oldest)
+        self._segment.append(batch)
+        self._last = batch.manifest
+        self._reader.note(self._last)
+
+    def _states_so_far(self) -> bytes:
+        """Return the packed group states for a manifest that precedes some of the pending entries.
+
+        `decided_through` is held back, because it may cover entries that have not been written yet.
+        """
+        durable = self._last.groups()
+        decided = {group: durable.get(group, _NO_STATE).decided_through for group in self._states}
+        return b"".join(
+            pack_state(group, state._replace(decided_through=max(state.base, decided[group])))
+            for group, state in self._states.items()
+        )
+
+    def _roll(self) -> None:
+        last = self._last
+        first = first_manifest(last.segment + 1, self._oldest, last.sequence, last.chain, self._states_so_far())
+        identity = Identity(first.segment, self._config.segment_bytes, self._owner)
+        segment = create_segment(self._directory, identity, first, self._config.blank_ahead_bytes)
+        self._segment.file.close()
+        self._segment, self._last = segment, first
+
+    def _state(self, group: int) -> GroupState:
+        state = self._states.get(group)
+        if state is None:
+            if len(self._states) == MAX_GROUPS:
+                raise LogRefused(f"cannot add group {group}: the acceptor log holds at most {MAX_GROUPS} groups")
+            state = GroupState()
+        return state
+
+    def _raise_promise(self, group: int, state: GroupState, ballot: Ballot) -> None:
+        if ballot > state.promised:
+            self._set(group, state._replace(promised=ballot))
+            self._has_promise = True
+
+    def _set(self, group: int, state: GroupState) -> None:
+        self._packed[group] = pack_state(group, state)
+        self._states[group] = state
+
+    def _check_alive(self) -> None:
+        if self._dead is not None:
+            raise LogFailed(self._dead)
+
+    @contextmanager
+    def _alive_or_dead(self, doing: str) -> Iterator[None]:
+        """Mark the log as failed if any exception interrupts the block, because the files' content is then unknown."""
+        try:
+            yield
+        except BaseException as error:
+            self._dead = f"{doing} the acceptor log failed: {error!r}"
+            if isinstance(error, OSError):
+                raise LogFailed(self._dead) from error
+            raise
+
+
+def _begin(directory: Directory, owner: bytes, config: LogConfig) -> Recovered:
+    first = first_manifest(FIRST_SEGMENT, FIRST_SEGMENT, 0, digest(b"ostraka log" + owner), b"")
+    identity = Identity(FIRST_SEGMENT, config.segment_bytes, owner)
+    return Recovered(create_segment(directory, identity, first, config.blank_ahead_bytes), first, Reader(directory))
+
+
+def _remove_unfinished(directory: Directory) -> None:
+    """Remove segments whose creation was interrupted. They never contain acknowledged data."""
+    for name in directory.list():
+        if name.endswith(UNFINISHED):
+            directory.remove(name)

@@ -1,0 +1,136 @@
+"""Encodes and verifies batches. A batch is the unit that one sync makes durable.
+
+It consists of records, followed at the next sector boundary by a footer that lists them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from ostraka_server.disk.log.format import (
+    BLOCK,
+    ENTRY,
+    HEADER_BYTES,
+    MANIFEST_MAGIC,
+    SECTOR,
+    STATE_BYTES,
+    Manifest,
+    Unreadable,
+    align,
+    manifest_bytes,
+    next_chain,
+    pack_header,
+    payload_at,
+    unpack_header,
+    unpack_manifest,
+)
+
+
+class Pending(NamedTuple):
+    """A record that has not been written yet: its packed name (group, slot and ballot) and its payload."""
+
+    name: bytes
+    payload: bytes
+
+    @property
+    def size(self) -> int:
+        return HEADER_BYTES + len(self.payload)
+
+
+class Sealed(NamedTuple):
+    """An encoded batch, to be written at `manifest.start`, and its mark. `data` is a whole number of sectors."""
+
+    data: bytes
+    mark: bytes
+    manifest: Manifest
+
+
+def batch_bytes(pending: Sequence[Pending], groups: int) -> int:
+    """Return the size in bytes of the batch that `seal` would produce. It is a whole number of sectors."""
+    records = sum(record.size for record in pending)
+    return align(records, SECTOR) + align(manifest_bytes(groups, len(pending)), SECTOR)
+
+
+def seal(pending: Sequence[Pending], states: bytes, start: int, last: Manifest, oldest: int) -> Sealed:
+    """Encode the batch that follows `last`, at offset `start` of the same segment. `states` is all groups' packed
+    state."""
+    headers = [pack_header(name, payload) for name, payload in pending]
+    listed = b"".join(headers)
+    records = _to_sector(
+        b"".join([part for header, (_, payload) in zip(headers, pending, strict=True) for part in (header, payload)])
+    )
+    footer_bytes = align(manifest_bytes(len(states) // STATE_BYTES, len(pending)), SECTOR)
+    manifest = Manifest(
+        segment=last.segment,
+        oldest=oldest,
+        sequence=last.sequence + 1,
+        durable=last.sequence,
+        start=start,
+        end=start + len(records) + footer_bytes,
+        previous=last.chain,
+        chain=next_chain(last.chain, states, listed),
+        states=states,
+        headers=listed,
+    )
+    mark = manifest.pack()
+    return Sealed(records + _to_sector(mark), mark, manifest)
+
+
+def _to_sector(data: bytes) -> bytes:
+    return data.ljust(align(len(data), SECTOR), b"\0")
+
+
+class Image:
+    """The content of a segment as read from disk. Bytes missing from the end of the file read as zeros, not as
+    blank."""
+
+    def __init__(self, data: bytes, size: int, blank: bytes) -> None:
+        self.data = data.ljust(size, b"\0")
+        self.view = memoryview(self.data)
+        self._blank = blank
+
+    def next_batch(self, last: Manifest) -> Manifest:
+        """Verify the whole batch that follows `last`, and return its manifest.
+
+        Raises Unreadable with the extent that failed verification.
+        """
+        at = start = align(last.end, BLOCK)
+        headers = []
+        while self.data[at : at + 1] == bytes((ENTRY,)):
+            record = unpack_header(self.view, at)
+            payload_at(self.view, at, record)
+            headers.append(self.data[at : at + HEADER_BYTES])
+            at += record.size
+        footer_at = align(at, SECTOR)
+        manifest = unpack_manifest(self.view, footer_at)
+        listed = b"".join(headers)
+        chain = next_chain(last.chain, manifest.states, listed)
+        found = (
+            manifest.segment,
+            manifest.sequence,
+            manifest.start,
+            manifest.footer_at,
+            manifest.headers,
+            manifest.chain,
+        )
+        if found != (last.segment, last.sequence + 1, start, footer_at, listed, chain):
+            raise Unreadable(start, footer_at + SECTOR - start)
+        return manifest
+
+    def has_blank(self, piece: Unreadable) -> bool:
+        """Return whether `piece` overlaps a blank sector, which is one that was never written."""
+        first = piece.at // SECTOR * SECTOR
+        return any(self.data[at : at + SECTOR] == self._blank for at in range(first, piece.at + piece.length, SECTOR))
+
+    def footers_from(self, at: int) -> list[Manifest]:
+        """Return all readable footers at or after offset `at`. They are found by their magic number."""
+        footers = []
+        while (at := self.data.find(MANIFEST_MAGIC, at)) >= 0:
+            with suppress(Unreadable):
+                footer = unpack_manifest(self.view, at)
+                if footer.footer_at == at:
+                    footers.append(footer)
+            at += 1
+        return footers

@@ -1,0 +1,108 @@
+"""The in-memory index from each slot to its latest record. It uses 16 bytes per slot, in chunks, so gaps are cheap."""
+
+from __future__ import annotations
+
+from array import array
+from collections import Counter
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from ostraka_server.disk.log.format import HEADER_BYTES, Record
+from ostraka_server.values import Ballot
+
+_CHUNK_SLOTS = 512
+_OFFSET_BITS = 40
+_LENGTH_BITS = 32
+_LENGTH_MASK = (1 << _LENGTH_BITS) - 1
+_EMPTY = array("Q", bytes(16 * _CHUNK_SLOTS))
+
+
+class Held(NamedTuple):
+    """The number of a group's entries above its base, and their size on disk."""
+
+    entries: int = 0
+    bytes: int = 0
+
+
+class Location(NamedTuple):
+    """The ballot of a record, the segment and offset of its header, and the length of its payload."""
+
+    ballot: Ballot
+    segment: int
+    at: int
+    length: int
+
+
+class SlotIndex:
+    """The index of one group's slots. The location that was noted last for a slot wins."""
+
+    def __init__(self) -> None:
+        # Each slot has two words: segment and offset (0 if it has no record), and then ballot number and length.
+        self._chunks: dict[int, array[int]] = {}
+        self._ballots: list[Ballot] = []
+        self._numbers: dict[Ballot, int] = {}
+        self._slots = 0
+        self.segments: Counter[int] = Counter()
+        """For each segment, the total bytes of its live records, which are the latest records of their slots."""
+
+    @property
+    def held(self) -> Held:
+        """The number of slots that have a record, and the total size of those records."""
+        return Held(self._slots, self.segments.total())
+
+    def note(self, record: Record, segment: int, at: int) -> None:
+        """Record that `record` is at offset `at` of `segment`."""
+        ballot = record.ballot
+        number = self._numbers.get(ballot)
+        if number is None:
+            number = self._numbers[ballot] = len(self._ballots)
+            self._ballots.append(ballot)
+        chunk_number, place = divmod(record.slot, _CHUNK_SLOTS)
+        chunk = self._chunks.get(chunk_number)
+        if chunk is None:
+            chunk = self._chunks[chunk_number] = _EMPTY[:]
+        self._forget(chunk, place)
+        self._slots += 1
+        self.segments[segment] += record.size
+        chunk[2 * place] = segment << _OFFSET_BITS | at
+        chunk[2 * place + 1] = number << _LENGTH_BITS | record.length
+
+    def find(self, slot: int) -> Location | None:
+        """Return the location of the slot's latest record, or None if it has none."""
+        chunk_number, place = divmod(slot, _CHUNK_SLOTS)
+        chunk = self._chunks.get(chunk_number)
+        if chunk is None or not chunk[2 * place]:
+            return None
+        where, what = chunk[2 * place], chunk[2 * place + 1]
+        segment, at = where >> _OFFSET_BITS, where & ((1 << _OFFSET_BITS) - 1)
+        return Location(self._ballots[what >> _LENGTH_BITS], segment, at, what & _LENGTH_MASK)
+
+    def above(self, slot: int) -> Iterator[tuple[int, Location]]:
+        """Yield (slot, location) for every slot above `slot` that has a record, in ascending order."""
+        for number in sorted(self._chunks):
+            first = number * _CHUNK_SLOTS
+            for found in range(max(first, slot + 1), first + _CHUNK_SLOTS):
+                location = self.find(found)
+                if location is not None:
+                    yield found, location
+
+    def drop(self, through: int) -> None:
+        """Remove all slots up to and including `through`."""
+        for number in sorted(self._chunks):
+            last = through - number * _CHUNK_SLOTS
+            if last < 0:
+                return
+            chunk = self._chunks[number]
+            for place in range(min(last + 1, _CHUNK_SLOTS)):
+                self._forget(chunk, place)
+            if last >= _CHUNK_SLOTS - 1:
+                del self._chunks[number]
+
+    def _forget(self, chunk: array[int], place: int) -> None:
+        if where := chunk[2 * place]:
+            segment = where >> _OFFSET_BITS
+            self._slots -= 1
+            self.segments[segment] -= HEADER_BYTES + (chunk[2 * place + 1] & _LENGTH_MASK)
+            if not self.segments[segment]:
+                del self.segments[segment]
+            chunk[2 * place] = 0

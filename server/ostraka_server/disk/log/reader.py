@@ -1,0 +1,158 @@
+"""Reads entries back from the segments, using one index per group. The most recently read file stays open."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from ostraka_server.disk.log.errors import Damage, EntryDamaged
+from ostraka_server.disk.log.files import Directory, File
+from ostraka_server.disk.log.format import HEADER_BYTES, Manifest, Unreadable, payload_at, segment_name, unpack_header
+from ostraka_server.disk.log.index import Held, Location, SlotIndex
+from ostraka_server.values import Ballot, Entry
+
+
+class FaultySlot(NamedTuple):
+    """A slot whose accepted entry is unreadable, with the entry's ballot and the hash of its payload."""
+
+    slot: int
+    ballot: Ballot
+    hash: bytes
+
+
+class Reader:
+    """Reads the records of the batches that were passed to `note`. Those batches must already be on disk."""
+
+    def __init__(self, directory: Directory) -> None:
+        self._directory = directory
+        self._indexes: dict[int, SlotIndex] = {}
+        self._faulty: dict[int, dict[int, FaultySlot]] = {}
+        self._opened: tuple[int, File] | None = None
+
+    def note(self, batch: Manifest) -> None:
+        """Index the records of `batch`. A new record for a faulty slot repairs that slot."""
+        for at, record in batch.records():
+            if record.group not in self._indexes:
+                self._indexes[record.group] = SlotIndex()
+            self._indexes[record.group].note(record, batch.segment, at)
+            if record.group in self._faulty:
+                self._faulty[record.group].pop(record.slot, None)
+
+    def note_damage(self, damage: Damage) -> None:
+        """Mark an entry of the most recently noted batch as faulty, unless a later record has replaced it."""
+        location = self._indexes[damage.group].find(damage.slot)
+        if location is not None and (location.segment, location.at) == (damage.segment, damage.offset):
+            faulty = FaultySlot(damage.slot, damage.ballot, damage.hash)
+            self._faulty.setdefault(damage.group, {})[damage.slot] = faulty
+
+    def faulty(self, group: int) -> tuple[FaultySlot, ...]:
+        """Return the group's slots whose entries are known to be unreadable, in ascending order."""
+        return tuple(sorted(self._faulty.get(group, {}).values()))
+
+    def faulty_slot(self, group: int, slot: int) -> FaultySlot | None:
+        """Return the description of a faulty slot, or None if the slot is not faulty."""
+        return self._faulty.get(group, {}).get(slot)
+
+    def unreadable(self, group: int) -> int:
+        """Return the number of the group's faulty slots. This is safe to call while another thread uses the reader."""
+        return len(self._faulty.get(group, ()))
+
+    def held(self, group: int) -> Held:
+        """Return the number and size of the group's entries."""
+        return self._indexes.get(group, _NOTHING).held
+
+    def read(self, group: int, first: int, through: int, max_bytes: int) -> list[Entry]:
+        """Return the entries in [first, through], stopping at the first gap or faulty slot.
+
+        The payloads total at most `max_bytes`, except that the first entry is returned regardless of its size. Raises
+        EntryDamaged if an entry cannot be read back.
+        """
+        index, faulty = self._indexes.get(group, _NOTHING), self._faulty.get(group, {})
+        entries: list[Entry] = []
+        size = 0
+        for slot in range(first, through + 1):
+            location = index.find(slot)
+            if location is None or slot in faulty:
+                break
+            size += location.length
+            if entries and size > max_bytes:
+                break
+            entries.append(self._entry(group, slot, location))
+        return entries
+
+    def above(self, group: int, slot: int) -> Iterator[Entry]:
+        """Yield the group's entries above `slot` in slot order, skipping gaps and faulty slots. Raises EntryDamaged."""
+        faulty = self._faulty.get(group, {})
+        for found, location in self._indexes.get(group, _NOTHING).above(slot):
+            if found not in faulty:
+                yield self._entry(group, found, location)
+
+    def lacks(self, group: int, first: int, through: int) -> int:
+        """Return the highest slot in [first, through] that has no readable entry, or first - 1 if all have one."""
+        index, faulty = self._indexes.get(group, _NOTHING), self._faulty.get(group, {})
+        for slot in range(through, first - 1, -1):
+            if index.find(slot) is None or slot in faulty:
+                return slot
+        return first - 1
+
+    def drop(self, group: int, through: int) -> None:
+        """Remove the group's slots up to and including `through` from the index."""
+        index = self._indexes.get(group)
+        if index is not None:
+            index.drop(through)
+            if not index.held.entries:
+                del self._indexes[group]
+        faulty = self._faulty.get(group, {})
+        self._faulty[group] = {slot: each for slot, each in faulty.items() if slot > through}
+
+    def segments(self) -> Counter[int]:
+        """Return the total bytes of the live records in each segment."""
+        needed: Counter[int] = Counter()
+        for index in self._indexes.values():
+            needed.update(index.segments)
+        return needed
+
+    def has_faulty(self, segment: int) -> bool:
+        """Return whether `segment` holds a faulty entry, which cannot be copied to another segment."""
+        for group, slots in self._faulty.items():
+            located = (self._indexes[group].find(slot) for slot in slots)
+            if any(location is not None and location.segment == segment for location in located):
+                return True
+        return False
+
+    def entries_in(self, segment: int) -> Iterator[tuple[int, Entry]]:
+        """Yield (group, entry) for each live entry in `segment`. Raises EntryDamaged."""
+        for group, index in self._indexes.items():
+            if segment in index.segments:
+                for slot, location in index.above(0):
+                    if location.segment == segment:
+                        yield group, self._entry(group, slot, location)
+
+    def close(self) -> None:
+        """Close the open file. The next read reopens it."""
+        if self._opened:
+            self._opened[1].close()
+            self._opened = None
+
+    def _entry(self, group: int, slot: int, location: Location) -> Entry:
+        try:
+            data = memoryview(self._file(location.segment).read(location.at, HEADER_BYTES + location.length))
+            record = unpack_header(data, 0)
+            if (record.group, record.slot, record.ballot) != (group, slot, location.ballot):
+                raise Unreadable(0, len(data))
+            return Entry(slot, record.ballot, bytes(payload_at(data, 0, record)))
+        except (OSError, Unreadable) as error:
+            damage = Damage("entry", location.segment, location.at, group, slot, location.ballot)
+            raise EntryDamaged(damage) from error
+
+    def _file(self, segment: int) -> File:
+        if self._opened and self._opened[0] == segment:
+            return self._opened[1]
+        self.close()
+        file = self._directory.open(segment_name(segment))
+        self._opened = (segment, file)
+        return file
+
+
+_NOTHING = SlotIndex()

@@ -1,0 +1,252 @@
+"""Crash recovery: verifies all segments, rejects a damaged log, drops a torn last batch, and makes the result durable.
+
+`_is_torn` implements the rule that distinguishes a torn write from damage. DESIGN.md explains why it is correct.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field, replace
+from itertools import pairwise
+
+from ostraka_server.disk.log.batch import Image
+from ostraka_server.disk.log.errors import Damage, LogCorrupt, LogRefused
+from ostraka_server.disk.log.files import Directory, File
+from ostraka_server.disk.log.format import (
+    IDENTITY_BYTES,
+    MANIFEST_SPACE,
+    MARKS_AT,
+    START_AT,
+    Identity,
+    Manifest,
+    Unreadable,
+    blank_sector,
+    payload_at,
+    segment_name,
+    unpack_header,
+    unpack_identity,
+    unpack_manifest,
+)
+from ostraka_server.disk.log.reader import Reader
+from ostraka_server.disk.log.segment import Segment
+
+
+@dataclass(slots=True)
+class _Found:
+    """An open segment with its decoded metadata. `marks` holds its readable marks, keyed by copy number."""
+
+    file: File
+    identity: Identity
+    first: Manifest
+    marks: dict[int, Manifest]
+
+
+@dataclass(slots=True)
+class _Content:
+    """The batches and damage found in a segment. `named` damage can be repaired, and `unnamed` damage cannot."""
+
+    image: Image
+    last: Manifest
+    batches: list[Manifest] = field(default_factory=list)
+    named: list[Damage] = field(default_factory=list)
+    unnamed: list[Damage] = field(default_factory=list)
+
+
+@dataclass(slots=True)
+class Recovered:
+    """The result of recovery: the open last segment, its last batch (now durable), and a reader of all entries."""
+
+    segment: Segment
+    last: Manifest
+    reader: Reader
+
+
+def recover(directory: Directory, owner: bytes, numbers: list[int], blank_ahead: int) -> Recovered:
+    """Verify the segments `numbers`, given in ascending order, and prepare the last one for appending.
+
+    Raises LogRefused, or LogCorrupt with all irreparable damage that was found. In both cases nothing was changed. Also
+    raises OSError.
+    """
+    with ExitStack() as opened:
+        newest = _look_at(directory, numbers[-1], owner, opened)
+        if not newest.marks:
+            raise LogCorrupt([Damage("mark", numbers[-1], at) for at in MARKS_AT])
+        end = _read(newest, None)
+        oldest = end.last.oldest  # Earlier files are left over from an interrupted truncation.
+        missing = sorted(set(range(oldest, numbers[-1])) - set(numbers))
+        if missing:
+            raise LogCorrupt([Damage("segment", number, 0) for number in missing])
+        found = [_look_at(directory, number, owner, opened) for number in range(oldest, numbers[-1])]
+        contents = [_read(older, later.first) for older, later in pairwise([*found, newest])]
+        contents.append(end)
+        unnamed = [damage for content in contents for damage in content.unnamed]
+        if unnamed:
+            raise LogCorrupt(unnamed)
+        read = zip([*found, newest], contents, strict=True)
+        restored = sum(_put_footers_back(each.file, content) for each, content in read)
+    if restored:
+        return recover(directory, owner, numbers, blank_ahead)
+    directory.sync()  # The name of the newest segment may not be durable yet either.
+    segment = _settle(directory.open(segment_name(numbers[-1])), newest, end, blank_ahead)
+    return Recovered(segment, end.last, _reader(directory, contents))
+
+
+def _look_at(directory: Directory, number: int, owner: bytes, opened: ExitStack) -> _Found:
+    file = directory.open(segment_name(number))
+    opened.callback(file.close)
+    try:
+        identity = unpack_identity(file.read(0, IDENTITY_BYTES))
+        first = unpack_manifest(file.read(START_AT, MANIFEST_SPACE), 0)
+    except Unreadable as piece:
+        raise LogCorrupt([Damage("header", number, piece.at)]) from None
+    if identity.owner != owner:
+        raise LogRefused(
+            f"the acceptor log belongs to {identity.owner!r}, not to {owner!r}: "
+            "point the node at its own data directory"
+        )
+    if identity.number != number or first.segment != number:
+        raise LogCorrupt([Damage("header", number, 0)])
+    marks = {}
+    for copy, at in enumerate(MARKS_AT):
+        with suppress(Unreadable):
+            marks[copy] = unpack_manifest(file.read(at, MANIFEST_SPACE), 0)
+    return _Found(file, identity, first, marks)
+
+
+def _read(segment: _Found, following: Manifest | None) -> _Content:
+    """Return the content of `segment`. `following` is the initial manifest of the next segment, if there is one."""
+    size = segment.identity.size
+    image = Image(segment.file.read(0, size), size, blank_sector(segment.first.chain))
+    content = _Content(image, segment.first)
+    marks = list(segment.marks.values())
+    for piece in _batches_in(image, segment.first, marks, following.sequence if following else None):
+        if isinstance(piece, Manifest):
+            content.batches.append(piece)
+            content.last = piece
+        elif piece.kind in ("entry", "footer"):
+            content.named.append(piece)
+        else:
+            content.unnamed.append(piece)
+    if following and following.previous != content.last.chain and not content.unnamed:
+        content.unnamed.append(Damage("header", following.segment, START_AT))
+    return content
+
+
+def _put_footers_back(file: File, content: _Content) -> int:
+    """Restore damaged footers from the marks, which will soon be overwritten. Return the number restored."""
+    damaged = {damage.offset for damage in content.named if damage.kind == "footer"}
+    footers = [batch for batch in content.batches if batch.footer_at in damaged]
+    for batch in footers:
+        file.write(batch.footer_at, batch.pack())
+    if footers:
+        file.sync()
+    return len(footers)
+
+
+def _settle(file: File, found: _Found, content: _Content, blank_ahead: int) -> Segment:
+    """Make the recovered state durable. The last batch may be unsynced, and a mark may describe a torn batch.
+
+    The last batch is rewritten, because a sync that failed before the restart may have left it only in the page cache,
+    marked as clean. The newest mark is replaced last, so that a valid mark survives another power loss.
+    """
+    last = content.last
+    segment = Segment(file, found.identity.size, found.first.chain, last.end, blank_ahead)
+    file.write(last.start, content.image.data[last.start : last.end])
+    file.sync()
+    newest = max(found.marks, key=lambda copy: found.marks[copy].sequence)
+    segment.confirm(last, (1 - newest, newest))
+    return segment
+
+
+def _reader(directory: Directory, contents: list[_Content]) -> Reader:
+    reader = Reader(directory)
+    for content in contents:
+        damaged = {(damage.group, damage.slot, damage.offset): damage for damage in content.named}
+        for batch in content.batches:
+            reader.note(batch)
+            for at, record in batch.records() if damaged else ():
+                if (damage := damaged.get((record.group, record.slot, at))) is not None:
+                    reader.note_damage(damage)
+    for group, state in contents[-1].last.groups().items():
+        reader.drop(group, state.base)
+    return reader
+
+
+def _batches_in(
+    image: Image, first: Manifest, marks: Sequence[Manifest], through: int | None
+) -> Iterator[Manifest | Damage]:
+    """Yield the segment's batches after `first` in order, each followed by the damage found in it.
+
+    The scan ends with batch `through` if a later segment supplies that number, and otherwise where no batch follows. An
+    unreadable batch that no manifest lists is yielded as damage of the kind "batch".
+    """
+    last = first
+    while through is None or last.sequence < through:
+        try:
+            batch = image.next_batch(last)
+        except Unreadable as piece:
+            listed = [*marks, *image.footers_from(last.end)]
+            if through is None and _is_torn(image, piece, last, listed):
+                return
+            known = _manifest_of_next(last, listed)
+            if known is not None:
+                yield known
+                yield from _damage(image, known)
+                last = known
+                continue
+            yield Damage("batch", last.segment, piece.at)
+            resumed = _before_next_footer(last, listed)
+            if resumed is None:
+                return
+            last = resumed
+            continue
+        if any(mark.sequence == batch.sequence and mark.chain != batch.chain for mark in marks):
+            yield Damage("mark", batch.segment, batch.start)
+        yield batch
+        last = batch
+
+
+def _is_torn(image: Image, piece: Unreadable, last: Manifest, listed: Sequence[Manifest]) -> bool:
+    """Return whether the unreadable batch after `last` is torn or absent, as opposed to damaged.
+
+    It is damaged if a mark or footer says that it was durable. Otherwise it is torn if and only if the unreadable piece
+    overlaps a blank sector. A completed sync leaves no sector blank, and corruption never makes a sector blank.
+    """
+    durable = max((manifest.durable for manifest in listed if manifest.sequence > last.sequence), default=0)
+    return last.sequence >= durable and (piece.at >= len(image.data) or image.has_blank(piece))
+
+
+def _damage(image: Image, batch: Manifest) -> Iterator[Damage]:
+    """Yield the unreadable entries and footer of `batch`."""
+    for at, record in batch.records():
+        try:
+            intact = unpack_header(image.view, at) == record
+            payload_at(image.view, at, record)
+        except Unreadable:
+            intact = False
+        if not intact:
+            yield Damage("entry", batch.segment, at, record.group, record.slot, record.ballot, record.hash)
+    try:
+        unpack_manifest(image.view, batch.footer_at)
+    except Unreadable:
+        yield Damage("footer", batch.segment, batch.footer_at)
+
+
+def _before_next_footer(last: Manifest, listed: Sequence[Manifest]) -> Manifest | None:
+    """Return a substitute manifest from which the scan can resume after an unlisted batch, or None.
+
+    It is derived from the nearest later footer, and describes the batch before that footer's batch.
+    """
+    later = [footer for footer in listed if footer.sequence > last.sequence + 1 and footer.start > last.end]
+    if not later:
+        return None
+    nearest = min(later, key=lambda footer: footer.sequence)
+    return replace(nearest, sequence=nearest.sequence - 1, end=nearest.start, chain=nearest.previous)
+
+
+def _manifest_of_next(last: Manifest, listed: Sequence[Manifest]) -> Manifest | None:
+    for manifest in listed:
+        if manifest.sequence == last.sequence + 1 and manifest.previous == last.chain:
+            return manifest
+    return None

@@ -1,0 +1,111 @@
+"""The size settings of segments, and the writer for the segment that the log appends to."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from ostraka_server.disk.log.batch import Sealed
+from ostraka_server.disk.log.files import Directory, File
+from ostraka_server.disk.log.format import (
+    BLOCK,
+    DATA_AT,
+    HEADER_BYTES,
+    MANIFEST_SPACE,
+    MARKS_AT,
+    SECTOR,
+    START_AT,
+    UNFINISHED,
+    Identity,
+    Manifest,
+    align,
+    blank_sector,
+    segment_name,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class LogConfig:
+    """The log's sizes in bytes. They must be multiples of 4096, and may change between restarts."""
+
+    segment_bytes: int = 64 * 1024 * 1024
+    """The size of each new segment file. The space is reserved when the file is created."""
+
+    blank_ahead_bytes: int = 1024 * 1024
+    """How far beyond the end of the log a segment is filled with the blank pattern. Blanking makes torn batches
+    detectable, and saves syncs from updating metadata. A flush of more than half this size may need a second sync."""
+
+    def __post_init__(self) -> None:
+        if self.segment_bytes % BLOCK or self.blank_ahead_bytes % BLOCK:
+            raise ValueError("segment_bytes and blank_ahead_bytes must be multiples of 4096")
+        if self.blank_ahead_bytes < BLOCK:
+            raise ValueError("blank_ahead_bytes must be at least 4096")
+        if self.max_payload_bytes < BLOCK:
+            raise ValueError(f"segment_bytes must be at least {DATA_AT + MANIFEST_SPACE + 3 * BLOCK}")
+
+    @property
+    def max_payload_bytes(self) -> int:
+        """The largest payload that `accept` allows. It fits in an empty segment together with the largest footer."""
+        return self.segment_bytes - DATA_AT - MANIFEST_SPACE - HEADER_BYTES - BLOCK
+
+
+class Segment:
+    """An open segment. Before a batch is written, its space and the following block are durably blank.
+
+    Every OSError propagates, and the segment must not be used after one.
+    """
+
+    def __init__(self, file: File, size: int, chain: bytes, end: int, blank_ahead: int) -> None:
+        """`chain` is the segment's initial chain. `end` is the end of its last batch, and later bytes are ignored."""
+        self.file = file
+        self.size = size
+        self.start = align(end, BLOCK)
+        """The offset of the next batch."""
+        self._blank = blank_sector(chain)
+        self._blank_ahead = blank_ahead
+        self._blanked = self.start
+
+    def has_room(self, length: int) -> bool:
+        """Return whether a batch of `length` bytes fits in the segment."""
+        return self.start + length <= self.size
+
+    def append(self, batch: Sealed) -> None:
+        """Write `batch` at `start`, write its mark, and return when both are durable."""
+        end = align(batch.manifest.end, BLOCK)
+        if self._blanked < min(end + BLOCK, self.size):
+            self.blank(end)
+            self.file.sync()
+        self.file.write(self.start, batch.data)
+        self.file.write(MARKS_AT[batch.manifest.sequence % 2], batch.mark)
+        if self._blanked < end + self._blank_ahead // 2:
+            self.blank(end)
+        self.file.sync()
+        self.start = end
+
+    def confirm(self, last: Manifest, copies: Sequence[int]) -> None:
+        """Record in the given copies of the mark that the batch `last` is durable. Each copy is synced in turn."""
+        mark = replace(last, durable=last.sequence).pack()
+        for copy in copies:
+            self.file.write(MARKS_AT[copy], mark)
+            self.file.sync()
+
+    def blank(self, end: int) -> None:
+        """Extend the blank area to the configured distance beyond `end`. It becomes durable with the next sync."""
+        target = min(align(end + max(BLOCK, self._blank_ahead), BLOCK), self.size)
+        self.file.write(self._blanked, self._blank * ((target - self._blanked) // SECTOR))
+        self._blanked = target
+
+
+def create_segment(directory: Directory, identity: Identity, first: Manifest, blank_ahead: int) -> Segment:
+    """Create a segment with the initial manifest `first`. It is fully durable before it gets its final name."""
+    name = segment_name(identity.number)
+    file = directory.create(name + UNFINISHED, identity.size)
+    segment = Segment(file, identity.size, first.chain, DATA_AT, blank_ahead)
+    file.write(0, identity.pack())
+    for at in (START_AT, *MARKS_AT):
+        file.write(at, first.pack())
+    segment.blank(DATA_AT)
+    file.sync()
+    directory.rename(name + UNFINISHED, name)
+    directory.sync()
+    return segment

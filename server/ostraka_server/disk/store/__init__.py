@@ -1,0 +1,27 @@
+"""Stores checkpoints of a group's state in SQLite. `Store` is the entry point, and DESIGN.md explains the design."""
+
+from ostraka_server.disk.store.errors import DamagedStore, ForeignStore, StoreError, UnknownStore
+from ostraka_server.disk.store.factory import ConnectionFactory, Connections, FileFactory, MemoryFactory
+from ostraka_server.disk.store.schema import Owner, check_sqlite
+from ostraka_server.disk.store.snapshot import Image, Snapshot, begin_with, complete, records_in, take
+from ostraka_server.disk.store.store import Store
+
+__all__ = [
+    "ConnectionFactory",
+    "Connections",
+    "DamagedStore",
+    "FileFactory",
+    "ForeignStore",
+    "Image",
+    "MemoryFactory",
+    "Owner",
+    "Snapshot",
+    "Store",
+    "StoreError",
+    "UnknownStore",
+    "begin_with",
+    "check_sqlite",
+    "complete",
+    "records_in",
+    "take",
+]

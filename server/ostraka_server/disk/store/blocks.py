@@ -1,0 +1,153 @@
+"""Packs old row versions into blocks. Each block is one row of the table `past`.
+
+A flush writes one old version for each overwrite, and few of them are ever read. Storing each as its own table row
+would cost several times more CPU in SQLite and Python than all other work on them.
+
+Rule 1: The rows of a block are sorted by key and then by end revision. The last row identifies the block.
+Rule 2: The CRC of a block covers its content, its identifying row and its run (see `past.py`).
+"""
+
+from __future__ import annotations
+
+import struct
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
+from itertools import accumulate, chain
+from struct import Struct
+from typing import Any, Final
+from zlib import crc32
+
+from ostraka_server.disk.store.errors import DamagedStore
+from ostraka_server.values import PastFields
+
+BLOCK_ROWS_MAX: Final = 64
+"""The maximum number of rows in a block. More would not speed up a flush, and a point read has to decode a whole
+block."""
+
+BLOCK_BYTES_MAX: Final = 16 << 10
+"""The size at which a block ends. Its last row may exceed this."""
+
+COLUMNS: Final = "run, key, end_revision, rows, block, crc"
+"""The columns of `past`, in the order that `sealed` returns and `Block` expects."""
+
+_NUMBERS: Final = Struct(">qqII").pack
+
+
+_ROW_BYTES: Final = 40
+"""The bytes that a row takes in a block in addition to its key and value."""
+
+_CELL_BYTES: Final = 40
+"""An upper bound on the bytes that a block's table row takes in addition to the block and its last key."""
+
+
+def cut(rows: Sequence[PastFields], page_bytes: int) -> Iterator[Sequence[PastFields]]:
+    """Divide rows that are in the order of rule 1 into blocks for a database with pages of `page_bytes`."""
+    first = 0
+    while first < len(rows):
+        block = rows[first : first + BLOCK_ROWS_MAX]
+        sizes = list(accumulate([_ROW_BYTES + len(row[0]) + len(row[1]) for row in block]))
+        count = min(bisect_left(sizes, BLOCK_BYTES_MAX) + 1, len(block))
+        overhead = _CELL_BYTES + len(block[count - 1][0])
+        filling = _filling_bytes(sizes[count - 1] + overhead, page_bytes) - overhead
+        count = bisect_right(sizes, filling, hi=count) or count
+        yield block[:count]
+        first += count
+
+
+def _filling_bytes(cell_bytes: int, page_bytes: int) -> int:
+    """Return the largest size up to `cell_bytes` at which a table row leaves no overflow page partly empty.
+
+    SQLite keeps up to 25 % of a page in the B-tree and the rest in whole overflow pages
+    (sqlite.org/fileformat2.html, section 1.6)."""
+    local_bytes, overflow_bytes = (page_bytes - 12) * 64 // 255 - 23, page_bytes - 4
+    return min(cell_bytes, cell_bytes // overflow_bytes * overflow_bytes + local_bytes)
+
+
+def sealed(run: int, rows: Sequence[PastFields]) -> tuple[Any, ...]:
+    """Encode `rows` as a block of `run`, and return its column values. Raises struct.error or TypeError for invalid
+    rows."""
+    key, *_, end = rows[-1]
+    block = _packed(rows)
+    return run, key, end, len(rows), block, _crc(run, key, end, len(rows), block)
+
+
+class Block:
+    """A verified block. Its rows are addressed by index and decoded on demand."""
+
+    def __init__(self, cells: Sequence[Any], name: str) -> None:
+        """Verify the column values `cells`, read from the store `name`. Raises DamagedStore."""
+        check(cells, name)
+        rows, block = cells[3:5]
+        head = _head(rows)
+        numbers = head.unpack_from(block)
+        self._block: bytes = block
+        self._created, self._modified, self._version, self._ended = (
+            numbers[first : first + rows] for first in range(0, 4 * rows, rows)
+        )
+        self._ends = list(accumulate(numbers[4 * rows :], initial=head.size))  # Offsets of keys and values.
+        self._places = range(rows)
+
+    def rows(self) -> Iterator[PastFields]:
+        """Return an iterator over all rows of the block."""
+        return map(self.row, self._places)
+
+    def row(self, place: int) -> PastFields:
+        """Return the row at index `place`."""
+        numbers = self._created[place], self._modified[place], self._version[place], self._ended[place]
+        return self._key(place), self._text(len(self._places) + place), *numbers
+
+    def find(self, key: bytes, revision: int) -> PastFields | None:
+        """Return the version of `key` that was current at `revision`, or None if it is not in this block."""
+        place = bisect_right(self._places, (key, revision), key=self._name)
+        if place == len(self._places) or self._key(place) != key or self._modified[place] > revision:
+            return None
+        return self.row(place)
+
+    def alive(self, start: bytes, end: bytes | None, revision: int) -> list[int]:
+        """Return the indexes of the rows in `[start, end)` that were current at `revision`."""
+        first = bisect_left(self._places, start, key=self._key)
+        last = len(self._places) if end is None else bisect_left(self._places, end, key=self._key)
+        spans = zip(self._places[first:last], self._modified[first:last], self._ended[first:last], strict=True)
+        return [place for place, modified, ended in spans if modified <= revision < ended]
+
+    def _name(self, place: int) -> tuple[bytes, int]:
+        return self._key(place), self._ended[place]
+
+    def _key(self, place: int) -> bytes:
+        return self._text(place)
+
+    def _text(self, number: int) -> bytes:
+        return self._block[self._ends[number] : self._ends[number + 1]]
+
+
+def check(cells: Sequence[Any], name: str) -> None:
+    """Verify the CRC of a block from the store `name`. Raises DamagedStore."""
+    try:
+        if cells[5] == _crc(*cells[:5]):
+            return
+    except (TypeError, struct.error):  # Corruption can also change the type of a column value.
+        pass
+    raise DamagedStore(name, f"checksum mismatch in the block of old versions that ends at key {cells[1]!r:.80}")
+
+
+def _crc(run: int, key: bytes, end_revision: int, rows: int, block: bytes) -> int:
+    return crc32(block, crc32(_NUMBERS(run, end_revision, rows, len(key)), crc32(key)))
+
+
+# A block stores its rows by column, because zip and struct process that layout fastest.
+
+
+def _packed(rows: Sequence[PastFields]) -> bytes:
+    keys, values, *numbers = zip(*rows, strict=True)
+    texts = (*keys, *values)
+    return _head(len(rows)).pack(*chain.from_iterable(numbers), *map(len, texts)) + b"".join(texts)
+
+
+@lru_cache(BLOCK_ROWS_MAX)
+def _head(rows: int) -> Struct:
+    """Return the format of a block's header.
+
+    It holds all create revisions, mod revisions, versions and end revisions, and then all key and value lengths.
+    """
+    return Struct(f">{4 * rows}q{2 * rows}I")

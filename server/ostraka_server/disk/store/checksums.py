@@ -1,0 +1,109 @@
+"""Checksums that detect corruption of a store. SQLite itself keeps none.
+
+Rule 1: The CRC of a current row covers its key, revisions, version and the separate CRC of its value. A keys-only read
+can therefore verify a row without reading the value. Old versions are verified per block (see `blocks.py`).
+Rule 2: Every transaction updates the row count and the sum of CRCs of each table, which are stored with the state. A
+missing, duplicated or outdated row changes the count or, with probability 1 - 2^-32, the sum.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Iterator, Sequence
+from struct import Struct
+from typing import Any, Final, NamedTuple
+from zlib import crc32
+
+from ostraka_server.disk.store.errors import DamagedStore
+from ostraka_server.values import Row, row_of
+
+BATCH_ROWS: Final = 64
+"""The number of rows that are verified together. Larger batches are no faster, and values can be large."""
+
+
+class Total(NamedTuple):
+    """The count and the CRC sum of a set of rows. The sum is exact, because SQLite's integers suffice for 2^31 rows."""
+
+    rows: int = 0
+    crcs: int = 0
+
+    def plus(self, more: Total) -> Total:
+        """Return the total after adding the rows `more`."""
+        return Total(self.rows + more.rows, self.crcs + more.crcs)
+
+    def less(self, gone: Total) -> Total:
+        """Return the total after removing the rows `gone`."""
+        return Total(self.rows - gone.rows, self.crcs - gone.crcs)
+
+
+COLUMNS: Final = "key, value, create_revision, mod_revision, version, value_crc, crc"
+"""The columns of `kv`, in the order that `sealed` returns and `checked` expects."""
+
+KEY_COLUMNS: Final = COLUMNS.replace("value,", "x'',", 1)
+"""The same columns with an empty value, so that SQLite does not read the stored value."""
+
+_NUMBERS: Final = Struct(">qqqI").pack
+
+
+def sealed(rows: Iterable[Row]) -> list[tuple[Any, ...]]:
+    """Return `rows`, which must not be empty, with their CRCs. Raises TypeError or struct.error for invalid rows."""
+    keys, values, *numbers = zip(*rows, strict=True)
+    value_crcs = tuple(map(crc32, values))
+    return list(zip(keys, values, *numbers, value_crcs, _crcs(keys, numbers, value_crcs), strict=True))
+
+
+def checked(row: Sequence[Any], name: str, *, with_value: bool = True) -> Row:
+    """Verify a row from the store `name`, and return it without its CRCs. Raises DamagedStore."""
+    key, value, *numbers, value_crc, crc = row
+    try:
+        intact = crc == crc32(_NUMBERS(*numbers, value_crc), crc32(key))
+        if intact and (not with_value or crc32(value) == value_crc):
+            return row_of(row[:-2])
+    except (TypeError, struct.error):  # Corruption can also change the type of a column value.
+        pass
+    raise DamagedStore(name, f"checksum mismatch in the row of key {key!r:.80}")
+
+
+def all_checked(rows: Iterable[Sequence[Any]], name: str, *, with_value: bool = True) -> Sequence[Row]:
+    """Verify and return one or more rows like `checked`, at about half the cost per row."""
+    columns = list(zip(*rows, strict=True))
+    check_all(columns, name, with_value=with_value)
+    return list(map(row_of, zip(*columns[:-2], strict=True)))
+
+
+def check_all(columns: Sequence[tuple[Any, ...]], name: str, *, with_value: bool = True) -> Total:
+    """Verify rows that are given as one tuple per column, and return their total. Raises DamagedStore."""
+    keys, values, *numbers, value_crcs, crcs = columns
+    try:
+        intact = tuple(_crcs(keys, numbers, value_crcs)) == crcs
+        if intact and (not with_value or tuple(map(crc32, values)) == value_crcs):
+            return Total(len(crcs), sum(crcs))
+    except (TypeError, struct.error):
+        pass
+    for row in zip(*columns, strict=True):
+        checked(row, name, with_value=with_value)
+    raise AssertionError("a batch of rows failed verification, but each of its rows passed")
+
+
+def _crcs(keys: Iterable[bytes], numbers: Iterable[Iterable[int]], value_crcs: Iterable[int]) -> Iterator[int]:
+    return map(crc32, map(_NUMBERS, *numbers, value_crcs), map(crc32, keys))
+
+
+RECORD: Final = "name, value, crc"
+"""The columns of `record`, in the order that `checked_record` expects."""
+
+
+def record_crc(name: bytes, value: bytes) -> int:
+    """Return the CRC-32 of a record."""
+    return crc32(value, crc32(name, len(name)))
+
+
+def checked_record(row: Sequence[Any], name: str) -> tuple[bytes, bytes]:
+    """Verify a record from the store `name`, and return its name and value. Raises DamagedStore."""
+    record, value, crc = row
+    try:
+        if crc == record_crc(record, value):
+            return record, value
+    except TypeError:  # Corruption can also change the type of a column value.
+        pass
+    raise DamagedStore(name, f"checksum mismatch in the record {record!r:.80}")

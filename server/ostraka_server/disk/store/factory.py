@@ -1,0 +1,329 @@
+"""Opens the connections of a store: to a file in production, and to memory in the simulator."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from collections.abc import Callable
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import NamedTuple, Protocol
+
+from ostraka_server import file_system
+from ostraka_server.disk.store.snapshot import FileImage, Image, MemoryImage
+
+PAGE_BYTES = 8192
+"""The page size of new store files. A row that is longer than 25 % of a page spills into overflow pages, which are
+mostly empty if the row is not much longer. Existing files keep their page size, so no other code may assume one."""
+
+_WAL_BYTES = 64 << 20
+"""The WAL is copied into the database file when it holds this much. The copy syncs both files, which delays the log's
+syncs on the same disk, so it should be rare. A page that several flushes changed is copied only once."""
+
+_SYNC_BYTES = 8 << 20
+"""A copy of a store is synced after each piece of this size, because one large sync would delay the log's syncs."""
+
+
+class Connections(NamedTuple):
+    """The two connections of a store.
+
+    1. `writer` may be used by any thread, but by only one at a time. Only it writes and runs WAL checkpoints.
+    2. `reader` may be used only by the thread that opened it. It sees each commit immediately.
+    3. Both are in autocommit mode, so a transaction starts only with an explicit BEGIN.
+    """
+
+    writer: sqlite3.Connection
+    reader: sqlite3.Connection
+
+
+class ConnectionFactory(Protocol):
+    """Opens one store and manages its temporary images. `name` identifies the store in error messages."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def size(self) -> int:
+        """An upper bound on the size of a copy, in bytes. Raises OSError."""
+
+    @property
+    def wal_size(self) -> int:
+        """The size of the WAL file in bytes. Raises OSError."""
+
+    @property
+    def slack_allowed(self) -> int:
+        """The number of unused bytes that are not worth returning to the file system."""
+
+    def connect(self) -> Connections:
+        """Open new connections. Raises sqlite3.Error."""
+
+    def committed(self, writer: sqlite3.Connection) -> None:
+        """Run a WAL checkpoint if the WAL has grown too long. Call this after each commit. Raises sqlite3.Error."""
+
+    def save(self, writer: sqlite3.Connection) -> bool:
+        """Make all commits durable, without waiting for readers. Return False if a reader prevents it. Raises
+        sqlite3.Error."""
+
+    def shrink(self, writer: sqlite3.Connection) -> bool:
+        """Copy the WAL into the database file and truncate both, without waiting for readers. Return False if a reader
+        prevents it. Raises sqlite3.Error."""
+
+    def copy(self) -> Image:
+        """Copy the last checkpoint into an image, replacing the previous copy. Raises sqlite3.Error, OSError."""
+
+    def copy_into(self, target: sqlite3.Connection) -> None:
+        """Copy the last checkpoint page by page into the empty database `target`. This is about three times as fast as
+        `copy`. Raises sqlite3.Error."""
+
+    def clean(self) -> None:
+        """Remove the images that an earlier process left behind. Raises OSError."""
+
+    def receive(self) -> Image:
+        """Return an empty image for a snapshot from another node, replacing the previous one. Raises OSError."""
+
+    def begin(self) -> Image:
+        """Return an empty image for a copy that this node makes itself. It can coexist with the image of `receive`."""
+
+    def set_aside(self) -> None:
+        """Durably move the store out of the way, keeping its files for inspection. All connections must be closed.
+        Raises OSError."""
+
+    def replace(self, image: Image) -> None:
+        """Durably replace the store with a synced image from `receive` or `begin`. All connections must be closed.
+
+        An interruption leaves either the old store or the new one. Raises OSError, sqlite3.Error.
+        """
+
+
+class FileFactory:
+    """A store in a file. It uses WAL mode, so that a flush in one thread does not block reads in another."""
+
+    slack_allowed = 1 << 20
+    """Returning space costs several syncs, which a few small flushes should not cause."""
+
+    def __init__(self, path: Path, *, page_bytes: int = PAGE_BYTES) -> None:
+        """`page_bytes` applies only if the file does not exist yet."""
+        self._path = path
+        self._page_bytes = page_bytes
+        self.name = str(path)
+
+    @property
+    def size(self) -> int:
+        return _size_of(self._path) + self.wal_size
+
+    @property
+    def wal_size(self) -> int:
+        return _size_of(Path(f"{self._path}-wal"))
+
+    def connect(self) -> Connections:
+        writer = self._connect_writer()
+        try:
+            return Connections(writer, self._connect_reader())
+        except BaseException:
+            writer.close()
+            raise
+
+    def _connect_writer(self) -> sqlite3.Connection:
+        # The statements of a flush depend on its number of rows and are rarely reused, so the cache is small.
+        writer = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False, cached_statements=8)
+        try:
+            writer.execute("PRAGMA fullfsync = ON")  # On macOS, a plain fsync does not flush the drive's cache.
+            _begin(writer, self._page_bytes)
+            writer.execute("PRAGMA journal_mode = WAL")
+            writer.execute("PRAGMA synchronous = NORMAL")
+            # SQLite ignores the failure of an automatic checkpoint, and may then report lost pages as durable.
+            writer.execute("PRAGMA wal_autocheckpoint = 0")
+            # Some builds of SQLite overwrite every freed page, so that deleting data would write its size to the WAL.
+            writer.execute("PRAGMA secure_delete = FAST")
+            # A statement that writes many rows journals the pages that it changes, by default in a temporary file.
+            writer.execute("PRAGMA temp_store = MEMORY")
+        except BaseException:
+            writer.close()
+            raise
+        return writer
+
+    def committed(self, writer: sqlite3.Connection) -> None:
+        if self._wal_is_long():
+            self.save(writer)
+
+    def _wal_is_long(self) -> bool:
+        """Return whether the WAL holds at least `_WAL_BYTES`.
+
+        SQLite reuses the file without truncating it, so a frame counts only if it has the header's salt
+        (sqlite.org/fileformat2.html, section 4.1). The WAL index holds the length directly, but opening and closing
+        that file would release SQLite's POSIX locks on it. The WAL file has no such locks.
+        """
+        with open(f"{self._path}-wal", "rb", buffering=0) as wal:
+            header = wal.read(32)
+            page_bytes = int.from_bytes(header[8:12], "big")
+            if not page_bytes:  # The WAL was truncated, and nothing has been written since.
+                return False
+            wal.seek(32 + (_WAL_BYTES - 1) // page_bytes * (24 + page_bytes))
+            frame = wal.read(24)
+        return len(frame) == 24 and frame[8:16] == header[16:24]
+
+    def save(self, writer: sqlite3.Connection) -> bool:
+        # A passive checkpoint copies the frames that no reader blocks, and syncs the file if it copied all frames.
+        busy, frames, copied = writer.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
+        return not busy and bool(frames == copied)
+
+    def shrink(self, writer: sqlite3.Connection) -> bool:
+        (patience_ms,) = writer.execute("PRAGMA busy_timeout").fetchone()
+        writer.execute("PRAGMA busy_timeout = 0")
+        try:
+            busy, _, _ = writer.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+        finally:
+            writer.execute(f"PRAGMA busy_timeout = {patience_ms}")
+        return not busy
+
+    def copy(self) -> FileImage:
+        path = self._beside("copy")
+        path.unlink(missing_ok=True)
+        with closing(self._connect_reader()) as connection:
+            connection.execute("VACUUM INTO ?", (str(path),))
+        return FileImage(path)
+
+    def copy_into(self, target: sqlite3.Connection) -> None:
+        target.execute("PRAGMA synchronous = OFF")  # The caller does the final sync.
+        (_, _, path), *_ = target.execute("PRAGMA database_list")
+        copied = os.open(path, os.O_RDWR)
+        try:
+            with closing(self._connect_reader()) as connection:
+                (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
+                connection.backup(target, pages=_SYNC_BYTES // page_bytes, progress=lambda *_: file_system.sync(copied))
+        finally:
+            os.close(copied)
+        target.execute("PRAGMA journal_mode = DELETE")
+
+    def _connect_reader(self) -> sqlite3.Connection:
+        return sqlite3.connect(f"{self._path.resolve().as_uri()}?mode=ro", uri=True, isolation_level=None)
+
+    def clean(self) -> None:
+        for what in ("copy", "copy-journal", "received", "received-journal", "begun", "begun-journal"):
+            self._beside(what).unlink(missing_ok=True)
+
+    def receive(self) -> FileImage:
+        return self._empty("received")
+
+    def begin(self) -> FileImage:
+        return self._empty("begun")
+
+    def _empty(self, what: str) -> FileImage:
+        image = FileImage(self._beside(what))
+        image.remove()
+        return image
+
+    def set_aside(self) -> None:
+        damaged = self._beside("damaged")
+        # The database goes last, because an orphaned WAL would be replayed into the next store.
+        for part in ("-shm", "-wal", ""):
+            with suppress(FileNotFoundError):
+                os.rename(f"{self._path}{part}", f"{damaged}{part}")
+        self._sync_directory()
+
+    def replace(self, image: Image) -> None:
+        assert isinstance(image, FileImage)
+        for leftover in ("-wal", "-shm"):  # These remain only if closing the store failed.
+            Path(f"{self._path}{leftover}").unlink(missing_ok=True)
+        image.path.rename(self._path)
+        self._sync_directory()
+        # Switching the copy to WAL mode syncs it, so do that here before the event loop opens the store.
+        self._connect_writer().close()
+
+    def _sync_directory(self) -> None:
+        file_system.sync_directory(self._path.parent)
+
+    def _beside(self, what: str) -> Path:
+        return self._path.with_name(f"{self._path.name}.{what}")
+
+
+class MemoryFactory:
+    """A store in memory, for use by one thread. It has no WAL, and its reader and writer are the same connection.
+
+    `image` is the result of an earlier factory's `serialize`, and may be damaged. `saved` is called with each image
+    that must survive a power loss.
+    """
+
+    page_bytes = 4096
+    """Small pages keep images small, and make a small store use several pages for each table."""
+
+    wal_size = slack_allowed = 0
+
+    def __init__(
+        self,
+        image: bytes | None = None,
+        *,
+        name: str = "(store in memory)",
+        saved: Callable[[bytes], object] = lambda image: None,
+    ) -> None:
+        self._image = image
+        self._saved = saved
+        self._connection: sqlite3.Connection | None = None
+        self.name = name
+
+    def connect(self) -> Connections:
+        connection = sqlite3.connect(":memory:", isolation_level=None)
+        if self._image:
+            connection.deserialize(self._image)
+        else:
+            _begin(connection, self.page_bytes)
+        self._connection = connection
+        return Connections(connection, connection)
+
+    @property
+    def size(self) -> int:
+        return len(self.serialize())
+
+    def serialize(self) -> bytes:
+        """Return the bytes of the open database, or the initial image if it has not been opened yet."""
+        return self._connection.serialize() if self._connection is not None else self._image or b""
+
+    def committed(self, writer: sqlite3.Connection) -> None:
+        """Do nothing, because there is no WAL."""
+
+    def save(self, writer: sqlite3.Connection) -> bool:
+        self._saved(writer.serialize())
+        return True
+
+    def shrink(self, writer: sqlite3.Connection) -> bool:
+        """Report success, because there are no files to shrink."""
+        return True
+
+    def copy(self) -> MemoryImage:
+        return MemoryImage(self.serialize(), name=self.name)
+
+    def copy_into(self, target: sqlite3.Connection) -> None:
+        assert self._connection is not None, "the store must be open"
+        self._connection.backup(target)
+
+    def clean(self) -> None:
+        """Do nothing, because images in memory do not outlive their process."""
+
+    def receive(self) -> MemoryImage:
+        return MemoryImage(name=f"{self.name}, received")
+
+    def begin(self) -> MemoryImage:
+        return MemoryImage(name=f"{self.name}, begun")
+
+    def set_aside(self) -> None:
+        self._image = self._connection = None
+
+    def replace(self, image: Image) -> None:
+        assert isinstance(image, MemoryImage)
+        self._image = image.read(0, image.size)
+        self._connection = None
+        self._saved(image.durable)
+
+
+def _begin(connection: sqlite3.Connection, page_bytes: int) -> None:
+    """Set the page size of a new database and enable incremental vacuum. An existing database is not changed."""
+    if connection.execute("PRAGMA page_count").fetchone() == (0,):
+        connection.execute(f"PRAGMA page_size = {page_bytes}")
+        connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
+
+
+def _size_of(path: Path) -> int:
+    try:
+        return path.stat().st_size
+    except FileNotFoundError:
+        return 0

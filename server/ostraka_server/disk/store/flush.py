@@ -1,0 +1,95 @@
+"""Writes the current rows and the records of a flush."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from ostraka_server.disk.store.checksums import COLUMNS, Total, record_crc, sealed
+from ostraka_server.disk.store.schema import remove
+from ostraka_server.disk.store.statements import credible, insert, parts, transaction
+from ostraka_server.values import Row
+
+
+def write_rows(connection: sqlite3.Connection, changes: Mapping[bytes, Row | None], before: Total, name: str) -> Total:
+    """Apply `changes` to `kv`, whose total was `before`, and return its new total. Raises DamagedStore.
+
+    Rows are written in key order, so that adjacent keys are written to their page together.
+    """
+    keys = sorted(changes)
+    replaced, written = _total_of(connection, "kv", keys, name), Total()
+    for part in parts([row for key in keys if (row := changes[key]) is not None]):
+        cells = sealed(part)
+        written = written.plus(_sum_of(cells))
+        insert(
+            connection,
+            f"INSERT INTO kv ({COLUMNS})",
+            cells,
+            """ON CONFLICT (key) DO UPDATE SET value = excluded.value, create_revision = excluded.create_revision,
+            mod_revision = excluded.mod_revision, version = excluded.version, value_crc = excluded.value_crc,
+            crc = excluded.crc""",
+        )
+    _delete(connection, "kv", [key for key in keys if changes[key] is None])
+    return before.less(replaced).plus(written)
+
+
+def delete_outside(connection: sqlite3.Connection, start: bytes, end: bytes, rows_max: int, name: str) -> bool:
+    """Delete up to `rows_max` current rows whose keys are outside [start, end), and return whether more may remain.
+
+    An `end` of b"" means that the range is unbounded. Raises DamagedStore, sqlite3.Error.
+    """
+    rows = 0
+    for bound, outside in ((start, "key < :bound"), (end, "key >= :bound")):
+        if bound and rows < rows_max:
+            rows += _delete_some(connection, outside, {"bound": bound, "rows": rows_max - rows}, name)
+    return rows == rows_max
+
+
+def _delete_some(connection: sqlite3.Connection, which: str, bounds: Mapping[str, bytes | int], name: str) -> int:
+    """Delete a limited number of the rows that match `which` in one transaction, and return how many were deleted."""
+    some = f"key IN (SELECT key FROM kv WHERE {which} ORDER BY key LIMIT :rows)"
+    with transaction(connection):
+        return remove(connection, "kv", "count(*)", some, bounds, name).rows
+
+
+def write_records(
+    connection: sqlite3.Connection, records: Mapping[bytes, bytes | None], before: Total, name: str
+) -> Total:
+    """Apply `records` to `record`, whose total was `before`, and return its new total. Raises DamagedStore."""
+    names = sorted(records)
+    replaced, written = _total_of(connection, "record", names, name), Total()
+    for part in parts([(each, value) for each in names if (value := records[each]) is not None]):
+        cells = [(each, value, record_crc(each, value)) for each, value in part]
+        written = written.plus(_sum_of(cells))
+        insert(connection, "INSERT OR REPLACE INTO record (name, value, crc)", cells)
+    _delete(connection, "record", [each for each in names if records[each] is None])
+    return before.less(replaced).plus(written)
+
+
+_NAMED = {"kv": "key", "record": "name"}
+
+
+def _total_of(connection: sqlite3.Connection, table: str, keys: Sequence[bytes], name: str) -> Total:
+    """Return the total of the existing rows with the sorted `keys`, which are about to be replaced or deleted.
+
+    Raises DamagedStore if the sum of their CRCs is impossible. The CRCs are not otherwise verified.
+    """
+    total = Total()
+    for part in parts(keys):
+        marks = ", ".join("?" * len(part))
+        query = f"SELECT count(*), coalesce(sum(crc), 0) FROM {table} WHERE {_NAMED[table]} IN ({marks})"
+        found = connection.execute(query, tuple(part)).fetchone()
+        total = total.plus(credible(found, name))
+    return total
+
+
+def _delete(connection: sqlite3.Connection, table: str, keys: Sequence[bytes]) -> None:
+    """Delete the rows with `keys`. A key may be missing if it was created and deleted between two flushes."""
+    for part in parts(keys):
+        marks = ", ".join("?" * len(part))
+        connection.execute(f"DELETE FROM {table} WHERE {_NAMED[table]} IN ({marks})", tuple(part))
+
+
+def _sum_of(cells: Sequence[tuple[Any, ...]]) -> Total:
+    return Total(len(cells), sum([cell[-1] for cell in cells]))

@@ -1,0 +1,249 @@
+"""The tables of a store and its metadata: the format, the owner and the machine's state.
+
+To inspect the schema of a store, run `sqlite3 -readonly FILE .schema`.
+
+All formats have the same tables. The format number is the shard's feature level, so a release that does not support the
+level rejects the store instead of ignoring unknown records.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import struct
+from collections.abc import Mapping, Sequence
+from itertools import chain
+from typing import Any, NamedTuple
+from zlib import crc32
+
+from ostraka_server.disk.store.checksums import Total
+from ostraka_server.disk.store.errors import DamagedStore, ForeignStore, StoreError, UnknownStore
+from ostraka_server.disk.store.statements import credible
+from ostraka_server.levels import HIGHEST, REMEDY, Level
+from ostraka_server.values import MachineState
+
+_FORMATS = frozenset(str(level) for level in range(Level.FIRST, HIGHEST + 1))
+
+# The value is the last column, so a read of only keys and revisions never touches the overflow pages of a long value.
+_TABLES = (
+    """
+CREATE TABLE "meta" (
+   "name" TEXT PRIMARY KEY,
+   "value" TEXT
+) STRICT""",
+    """
+CREATE TABLE "state" (
+   "id" INTEGER PRIMARY KEY NOT NULL,
+   "applied_slot" INTEGER NOT NULL,
+   "revision" INTEGER NOT NULL,
+   "digest" BLOB NOT NULL,
+   "kv_rows" INTEGER NOT NULL,
+   "kv_crcs" INTEGER NOT NULL,
+   "past_rows" INTEGER NOT NULL,
+   "past_crcs" INTEGER NOT NULL,
+   "record_rows" INTEGER NOT NULL,
+   "record_crcs" INTEGER NOT NULL,
+   "crc" INTEGER NOT NULL
+) STRICT""",
+    """
+CREATE TABLE kv (
+    key BLOB PRIMARY KEY NOT NULL,
+    create_revision INTEGER NOT NULL,
+    mod_revision INTEGER NOT NULL,
+    version INTEGER NOT NULL,
+    value_crc INTEGER NOT NULL,
+    crc INTEGER NOT NULL,
+    value BLOB NOT NULL
+) STRICT, WITHOUT ROWID
+""",
+    """
+CREATE TABLE past (
+    run INTEGER NOT NULL,
+    key BLOB NOT NULL,
+    end_revision INTEGER NOT NULL,
+    rows INTEGER NOT NULL,
+    crc INTEGER NOT NULL,
+    block BLOB NOT NULL,
+    PRIMARY KEY (run, key, end_revision)
+) STRICT, WITHOUT ROWID
+""",
+    """
+CREATE TABLE record (
+    name BLOB PRIMARY KEY NOT NULL,
+    crc INTEGER NOT NULL,
+    value BLOB NOT NULL
+) STRICT, WITHOUT ROWID
+""",
+)
+
+
+class Owner(NamedTuple):
+    """The cluster, node and group whose state a store holds."""
+
+    cluster: str
+    node: str
+    group: int
+
+
+def check_sqlite() -> None:
+    """Raise StoreError if this Python's SQLite is too old to hold a store.
+
+    Call this before opening any store, because an old SQLite reports unsupported syntax in the same way as damage.
+    """
+    connection = sqlite3.connect(":memory:", isolation_level=None)
+    try:
+        _create(connection, Owner("", "", 0))
+    except sqlite3.Error as error:
+        raise StoreError(
+            f"this Python uses SQLite {sqlite3.sqlite_version}, but Ostraka needs 3.37 or later ({error}): run the "
+            f"node with a newer Python, such as one that uv or pyenv installs"
+        ) from error
+    finally:
+        connection.close()
+
+
+def prepare(connection: sqlite3.Connection, name: str, owner: Owner) -> None:
+    """Create the tables in an empty database, or verify the schema, format and owner of an existing one.
+
+    Raises DamagedStore, UnknownStore, ForeignStore, sqlite3.Error.
+    """
+    tables = {name for (name,) in connection.execute("SELECT name FROM sqlite_schema WHERE type = 'table'")}
+    if not tables:
+        connection.execute("BEGIN")
+        with connection:
+            _create(connection, owner)
+        return
+    if "meta" not in tables:
+        raise UnknownStore(
+            f"{name} is a SQLite database but not an Ostraka store: point the node at its own data directory"
+        )
+    meta = _meta(connection)
+    if meta.get("format") not in _FORMATS:
+        raise UnknownStore(f"{name} has store format {meta.get('format')}; {REMEDY}")
+    if meta.pop("crc", None) != _crc(connection, meta):
+        raise DamagedStore(name, "checksum mismatch in the schema or metadata")
+    for field, mine in owner._asdict().items():
+        if meta.get(field) != str(mine):
+            raise ForeignStore(
+                f"{name} belongs to {field} {meta.get(field)!r}, not {str(mine)!r}: "
+                "point the node at its own data directory"
+            )
+
+
+def adopt(connection: sqlite3.Connection, name: str, owner: Owner, slot: int, *, group: int | None = None) -> None:
+    """Transfer a copy of another replica's store, which holds the state after `slot`, to `owner`.
+
+    The copy must come from the owner's group, or from `group` if that is given. Raises DamagedStore, UnknownStore,
+    ForeignStore, sqlite3.Error.
+    """
+    sender = owner._replace(node=_meta(connection).get("node", ""), group=owner.group if group is None else group)
+    prepare(connection, name, sender)
+    _change_meta(connection, installed=slot, **owner._asdict())
+
+
+def installed_slot(connection: sqlite3.Connection) -> int:
+    """Return the store's applied slot at the time it was adopted, or 0 if it never was. Raises sqlite3.Error."""
+    return int(_meta(connection).get("installed", 0))
+
+
+def level_of(connection: sqlite3.Connection) -> int:
+    """Return the feature level of a prepared store. Raises sqlite3.Error."""
+    return int(_meta(connection)["format"])
+
+
+def raise_level(connection: sqlite3.Connection, level: int) -> None:
+    """Set the store's format inside the current transaction. Raises sqlite3.Error.
+
+    After the commit, only releases that support `level` can open the store.
+    """
+    _change_meta(connection, format=level)
+
+
+def _create(connection: sqlite3.Connection, owner: Owner) -> None:
+    for table in _TABLES:
+        connection.execute(table)
+    _change_meta(connection, format=Level.FIRST, installed=0, **owner._asdict())
+
+
+def _meta(connection: sqlite3.Connection) -> dict[str, str]:
+    return dict(connection.execute("SELECT name, value FROM meta"))
+
+
+def _change_meta(connection: sqlite3.Connection, **changes: object) -> None:
+    meta = {**_meta(connection), **{name: str(value) for name, value in changes.items()}}
+    meta.pop("crc", None)
+    meta["crc"] = _crc(connection, meta)
+    connection.executemany("INSERT OR REPLACE INTO meta VALUES (?, ?)", meta.items())
+
+
+def _crc(connection: sqlite3.Connection, meta: Mapping[str, str]) -> str:
+    """Return the CRC of the table definitions and of `meta`, which must not include its own CRC."""
+    definitions = connection.execute("SELECT type, name, tbl_name, sql FROM sqlite_schema").fetchall()
+    return str(crc32("\n".join(sorted(map(repr, (*definitions, *meta.items())))).encode()))
+
+
+# The single row of `state` holds the MachineState and the expected totals of the other tables.
+
+_STATE_NUMBERS = struct.Struct(">8q")
+
+STATE = "applied_slot, revision, digest, kv_rows, kv_crcs, past_rows, past_crcs, record_rows, record_crcs, crc"
+"""The columns of `state`, in the order that `checked_state` expects."""
+
+
+class Totals(NamedTuple):
+    """The row count and CRC sum of each table."""
+
+    kv: Total = Total()
+    past: Total = Total()
+    record: Total = Total()
+
+
+def read_state(connection: sqlite3.Connection, name: str) -> tuple[MachineState | None, Totals]:
+    """Return the stored state and totals, or None and zero totals before the first flush. Raises DamagedStore,
+    sqlite3.Error."""
+    row = connection.execute(f"SELECT {STATE} FROM state").fetchone()
+    return (None, Totals()) if row is None else checked_state(row, name)
+
+
+def checked_state(row: Sequence[Any], name: str) -> tuple[MachineState, Totals]:
+    """Verify and decode the row of `state`. Raises DamagedStore."""
+    state, totals = MachineState(*row[:3]), Totals(Total(*row[3:5]), Total(*row[5:7]), Total(*row[7:9]))
+    try:
+        if row[9] == _state_crc(state, totals):
+            return state, totals
+    except (TypeError, struct.error):  # Corruption can also change the type of a column value.
+        pass
+    raise DamagedStore(name, "checksum mismatch in the state table")
+
+
+def write_state(connection: sqlite3.Connection, state: MachineState, totals: Totals) -> None:
+    """Replace the stored state and totals. Raises sqlite3.Error."""
+    row = (0, *state[:3], *chain.from_iterable(totals), _state_crc(state, totals))
+    connection.execute(f"INSERT OR REPLACE INTO state (id, {STATE}) VALUES ({', '.join('?' * len(row))})", row)
+
+
+def _state_crc(state: MachineState, totals: Totals) -> int:
+    numbers = (state.applied_slot, state.revision, *chain.from_iterable(totals))
+    return crc32(_STATE_NUMBERS.pack(*numbers), crc32(state.digest))
+
+
+def remove(
+    connection: sqlite3.Connection,
+    table: str,
+    rows: str,
+    which: str,
+    bounds: Mapping[str, Any] | Sequence[Any],
+    name: str,
+) -> Total:
+    """Delete the rows of `table` that match `which`, subtract them from the stored totals, and return their total.
+
+    `rows` is the SQL expression that counts them. Call this inside a transaction. Raises DamagedStore, sqlite3.Error.
+    """
+    found = connection.execute(f"SELECT {rows}, coalesce(sum(crc), 0) FROM {table} WHERE {which}", bounds)
+    gone = credible(found.fetchone(), name)
+    if gone.rows:
+        connection.execute(f"DELETE FROM {table} WHERE {which}", bounds)
+        state, totals = read_state(connection, name)
+        if state is None:
+            raise DamagedStore(name, "the store contains rows, but its state table is empty")
+        write_state(connection, state, totals._replace(**{table: getattr(totals, table).less(gone)}))
+    return gone

@@ -1,0 +1,241 @@
+"""Creates snapshots, which are complete copies of a checkpoint, and prepares received ones. All functions block."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import sqlite3
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple, Protocol
+
+from ostraka_server import file_system
+from ostraka_server.disk.store.checksums import RECORD, checked_record
+from ostraka_server.disk.store.errors import UNDERLYING, DamagedStore, named
+from ostraka_server.disk.store.schema import Owner, adopt, read_state
+from ostraka_server.disk.store.verification import verify, verify_file
+
+_PIECE_BYTES = 1 << 20
+
+
+class Image(Protocol):
+    """The bytes of a database, separate from the live store. It has a single user. Methods may raise OSError."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def size(self) -> int: ...
+
+    def read(self, offset: int, length: int) -> bytes:
+        """Return the bytes in [offset, offset + length), or fewer if the image ends earlier."""
+
+    def write(self, offset: int, data: bytes) -> None:
+        """Write `data` at `offset`, extending the image if necessary."""
+
+    def sync(self) -> None:
+        """Make the image's content durable."""
+
+    def open(self) -> sqlite3.Connection:
+        """Open the image as a database. Commits are part of the image once `close` has been called."""
+
+    def close(self, connection: sqlite3.Connection) -> None:
+        """Close a connection that `open` returned."""
+
+    def verify(self) -> int:
+        """Verify the whole image and return its applied slot. Raises DamagedStore, StoreError."""
+
+    def remove(self) -> None:
+        """Delete the image."""
+
+
+class ImageSource(Protocol):
+    """The part of `ConnectionFactory` that copies a store."""
+
+    @property
+    def name(self) -> str: ...
+
+    def copy(self) -> Image:
+        """Copy the last checkpoint into an image next to the store. Raises sqlite3.Error, OSError."""
+
+    def copy_into(self, target: sqlite3.Connection) -> None:
+        """Copy the last checkpoint into the empty database `target`. Raises sqlite3.Error."""
+
+
+class Snapshot(NamedTuple):
+    """A copy of the checkpoint at `slot`. `digest` is the SHA-256 hash of the image."""
+
+    slot: int
+    digest: bytes
+    image: Image
+
+
+def take(source: ImageSource) -> Snapshot:
+    """Copy the last checkpoint, and verify the copy so that damage cannot spread to other replicas.
+
+    This may run in any thread, concurrently with flushes. Raises DamagedStore, StoreError, OSError.
+    """
+    try:
+        image = source.copy()
+    except UNDERLYING as error:
+        raise named(source.name, error) from error
+    try:
+        return Snapshot(image.verify(), digest_of(image), image)
+    except DamagedStore as damage:
+        image.remove()
+        raise DamagedStore(source.name, damage.detail) from damage
+
+
+def begin_with(source: ImageSource, group: int, image: Image, owner: Owner) -> None:
+    """Durably copy the last checkpoint of `group` into the empty `image` of another group, which `owner` names.
+
+    The source must not be written during the copy. The rows are not verified here, but when they are read. Raises
+    StoreError, OSError.
+    """
+    try:
+        connection = image.open()
+        try:
+            source.copy_into(connection)
+            state, _ = read_state(connection, image.name)
+            adopt(connection, image.name, owner, 0 if state is None else state.applied_slot, group=group)
+        finally:
+            image.close(connection)
+    except UNDERLYING as error:
+        raise named(image.name, error) from error
+    image.sync()
+
+
+def records_in(image: Image) -> Mapping[bytes, bytes]:
+    """Return all records of a completed image, by name. Raises StoreError."""
+    try:
+        connection = image.open()
+        try:
+            rows = connection.execute(f"SELECT {RECORD} FROM record").fetchall()
+            return dict(checked_record(row, image.name) for row in rows)
+        finally:
+            connection.close()
+    except UNDERLYING as error:
+        raise named(image.name, error) from error
+
+
+def digest_of(image: Image) -> bytes:
+    """Return the 32-byte SHA-256 hash of the whole image."""
+    digest = hashlib.sha256()
+    for piece in _pieces(image):
+        digest.update(piece)
+    return digest.digest()
+
+
+def complete(image: Image, digest: bytes, owner: Owner) -> bool:
+    """Durably transfer a received image to `owner`. Return False, without changing it, if it does not match `digest`.
+
+    Raises ForeignStore for another cluster or group, UnknownStore for an unsupported format, and StoreError.
+    """
+    if digest_of(image) != digest:
+        return False
+    try:
+        connection = image.open()
+        try:
+            state, _ = read_state(connection, image.name)
+            adopt(connection, image.name, owner, 0 if state is None else state.applied_slot)
+        finally:
+            image.close(connection)
+    except UNDERLYING as error:
+        raise named(image.name, error) from error
+    image.sync()
+    return True
+
+
+def _pieces(image: Image) -> Iterator[bytes]:
+    for offset in range(0, image.size, _PIECE_BYTES):
+        yield image.read(offset, _PIECE_BYTES)
+
+
+class FileImage:
+    """An `Image` in a file next to the store. The file is opened separately for each operation."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.name = str(path)
+
+    @property
+    def size(self) -> int:
+        return self.path.stat().st_size
+
+    def read(self, offset: int, length: int) -> bytes:
+        with self._opened(os.O_RDONLY) as descriptor:
+            return os.pread(descriptor, length, offset)
+
+    def write(self, offset: int, data: bytes) -> None:
+        with self._opened(os.O_RDWR | os.O_CREAT) as descriptor:
+            written = 0
+            while written < len(data):
+                written += os.pwrite(descriptor, memoryview(data)[written:], offset + written)
+
+    def sync(self) -> None:
+        with self._opened(os.O_RDWR) as descriptor:
+            file_system.sync(descriptor)
+
+    def open(self) -> sqlite3.Connection:
+        return sqlite3.connect(self.path, isolation_level=None)
+
+    def close(self, connection: sqlite3.Connection) -> None:
+        connection.close()
+
+    def verify(self) -> int:
+        return verify_file(self.path)
+
+    def remove(self) -> None:
+        self.path.unlink(missing_ok=True)
+
+    @contextmanager
+    def _opened(self, flags: int) -> Iterator[int]:
+        descriptor = os.open(self.path, flags | os.O_CLOEXEC, 0o600)
+        try:
+            yield descriptor
+        finally:
+            os.close(descriptor)
+
+
+class MemoryImage:
+    """An `Image` in memory."""
+
+    def __init__(self, data: bytes = b"", *, name: str) -> None:
+        self.name = name
+        self.durable = b""
+        """The content that would survive a power loss."""
+        self._data = bytearray(data)
+
+    @property
+    def size(self) -> int:
+        return len(self._data)
+
+    def read(self, offset: int, length: int) -> bytes:
+        return bytes(self._data[offset : offset + length])
+
+    def write(self, offset: int, data: bytes) -> None:
+        self._data[offset : offset + len(data)] = data
+
+    def sync(self) -> None:
+        self.durable = bytes(self._data)
+
+    def open(self) -> sqlite3.Connection:
+        connection = sqlite3.connect(":memory:", isolation_level=None)
+        if self._data:  # Like an empty file, an empty image is an empty database.
+            connection.deserialize(bytes(self._data))
+        return connection
+
+    def close(self, connection: sqlite3.Connection) -> None:
+        self._data = bytearray(connection.serialize())
+        connection.close()
+
+    def verify(self) -> int:
+        connection = self.open()
+        try:
+            return verify(connection, self.name)
+        finally:
+            connection.close()
+
+    def remove(self) -> None:
+        self._data.clear()

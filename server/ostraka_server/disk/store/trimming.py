@@ -1,0 +1,40 @@
+"""Returns the space that a store no longer uses to the file system: free pages and the WAL file."""
+
+from __future__ import annotations
+
+import sqlite3
+
+from ostraka_server.disk.store.factory import ConnectionFactory
+from ostraka_server.disk.store.past import release_pages
+
+_WAL_BYTES = 8 << 20
+"""Releasing pages writes to the WAL, so it waits while the WAL file is this large. This bounds the extra space that
+trimming needs, even while a reader prevents the WAL from being truncated."""
+
+_INCREMENTAL = 2
+"""The value of `PRAGMA auto_vacuum` with which free pages can be released."""
+
+
+def has_slack(writer: sqlite3.Connection, factory: ConnectionFactory) -> bool:
+    """Return whether the store's files hold enough unused space to be worth trimming. Raises sqlite3.Error, OSError."""
+    needed_bytes = (_pragma(writer, "page_count") - _releasable_pages(writer)) * _pragma(writer, "page_size")
+    return max(factory.size - needed_bytes, factory.wal_size) > factory.slack_allowed
+
+
+def trim(writer: sqlite3.Connection, factory: ConnectionFactory, pages_max: int) -> None:
+    """Take one step: either release up to `pages_max` free pages, or truncate the files. Never waits for a reader.
+
+    Raises sqlite3.Error, OSError."""
+    pages = min(_releasable_pages(writer), pages_max)
+    if pages and factory.wal_size < _WAL_BYTES:
+        release_pages(writer, pages)
+    else:
+        factory.shrink(writer)
+
+
+def _releasable_pages(writer: sqlite3.Connection) -> int:
+    return _pragma(writer, "freelist_count") if _pragma(writer, "auto_vacuum") == _INCREMENTAL else 0
+
+
+def _pragma(connection: sqlite3.Connection, name: str) -> int:
+    return int(connection.execute(f"PRAGMA {name}").fetchone()[0])

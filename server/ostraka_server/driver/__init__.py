@@ -1,0 +1,1 @@
+"""The loop that performs the I/O of all replicas on a node."""

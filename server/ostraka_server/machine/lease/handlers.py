@@ -1,0 +1,344 @@
+"""Executes lease and lock commands, and expires leases. The rules are in `leases.py` and `locks.py`.
+
+The machine passes in the shard's revision and gets the new one back. When a lease ends, its keys are deleted and its
+lock is released under a single revision.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from ostraka.v1 import common_pb2
+from ostraka.v1.kv_pb2 import LeasedPutRequest, PutRequest
+from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RevokeRequest
+from ostraka.v1.lock_pb2 import AcquireRequest, FencedRequest, ProclaimRequest, ReleaseRequest, TokenFloorRequest
+from ostraka_server.levels import Level
+from ostraka_server.machine.key_range import Domain
+from ostraka_server.machine.lease.leases import LEASES_MAX, Lease, Leases, held_bytes
+from ostraka_server.machine.lease.locks import WAITERS_MAX, Claim, Lock, Locks, generation_at, token_base_at
+from ostraka_server.machine.lease.overdue import Overdue
+from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX
+from ostraka_server.machine.mvcc.layers import Layers
+from ostraka_server.machine.results import NumbersResult, Refused
+from ostraka_server.machine.state_digest import StateDigest
+from ostraka_server.machine.txn.claims import Claims, Span, of_key, of_lease, of_lock
+from ostraka_server.values import Row
+
+ENDED_MAX = 1000
+"""The maximum number of leases that one entry expires. Their keys are also limited to DELETE_BYTES_MAX in total."""
+
+POSTPONED_MS = 100
+"""An expired lease is extended by this much, repeatedly, while a cross-shard transaction depends on it."""
+
+Answer = tuple[NumbersResult | Refused, int]
+"""A result, and the shard's revision after the command."""
+
+
+class Leasing:
+    """The leases and locks of one shard."""
+
+    def __init__(self, layers: Layers, domain: Domain, claims: Claims, level: Callable[[], int]) -> None:
+        """A lease does not end while `claims` depend on it. `level` returns the shard's feature level."""
+        self.leases = Leases(self._is_claimed)
+        self.overdue = Overdue(self.leases, _goes_with)
+        self.locks = Locks(self.leases)
+        self.expired = 0
+        """The number of leases that have expired since this machine was created."""
+        self._layers = layers
+        self._domain = domain
+        self._claims = claims
+        self._level = level
+
+    def begin(self, wall_ms: int, digest: StateDigest) -> None:
+        """Initialize leases and locks when the shard reaches the feature level that supports them."""
+        if self._level() < Level.TOKEN_BASE:
+            self.leases.begin(generation_at(wall_ms))
+        else:
+            self.locks.token_base = token_base_at(wall_ms)
+            digest.token_base(self.locks.token_base)
+
+    def divide(self) -> None:
+        """Drop the attachments and locks that belong to the other shard after a split.
+
+        An explicitly granted lease stays in both shards, and each records the other, because keys may still be attached
+        to it in either.
+        """
+        leases, locks, domain = self.leases, self.locks, self._domain
+        keys = [key for key in leases.attached if not domain.has(key)]
+        parted = dict.fromkeys(leases.attached[key] for key in keys)
+        for each in leases.after(0):
+            if not (each.of_key or each.lock) or self._is_claimed(each.id):
+                parted[each.id] = None
+        leases.detach(keys)
+        holders = locks.let_go([name for name in locks.names if not domain.has(name)])
+        for lease in parted.keys() - holders:
+            leases.part(lease, domain.other, had_lock=False)
+        for owner in holders:
+            leases.part(owner, domain.other, had_lock=True)
+
+    def pass_time(self, time_ms: int, revision: int, digest: StateDigest) -> int:
+        """Advance the group time and end the leases that have expired. Return the new revision."""
+        leases = self.leases
+        leases.advance(time_ms)
+        ended = size = 0
+        while (lease := leases.due()) is not None and ended < ENDED_MAX:
+            # Puts that were staged concurrently may have filled a lease beyond the limit.
+            if size + lease.size > DELETE_BYTES_MAX and (ended or self._level() < Level.CLAIMED_LEASES):
+                break
+            ended, size = ended + 1, size + lease.size
+            if self._claims and self._claims.stand_against(_goes_with(lease)):
+                leases.renew(lease, POSTPONED_MS, add=True)
+                self.overdue.add(lease)
+                continue
+            self.expired += 1
+            revision = self._end(lease, revision, digest, lost=True)
+        if self.overdue:
+            self.overdue.prune()
+        return revision
+
+    def _is_claimed(self, lease: int) -> bool:
+        if not self._claims or self._level() < Level.CLAIMED_LEASES:
+            return False
+        return self._claims.stand_against((of_lease(lease, writes=True),))
+
+    # Support for puts, deletes and transactions
+
+    def lease_of(self, row: Row) -> int:
+        """Return the id of the lease that the row's key is attached to, or 0."""
+        return self.leases.attached.get(row.key, 0)
+
+    def lease_for(self, request: LeasedPutRequest, more: int = 0) -> Lease | Refused:
+        """Return the put's lease if it has capacity for the key plus `more` bytes, or else an error."""
+        lease = self.leases.get(request.lease)
+        if lease is None:
+            return no_such_lease(request.lease)
+        size = held_bytes(request.put.key, request.put.value)
+        return _TOO_MANY_KEYS if lease.size + more + size > DELETE_BYTES_MAX else lease
+
+    def refuse_fences(self, request: FencedRequest) -> Refused | None:
+        """Return an error for the first fence whose lock is not held with its token, or else None."""
+        for fence in request.fences:
+            token = self.locks.token(fence.name)
+            if token != fence.token:
+                now = f"it is now held with token {token}" if token else "nobody holds it now"
+                why = f"lock {fence.name!r} is not held with token {fence.token}: {now}"
+                return Refused(common_pb2.FENCED, why, token=token)
+        return None
+
+    def ended_bytes(self, kind: str | None, request: Any) -> int:
+        """Estimate the memory of the keys that a command in `KINDS` deletes by ending a lease."""
+        lease = self._ended(kind, request)
+        return 0 if lease is None else lease.size
+
+    def goes_with(self, kind: str | None, request: Any) -> Iterable[Span]:
+        """Return the spans of the lease, keys and lock that such a command ends."""
+        lease = self._ended(kind, request)
+        return () if lease is None else _goes_with(lease)
+
+    def _ended(self, kind: str | None, request: Any) -> Lease | None:
+        if kind == "release":
+            lock = self.locks.get(request.name)
+            return None if lock is None or lock.holder is None else self.leases.get(lock.holder.owner)
+        return self.leases.get(request.lease) if kind == "revoke" else None
+
+    def attach(self, put: PutRequest, lease: Lease, digest: StateDigest, spared: Container[int] = ()) -> None:
+        """Attach a key that was just put to a lease. See `Leases.attach` for `spared`."""
+        self.leases.attach(put.key, lease, held_bytes(put.key, put.value), spared)
+        digest.lease(lease.id, lease.deadline_ms)
+
+    # Commands
+
+    def _grant(self, request: GrantRequest, revision: int, digest: StateDigest) -> Answer:
+        lease = self.leases.get(request.lease)
+        if lease is None:
+            refused = self._refuse_lease(request.lease)
+            if refused is not None:
+                return refused, revision
+            lease = self.leases.grant(request.lease, request.ttl_ms)
+        else:
+            self.leases.renew(lease, request.ttl_ms)
+            lease.of_key = False  # It has now been granted explicitly.
+        digest.lease(lease.id, lease.deadline_ms)
+        return NumbersResult(revision, (lease.deadline_ms - self.leases.time_ms, lease.id)), revision
+
+    def _refuse_lease(self, lease: int) -> Refused | None:
+        if not self.leases.is_free(lease):
+            return Refused(
+                common_pb2.INVALID,
+                f"lease id {lease} is in use or has just expired: choose a different lease or owner id",
+            )
+        return _TOO_MANY_LEASES if len(self.leases) >= LEASES_MAX else None
+
+    def _renew(self, request: RenewRequest, revision: int, digest: StateDigest) -> Answer:
+        left = []
+        for each in request.leases:
+            lease = self.leases.get(each)
+            left.append(0 if lease is None else self.leases.renew(lease, request.ttl_ms, add=request.add))
+            if lease is not None:
+                if request.shards and not self._domain.is_whole:
+                    self.leases.name_others(lease, request.shards)
+                digest.lease(lease.id, lease.deadline_ms)
+        return NumbersResult(revision, (*left, *self._elsewhere(request.leases))), revision
+
+    def _elsewhere(self, leases: Iterable[int]) -> Sequence[int]:
+        """Return the other shards that have keys or locks of these leases."""
+        found = (self.leases.get(each) for each in leases)
+        return sorted({shard for lease in found if lease is not None for shard in lease.also})
+
+    def _revoke(self, request: RevokeRequest, revision: int, digest: StateDigest) -> Answer:
+        lease = self.leases.get(request.lease)
+        if lease is None:
+            return NumbersResult(revision, (0, 0)), revision
+        keys, elsewhere = len(lease.keys), self._elsewhere((lease.id,))
+        revision = self._end(lease, revision, digest, lost=True)
+        return NumbersResult(revision, (1, keys, *elsewhere)), revision
+
+    def _acquire(self, request: AcquireRequest, revision: int, digest: StateDigest) -> Answer:
+        """Acquire a lock or join its queue. The result is (token, remaining ms, queue position, owner)."""
+        name, owner, locks = request.name, request.owner, self.locks
+        lock = locks.get(name)
+        if lock is not None and lock.holder is not None:
+            lease = self.leases.get(owner)
+            if lock.holder.owner == owner and lease is not None:
+                left = lease.deadline_ms - self.leases.time_ms
+                locks.tell(lock, lock.holder)
+                return NumbersResult(revision, (lock.holder.token, left, 0, owner)), revision
+            if request.no_wait and owner not in lock.queue:
+                return NumbersResult(revision, (0, 0, 0, owner)), revision
+            return self._queue(lock, request, revision, digest), revision
+        refused = self._refuse_lease(owner)
+        if refused is not None:
+            return refused, revision
+        claim = self._claim(request)
+        revision += 1
+        locks.grant(name, claim, revision)
+        digest.lock(name, b"granted", owner, claim.token)
+        return NumbersResult(revision, (claim.token, claim.ttl_ms, 0, owner)), revision
+
+    def _queue(
+        self, lock: Lock, request: AcquireRequest, revision: int, digest: StateDigest
+    ) -> NumbersResult | Refused:
+        owner = request.owner
+        if owner not in lock.queue:
+            if not self.leases.is_free(owner):
+                return Refused(
+                    common_pb2.INVALID, f"owner {owner} is already in use as a lease id: choose a different owner"
+                )
+            if len(lock.queue) >= WAITERS_MAX:
+                return Refused(
+                    common_pb2.TOO_LARGE,
+                    f"lock {lock.name!r} already has the maximum of {WAITERS_MAX} waiters: try again later",
+                )
+            self.locks.queue(lock, self._claim(request))
+            digest.lock(lock.name, b"waits", owner, 0)
+        return NumbersResult(revision, (0, 0, place_of(lock, owner), owner))
+
+    def _claim(self, request: AcquireRequest) -> Claim:
+        by = request.by.SerializeToString(deterministic=True)
+        return Claim(request.owner, request.ttl_ms, by, request.value, self.leases.time_ms)
+
+    def _release(self, request: ReleaseRequest, revision: int, digest: StateDigest) -> Answer:
+        """Release a lock or leave its queue. The result says whether the lock was released."""
+        lock, owner = self.locks.get(request.name), request.owner
+        if lock is not None and owner in lock.queue:
+            self.locks.leave(lock, owner)
+            digest.lock(lock.name, b"left", owner, 0)
+        elif lock is not None and lock.holder is not None and (request.force or lock.holder.owner == owner):
+            lease = self.leases.get(lock.holder.owner)
+            if lease is not None and not request.only_waiting:
+                revision = self._end(lease, revision, digest, lost=request.force)
+                return NumbersResult(revision, (1,)), revision
+        return NumbersResult(revision, (0,)), revision
+
+    def _proclaim(self, request: ProclaimRequest, revision: int, digest: StateDigest) -> Answer:
+        lock, token = self.locks.get(request.name), self.locks.token(request.name)
+        if lock is None or lock.holder is None or not token or token != request.token:
+            why = f"lock {request.name!r} is not held with token {request.token}"
+            return Refused(common_pb2.FENCED, why, token=token), revision
+        revision += 1
+        self.locks.proclaim(lock, lock.holder, request.value, revision)
+        digest.lock(lock.name, b"proclaimed", revision, token)
+        return NumbersResult(revision, ()), revision
+
+    def _raise_token_floor(self, request: TokenFloorRequest, revision: int, digest: StateDigest) -> Answer:
+        self.locks.raise_token_floor(request.floor, revision)
+        digest.token_base(self.locks.token_base)
+        return NumbersResult(revision, ()), revision
+
+    def _end(self, lease: Lease, revision: int, digest: StateDigest, *, lost: bool) -> int:
+        """End a lease, delete its keys and pass its lock to the next waiter. Return the new revision."""
+        rows = [row for row in map(self._layers.get, self.leases.end(lease)) if row is not None]
+        revision += bool(rows or lease.lock)
+        digest.lease(lease.id, 0)
+        if rows:
+            digest.delete(revision, rows)
+            for row in rows:
+                self._layers.delete(row, revision)
+        if lease.lock:
+            self.locks.pass_on(lease.lock, revision, lost=lost)
+            digest.lock(lease.lock, b"passed", lease.id, revision)
+        return revision
+
+
+def _goes_with(lease: Lease) -> Iterable[Span]:
+    """Yield the spans of a lease, its lock and its keys."""
+    yield of_lease(lease.id, writes=True)
+    if lease.lock:
+        yield of_lock(lease.lock, writes=True)
+    for key in lease.keys:
+        yield of_key(key, writes=True)
+
+
+class Standing(NamedTuple):
+    """The status of one owner with respect to a lock."""
+
+    token: int
+    """The fencing token, or 0 if the owner does not hold the lock."""
+    remaining_ms: int
+    position: int
+    """The position in the queue, starting at 1, or 0 if the owner is not waiting."""
+
+
+def standing(leasing: Leasing, name: bytes, owner: int) -> Standing:
+    """Return the current status of an owner with respect to a lock."""
+    lock, lease = leasing.locks.get(name), leasing.leases.get(owner)
+    if lock is None:
+        return Standing(0, 0, 0)
+    if lease is not None and lock.holder is not None and lock.holder.owner == owner:
+        return Standing(lock.holder.token, lease.deadline_ms - leasing.leases.time_ms, 0)
+    return Standing(0, 0, place_of(lock, owner) if owner in lock.queue else 0)
+
+
+def place_of(lock: Lock, owner: int) -> int:
+    """Return a waiter's position in the queue, starting at 1."""
+    return next(place for place, each in enumerate(lock.queue, 1) if each == owner)
+
+
+def no_such_lease(lease: int) -> Refused:
+    """Build the error for a lease that was never granted or has ended."""
+    return Refused(
+        common_pb2.NO_SUCH_LEASE, f"lease {lease} does not exist: it was never granted, has expired or was revoked"
+    )
+
+
+_TOO_MANY_KEYS = Refused(
+    common_pb2.TOO_LARGE,
+    f"the keys attached to this lease would need more than {DELETE_BYTES_MAX} bytes of memory to delete when it "
+    "ends (about 20,000 keys of 128 bytes): attach further keys to another lease",
+)
+_TOO_MANY_LEASES = Refused(
+    common_pb2.TOO_LARGE,
+    f"the shard already has the maximum of {LEASES_MAX} leases: revoke unused leases, or attach several keys to one "
+    "lease",
+)
+
+KINDS: Final[Mapping[str, Callable[[Leasing, Any, int, StateDigest], Answer]]] = {
+    "grant": Leasing._grant,
+    "renew": Leasing._renew,
+    "revoke": Leasing._revoke,
+    "acquire": Leasing._acquire,
+    "release": Leasing._release,
+    "proclaim": Leasing._proclaim,
+    "token_floor": Leasing._raise_token_floor,
+}

@@ -1,0 +1,262 @@
+"""Leases, their attached keys, and the group time that determines when they expire.
+
+Rule 1. Group time is the millisecond count with which a leader stamps its entries. It never decreases, and it stops
+while there is no leader. A lease may therefore expire late, but never early.
+Rule 2. Every command treats a lease as expired once its deadline is reached, even if `due` has not returned it yet.
+Rule 3. Expired leases are ended in order of deadline, then of id.
+Rule 4. A key is attached to the lease of the put that wrote its current row, or to no lease.
+Rule 5. A renewal never shortens the remaining time unless it sets a new TTL.
+Rule 6. A lease created by a put (`of_key`) ends when it has no keys, unless a transaction is about to attach one.
+
+All limits here are part of the entry format, as in `sessions.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable, Mapping
+from heapq import heapify, heappop, heappush, heapreplace
+
+from ostraka_server.machine.mvcc.overlay import PAST_OVERHEAD_BYTES, ROW_OVERHEAD_BYTES
+from ostraka_server.machine.records import MalformedRecord, decoded, named
+from ostraka_server.wire.record_pb2 import GroupTime, Leased
+from ostraka_server.wire.record_pb2 import Lease as Record
+
+TTL_MS_MIN = 100
+TTL_MS_MAX = 366 * 24 * 3600 * 1000
+
+LEASES_MAX = 1_000_000
+"""The maximum number of leases in a shard. Each lease, and each attached key, takes about 400 bytes of memory."""
+
+STALE_MAX = 1000
+
+PREFIX, KEY_PREFIX, TIME = b"lease/", b"leased/", b"group time"
+"""The name prefixes of the lease and attachment records, and the name of the group time record."""
+
+
+class Lease:
+    """A lease that was granted and has not been ended."""
+
+    __slots__ = ("also", "deadline_ms", "due_ms", "id", "keys", "lock", "of_key", "size", "ttl_ms")
+
+    def __init__(self, lease: int, ttl_ms: int, deadline_ms: int, lock: bytes = b"", *, of_key: bool = False) -> None:
+        self.id = lease
+        self.ttl_ms = ttl_ms
+        self.deadline_ms = deadline_ms
+        self.lock = lock
+        """The name of the lock that is held with this lease, or empty if there is none."""
+        self.of_key = of_key
+        self.also: tuple[int, ...] = ()
+        """Other shards that have some of its keys, or its lock, after a split. The client must renew it there too."""
+        self.keys: dict[bytes, int] = {}
+        """Maps each attached key to the estimated memory needed to delete it."""
+        self.size = 0
+        """The sum of the sizes in `keys`."""
+        self.due_ms = deadline_ms
+        """The deadline under which the lease is filed in the heap of `Leases`. A renewal can leave it too early."""
+
+
+def held_bytes(key: bytes, value: bytes) -> int:
+    """Estimate the memory needed to delete a key, in the same way as `deleting.py`."""
+    return ROW_OVERHEAD_BYTES + PAST_OVERHEAD_BYTES + len(key) + len(value)
+
+
+class Leases:
+    """The leases of one shard. Implements `records.Part`."""
+
+    def __init__(self, is_claimed: Callable[[int], bool]) -> None:
+        """`is_claimed` returns whether a staged put uses the given lease."""
+        self._is_claimed = is_claimed
+        self.time_ms = 0
+        """The group time of the last entry that carried one."""
+        self.generation = 0
+        """The generation of fencing tokens. See `locks.py`."""
+        self.attached: dict[bytes, int] = {}
+        """The lease of each key that has one."""
+        self._table: dict[int, Lease] = {}
+        self._order: list[tuple[int, int]] = []
+        """A heap of (deadline, id).
+
+        The first item always belongs to an existing lease. Others may be stale because the lease ended or was
+        shortened, up to the number of leases plus `STALE_MAX`.
+        """
+        self._touched: dict[int, None] = {}
+        self._touched_keys: dict[bytes, None] = {}
+        self._ticked = False
+        """`_touched`, `_touched_keys` and `_ticked` track the lease, key and time records that have changed."""
+
+    def load(self, records: Mapping[bytes, bytes]) -> None:
+        """See `Part.load`."""
+        time = decoded(GroupTime, records.get(TIME, b""))
+        self.time_ms, self.generation = time.time_ms, time.generation
+        for name, data in named(records, PREFIX):
+            record = decoded(Record, data)
+            lease = Lease(int.from_bytes(name), record.ttl_ms, record.deadline_ms, record.lock, of_key=record.of_key)
+            lease.also = tuple(record.also)
+            self._add(lease)
+        for key, data in named(records, KEY_PREFIX):
+            leased = decoded(Leased, data)
+            if leased.lease not in self._table:
+                raise MalformedRecord(
+                    f"a key in the checkpoint is attached to lease {leased.lease}, which is not in the checkpoint"
+                )
+            self._attach(self._table[leased.lease], key, leased.size)
+
+    def changed(self) -> dict[bytes, bytes | None]:
+        """See `Part.changed`."""
+        changed: dict[bytes, bytes | None] = {KEY_PREFIX + key: self._attachment(key) for key in self._touched_keys}
+        if self._ticked:
+            changed[TIME] = GroupTime(time_ms=self.time_ms, generation=self.generation).SerializeToString()
+        # One message is reused, because tens of thousands of leases may be renewed per second.
+        record, get = Record(), self._table.get
+        for each in self._touched:
+            lease, data = get(each), None
+            if lease is not None:
+                record.ttl_ms, record.deadline_ms = lease.ttl_ms, lease.deadline_ms
+                record.lock, record.of_key = lease.lock, lease.of_key
+                record.also[:] = lease.also
+                data = record.SerializeToString()
+            changed[PREFIX + each.to_bytes(8)] = data
+        self._touched.clear()
+        self._touched_keys.clear()
+        self._ticked = False
+        return changed
+
+    def __len__(self) -> int:
+        """Return the number of leases, including those that have expired but have not been ended yet."""
+        return len(self._table)
+
+    def begin(self, generation: int) -> None:
+        """Initialize the token generation when the shard reaches the feature level that supports leases."""
+        self.generation = generation
+        self._ticked = True
+
+    def advance(self, time_ms: int) -> None:
+        """Advance the group time to that of the entry being applied."""
+        if time_ms > self.time_ms:
+            self.time_ms = time_ms
+            self._ticked = True
+
+    @property
+    def next_deadline_ms(self) -> int | None:
+        """A lower bound on the group time at which the next lease expires, or None if there are no leases."""
+        return self._order[0][0] if self._order else None
+
+    def due(self) -> Lease | None:
+        """Return the next expired lease, or None."""
+        order, get, time_ms = self._order, self._table.get, self.time_ms
+        while order and order[0][0] <= time_ms:
+            due_ms, name = order[0]
+            lease = get(name)
+            if lease is None or lease.due_ms != due_ms:
+                heappop(order)
+            elif lease.deadline_ms == due_ms:
+                return lease
+            else:
+                lease.due_ms = lease.deadline_ms
+                heapreplace(order, (lease.due_ms, name))
+        self._drop_stale()
+        return None
+
+    def get(self, lease: int) -> Lease | None:
+        """Return the lease with this id, or None if it does not exist or has expired."""
+        found = self._table.get(lease)
+        return found if found is not None and found.deadline_ms > self.time_ms else None
+
+    def is_free(self, lease: int) -> bool:
+        """Return whether a new lease may use this id."""
+        return lease not in self._table
+
+    def after(self, lease: int) -> Iterable[Lease]:
+        """Iterate over the leases with a higher id, in order."""
+        return (self._table[each] for each in sorted(self._table) if each > lease)
+
+    def grant(self, lease: int, ttl_ms: int, lock: bytes = b"", *, of_key: bool = False) -> Lease:
+        """Create a lease with an unused id. If `of_key` is set, the caller must attach the key immediately."""
+        self._touched[lease] = None
+        return self._add(Lease(lease, ttl_ms, self.time_ms + ttl_ms, lock, of_key=of_key))
+
+    def renew(self, lease: Lease, ttl_ms: int = 0, *, add: bool = False) -> int:
+        """Reset the lease to its TTL, set a new TTL, or add time (rule 5). Return the remaining milliseconds."""
+        if add:
+            lease.deadline_ms = min(lease.deadline_ms + ttl_ms, self.time_ms + TTL_MS_MAX)
+        elif ttl_ms:
+            lease.ttl_ms, lease.deadline_ms = ttl_ms, self.time_ms + ttl_ms
+        else:
+            lease.deadline_ms = max(lease.deadline_ms, self.time_ms + lease.ttl_ms)
+        if lease.deadline_ms < lease.due_ms:  # Its place in the heap may be too early, but never too late.
+            lease.due_ms = lease.deadline_ms
+            heappush(self._order, (lease.due_ms, lease.id))
+            self._drop_stale()
+        self._touched[lease.id] = None
+        return lease.deadline_ms - self.time_ms
+
+    def end(self, lease: Lease) -> Iterable[bytes]:
+        """Remove a lease, and return its attached keys in sorted order."""
+        del self._table[lease.id]
+        self._drop_stale()
+        self._touched[lease.id] = None
+        for key in lease.keys:
+            del self.attached[key]
+            self._touched_keys[key] = None
+        return sorted(lease.keys)
+
+    def attach(self, key: bytes, lease: Lease, size: int, spared: Container[int] = ()) -> None:
+        """Attach a key to a lease. `spared` lists leases that must not end, because they are about to get a key."""
+        if self.attached.get(key) == lease.id:
+            lease.size -= lease.keys.pop(key)
+        else:
+            self.detach((key,), spared)
+        self._attach(lease, key, size)
+        self._touched_keys[key] = None
+
+    def detach(self, keys: Iterable[bytes], spared: Container[int] = ()) -> None:
+        """Detach keys that were deleted or put without a lease (rule 6)."""
+        if not self.attached:  # This is the common case.
+            return
+        for key in keys:
+            lease = self.attached.pop(key, 0)
+            if lease:
+                holder = self._table[lease]
+                holder.size -= holder.keys.pop(key)
+                self._touched_keys[key] = None
+                if holder.of_key and not (holder.keys or lease in spared or self._is_claimed(lease)):
+                    self.end(holder)
+
+    def part(self, lease: int, other: int, *, had_lock: bool) -> None:
+        """Record that a split has moved some keys of the lease, or its lock, to shard `other`, where it also lives."""
+        parted = self._table.get(lease)
+        if parted is None:  # A put created the lease, and it ended with its last key.
+            return
+        self.name_others(parted, (other,))
+        if had_lock:
+            parted.lock = b""
+            if not (parted.keys or self._is_claimed(lease)):
+                self.end(parted)
+
+    def name_others(self, lease: Lease, shards: Iterable[int]) -> None:
+        """Record that these shards also have keys or the lock of the lease."""
+        lease.also = tuple(dict.fromkeys((*lease.also, *shards)))
+        self._touched[lease.id] = None
+
+    def _add(self, lease: Lease) -> Lease:
+        self._table[lease.id] = lease
+        heappush(self._order, (lease.due_ms, lease.id))
+        return lease
+
+    def _drop_stale(self) -> None:
+        """Remove stale items from the top of the heap, and rebuild the heap if it has too many of them."""
+        order, table = self._order, self._table
+        if len(order) > 2 * len(table) + STALE_MAX:
+            order[:] = [(lease.due_ms, lease.id) for lease in table.values()]
+            heapify(order)
+        while order and ((lease := table.get(order[0][1])) is None or lease.due_ms != order[0][0]):
+            heappop(order)
+
+    def _attach(self, lease: Lease, key: bytes, size: int) -> None:
+        self.attached[key] = lease.id
+        lease.keys[key] = size
+        lease.size += size
+
+    def _attachment(self, key: bytes) -> bytes | None:
+        lease = self.attached.get(key)
+        return None if lease is None else Leased(lease=lease, size=self._table[lease].keys[key]).SerializeToString()

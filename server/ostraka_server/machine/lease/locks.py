@@ -1,0 +1,299 @@
+"""The holders and waiters of locks.
+
+Rule 1. A lock has at most one holder, which holds it through a lease whose id is the owner id. The hold and the lease
+start with the grant and end together.
+Rule 2. Waiters get the lock in the order in which their requests were applied. A waiter has no lease yet, so nothing
+can expire while it waits.
+Rule 3. Every change of holder increments the shard's revision, and a fencing token is
+`(generation << 44) + token_base + revision`. The first two terms never decrease, so tokens always increase. One of them
+counts the time from the start of 2026 until the shard first supported locks, so that a newer cluster has higher tokens.
+Before feature level 10 that was the generation, in hours. Now it is the base, in microseconds, which keeps tokens below
+2^53 for 250 years. A token floor raises the base.
+Rule 4. A free lock and its previous holders are remembered until `FREE_MAX` other locks have been freed.
+
+All limits here are part of the entry format.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from enum import Enum
+from heapq import nlargest
+from typing import NamedTuple
+
+from ostraka_server.machine.lease.leases import Leases
+from ostraka_server.machine.records import MalformedRecord, decoded, named
+from ostraka_server.wire.record_pb2 import Lock as Record
+from ostraka_server.wire.record_pb2 import LockClaim, TokenBase
+
+WAITERS_MAX = 10_000
+"""The maximum number of waiters for one lock."""
+
+FREE_MAX = 1000
+PAST_MAX = 5
+"""The number of previous holders that a lock remembers."""
+
+REVISION_BITS = 44
+"""The token bits that hold the revision. They last 11 years at 50,000 writes/s; the generation lasts until 2085."""
+
+HOUR_MS = 3_600_000
+FIRST_HOUR = 490_896
+"""The start of 2026, in hours since the Unix epoch."""
+
+TOKEN_FLOOR_LIMIT = 1 << 63
+"""A floor must be lower than this, which leaves room for tokens in 64 bits."""
+
+TOKEN_BASE = b"token base"
+"""The name of the record."""
+
+PREFIX = b"lock/"
+"""The name prefix of lock records."""
+
+
+class Claim:
+    """A request for a lock, whose owner is waiting, holding or finished. Times are group time in ms."""
+
+    __slots__ = ("by", "ended_ms", "held_ms", "lost", "owner", "since_ms", "token", "ttl_ms", "value")
+
+    def __init__(self, owner: int, ttl_ms: int, by: bytes, value: bytes, since_ms: int) -> None:
+        self.owner = owner
+        self.ttl_ms = ttl_ms
+        self.by = by
+        """A serialized `ostraka.v1.LockClient`."""
+        self.value = value
+        self.since_ms = since_ms
+        self.held_ms = 0
+        self.token = 0
+        self.ended_ms = 0
+        self.lost = False
+
+
+class Lock:
+    """A lock that is held, or was held recently."""
+
+    __slots__ = ("holder", "name", "past", "queue", "revision")
+
+    def __init__(self, name: bytes) -> None:
+        self.name = name
+        self.revision = 0
+        """The revision at which the holder or the holder's value last changed."""
+        self.holder: Claim | None = None
+        self.queue: dict[int, Claim] = {}
+        """Waiters by owner, in order."""
+        self.past: list[Claim] = []
+        """The previous holders, most recent first."""
+
+
+class Change(Enum):
+    """The kinds of event that can happen to a `Claim`."""
+
+    WAITS = "waits"
+    LEFT = "left"
+    GRANTED = "granted"
+    RELEASED = "released"
+    LOST = "lost"
+    PROCLAIMED = "proclaimed"
+    TOLD = "told"  # The holder repeated its request and has learned that it holds the lock.
+
+
+class LockChange(NamedTuple):
+    """An event on a lock. It is used to wake waiting calls and to update metrics."""
+
+    name: bytes
+    change: Change
+    claim: Claim
+
+
+class Locks:
+    """The locks of one shard. Implements `records.Part`."""
+
+    def __init__(self, leases: Leases) -> None:
+        self.changes: list[LockChange] = []
+        """The events since the list was last cleared, in order."""
+        self.held = 0
+        self.waiting = 0
+        self.token_base = 0
+        self._stored_token_base = 0
+        self._leases = leases
+        self._table: dict[bytes, Lock] = {}
+        self._free: OrderedDict[bytes, None] = OrderedDict()
+        self._touched: dict[bytes, None] = {}
+
+    def load(self, records: Mapping[bytes, bytes]) -> None:
+        """See `Part.load`. The leases must be loaded first."""
+        self.token_base = self._stored_token_base = decoded(TokenBase, records.get(TOKEN_BASE, b"")).base
+        for name, data in named(records, PREFIX):
+            record, lock = decoded(Record, data), Lock(name)
+            lock.revision = record.revision
+            lock.holder = _claim(record.holder) if record.HasField("holder") else None
+            lock.queue = {each.owner: _claim(each) for each in record.queue}
+            lock.past = list(map(_claim, record.past))
+            if lock.holder is not None and self._leases.is_free(lock.holder.owner):
+                raise MalformedRecord(
+                    f"a lock in the checkpoint is held by lease {lock.holder.owner}, which is not in the checkpoint"
+                )
+            self._table[name] = lock
+            self.held += lock.holder is not None
+            self.waiting += len(lock.queue)
+        free = (lock for lock in self._table.values() if lock.holder is None)
+        self._free.update((lock.name, None) for lock in sorted(free, key=lambda lock: lock.revision))
+
+    def changed(self) -> dict[bytes, bytes | None]:
+        """See `Part.changed`."""
+        changed = {PREFIX + name: _encoded(self._table.get(name)) for name in self._touched}
+        self._touched.clear()
+        if self.token_base != self._stored_token_base:
+            changed[TOKEN_BASE] = TokenBase(base=self.token_base).SerializeToString()
+            self._stored_token_base = self.token_base
+        return changed
+
+    def token_at(self, revision: int) -> int:
+        """Return the fencing token of a grant at `revision`."""
+        return (self._leases.generation << REVISION_BITS) + self.token_base + revision
+
+    def raise_token_floor(self, floor: int, revision: int) -> None:
+        """Make the tokens of all grants after `revision` greater than `floor`."""
+        self.token_base += max(0, floor - self.token_at(revision))
+
+    def get(self, name: bytes) -> Lock | None:
+        """The lock of this name, if it is held or remembered."""
+        return self._table.get(name)
+
+    def all(self, prefix: bytes, after: bytes) -> Iterator[Lock]:
+        """Iterate in order over the locks whose names start with `prefix` and sort after `after`."""
+        names = sorted(name for name in self._table if name > after and name.startswith(prefix))
+        return (self._table[name] for name in names)
+
+    def most_wanted(self, count: int) -> Sequence[Lock]:
+        """Return up to `count` held locks, ordered by longest queue and then by longest hold."""
+        held = [(len(lock.queue), -lock.holder.held_ms, name) for name, lock in self._table.items() if lock.holder]
+        return [self._table[name] for *_, name in nlargest(count, held)]
+
+    def queues(self) -> Iterable[tuple[bytes, int]]:
+        """Return the lock name and owner of every waiter."""
+        return [(lock.name, owner) for lock in self._table.values() for owner in lock.queue]
+
+    def token(self, name: bytes) -> int:
+        """Return the holder's fencing token, or 0 if the lock is free or the holder's lease has expired."""
+        lock = self._table.get(name)
+        if lock is None or lock.holder is None or self._leases.get(lock.holder.owner) is None:
+            return 0
+        return lock.holder.token
+
+    def grant(self, name: bytes, claim: Claim, revision: int) -> None:
+        """Grant a lock that is free and has no waiters. The owner id must not be in use as a lease id."""
+        lock = self._table.setdefault(name, Lock(name))
+        self._free.pop(name, None)
+        self._hold(lock, claim, revision)
+
+    def queue(self, lock: Lock, claim: Claim) -> None:
+        """Append a waiter to the lock's queue."""
+        lock.queue[claim.owner] = claim
+        self.waiting += 1
+        self._note(lock, Change.WAITS, claim)
+
+    def leave(self, lock: Lock, owner: int) -> None:
+        """Remove a waiter from the lock's queue."""
+        self.waiting -= 1
+        self._note(lock, Change.LEFT, lock.queue.pop(owner))
+
+    def tell(self, lock: Lock, holder: Claim) -> None:
+        """Record that the holder has repeated its request, and so knows that it holds the lock."""
+        self.changes.append(LockChange(lock.name, Change.TOLD, holder))
+
+    def proclaim(self, lock: Lock, holder: Claim, value: bytes, revision: int) -> None:
+        """Set the holder's value."""
+        holder.value, lock.revision = value, revision
+        self._note(lock, Change.PROCLAIMED, holder)
+
+    def pass_on(self, name: bytes, revision: int, *, lost: bool) -> None:
+        """Release a lock whose holder's lease has ended, and grant it to the next waiter, if there is one."""
+        lock = self._table[name]
+        holder = lock.holder
+        assert holder is not None, "it had a lease"
+        holder.ended_ms, holder.lost = self._leases.time_ms, lost
+        lock.holder, lock.revision = None, revision
+        lock.past = [holder, *lock.past[: PAST_MAX - 1]]
+        self.held -= 1
+        self._note(lock, Change.LOST if lost else Change.RELEASED, holder)
+        while lock.queue and lock.holder is None:
+            owner = next(iter(lock.queue))
+            if self._leases.is_free(owner):
+                self.waiting -= 1
+                self._hold(lock, lock.queue.pop(owner), revision)
+            else:  # The waiter's id has been used for another lease in the meantime.
+                self.leave(lock, owner)
+        if lock.holder is None:
+            self._free[name] = None
+            if len(self._free) > FREE_MAX:
+                forgotten, _ = self._free.popitem(last=False)
+                del self._table[forgotten]
+                self._touched[forgotten] = None
+
+    def let_go(self, names: Iterable[bytes]) -> Sequence[int]:
+        """Remove locks that a split has moved to another shard. Return their holders, whose leases are still here."""
+        gone = [self._table.pop(name) for name in names]
+        for lock in gone:
+            self._free.pop(lock.name, None)
+            self._touched[lock.name] = None
+            self.waiting -= len(lock.queue)
+        holders = [lock.holder.owner for lock in gone if lock.holder is not None]
+        self.held -= len(holders)
+        return holders
+
+    @property
+    def names(self) -> Iterable[bytes]:
+        """The names of the locks that are held or remembered."""
+        return self._table.keys()
+
+    def _hold(self, lock: Lock, claim: Claim, revision: int) -> None:
+        claim.held_ms = self._leases.time_ms
+        claim.token = self.token_at(revision)
+        lock.holder, lock.revision = claim, revision
+        self.held += 1
+        self._leases.grant(claim.owner, claim.ttl_ms, lock.name)
+        self._note(lock, Change.GRANTED, claim)
+
+    def _note(self, lock: Lock, change: Change, claim: Claim) -> None:
+        self._touched[lock.name] = None
+        self.changes.append(LockChange(lock.name, change, claim))
+
+
+def generation_at(wall_ms: int) -> int:
+    """Return the token generation of a shard that reaches the feature level of locks at this wall-clock time."""
+    return max(0, wall_ms // HOUR_MS - FIRST_HOUR)
+
+
+def token_base_at(wall_ms: int) -> int:
+    """Return the token base of a shard that first supports locks at this wall-clock time.
+
+    The result is capped, so that a clock that is far ahead cannot make tokens inexact as floating-point numbers.
+    """
+    return min(max(0, wall_ms - FIRST_HOUR * HOUR_MS) * 1000, (1 << 53) - (1 << REVISION_BITS))
+
+
+def _claim(record: LockClaim) -> Claim:
+    claim = Claim(record.owner, record.ttl_ms, record.by, record.value, record.since_ms)
+    claim.held_ms, claim.token = record.held_ms, record.token
+    claim.ended_ms, claim.lost = record.ended_ms, record.lost
+    return claim
+
+
+def _encoded(lock: Lock | None) -> bytes | None:
+    if lock is None:
+        return None
+    record = Record(revision=lock.revision)
+    if lock.holder is not None:
+        _fill(record.holder, lock.holder)
+    for claim in lock.queue.values():
+        _fill(record.queue.add(), claim)
+    for claim in lock.past:
+        _fill(record.past.add(), claim)
+    return record.SerializeToString()
+
+
+def _fill(record: LockClaim, claim: Claim) -> None:
+    record.owner, record.ttl_ms, record.by, record.value = claim.owner, claim.ttl_ms, claim.by, claim.value
+    record.since_ms, record.held_ms, record.token = claim.since_ms, claim.held_ms, claim.token
+    record.ended_ms, record.lost = claim.ended_ms, claim.lost

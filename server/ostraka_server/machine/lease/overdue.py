@@ -1,0 +1,59 @@
+"""Tracks expired leases that are kept alive only because transactions depend on them.
+
+No result of the machine depends on this, and it does not survive a restart. The leader uses it to hold back new claims
+on the keys and locks of these leases. Otherwise overlapping claims could keep a lease alive forever.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+
+from ostraka_server.machine.lease.leases import Lease, Leases
+from ostraka_server.machine.txn.claims import Claims, Span
+
+
+class Overdue:
+    """The overdue leases of one shard."""
+
+    def __init__(self, leases: Leases, goes_with: Callable[[Lease], Iterable[Span]]) -> None:
+        """`goes_with` returns the spans of a lease, its lock and its keys."""
+        self._leases = leases
+        self._goes_with = goes_with
+        self._until: dict[int, int] = {}
+        """Maps each lease to its postponed deadline."""
+        self._claims = Claims()
+        self._claimed: dict[int, Sequence[Span]] = {}
+        self._sizes: dict[int, int] = {}
+        """The spans are computed on demand, and again when a lease's size changes, because it may have 20,000 keys."""
+
+    def __bool__(self) -> bool:
+        return bool(self._until)
+
+    def add(self, lease: Lease) -> None:
+        """Record a lease whose expiry was just postponed."""
+        self._until[lease.id] = lease.deadline_ms
+
+    def prune(self) -> list[Lease]:
+        """Forget the leases that have ended or were renewed, and return the remaining ones."""
+        left = []
+        for each, deadline_ms in list(self._until.items()):
+            lease = self._leases.get(each)
+            if lease is not None and lease.deadline_ms == deadline_ms:
+                left.append(lease)
+            else:
+                del self._until[each]
+                self._unclaim(each)
+        return left
+
+    def stand_against(self, wanted: Iterable[Span]) -> bool:
+        """Return whether claiming these spans would postpone an overdue lease again."""
+        for lease in self.prune():
+            if self._sizes.get(lease.id) != lease.size:
+                self._unclaim(lease.id)
+                self._claimed[lease.id], self._sizes[lease.id] = list(self._goes_with(lease)), lease.size
+                self._claims.add(lease.id.to_bytes(8), self._claimed[lease.id])
+        return self._claims.stand_against(wanted)
+
+    def _unclaim(self, lease: int) -> None:
+        self._sizes.pop(lease, None)
+        self._claims.remove(lease.to_bytes(8), self._claimed.pop(lease, ()))

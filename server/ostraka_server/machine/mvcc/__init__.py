@@ -1,0 +1,1 @@
+"""Versioned rows, and reads of their present and past."""

@@ -1,0 +1,147 @@
+"""The current and historical rows, as in-memory overlays on top of a cache and the checkpoint."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from itertools import chain
+
+from ostraka_server.machine.mvcc.cache import Cache
+from ostraka_server.machine.mvcc.overlay import Overlay
+from ostraka_server.machine.mvcc.rows import UNKNOWN, Base, Unknown
+from ostraka_server.overlay_merge import merge_overlay
+from ostraka_server.values import Row
+
+
+class Layers:
+    """The rows of a shard. A read uses the topmost layer that knows the key. Writes go to the active overlay."""
+
+    def __init__(self, base: Base, cache: Cache) -> None:
+        self._base = base
+        self._cache = cache
+        self._active = Overlay()
+        self._flushing: Overlay | None = None
+        self._flushing_slot = 0
+
+    def rebase(self, base: Base) -> None:
+        """Switch to another checkpoint with the same contents."""
+        self._base = base
+
+    @property
+    def size_bytes(self) -> int:
+        """The estimated memory of the changes that are not in the checkpoint yet."""
+        return self._active.size_bytes + (self._flushing.size_bytes if self._flushing else 0)
+
+    def get(self, key: bytes) -> Row | None:
+        row = self._active.rows.get(key, UNKNOWN)
+        return self._below(key) if row is UNKNOWN else row
+
+    def _below(self, key: bytes) -> Row | None:
+        """The row of a key that the active overlay does not know."""
+        row: Row | Unknown | None = UNKNOWN
+        if self._flushing is not None:
+            row = self._flushing.rows.get(key, UNKNOWN)
+        if row is UNKNOWN:
+            row = self._cache.get(key)
+        if row is UNKNOWN:
+            row = self._base.get(key)
+            self._cache.put(key, row)
+        return row
+
+    def get_at(self, key: bytes, revision: int) -> Row | None:
+        """The row of `key` as of `revision`, if it existed then."""
+        for overlay in self._overlays():
+            row = overlay.at(key, revision)
+            if row is not UNKNOWN:
+                return row
+        return self._base.get_at(key, revision)
+
+    def put(self, row: Row, prev: Row | None) -> None:
+        """Store a row. `prev` is the key's previous row, if it existed."""
+        self._active.set(row.key, row, prev, row.mod_revision)
+
+    def put_many(self, keys: Sequence[bytes], values: Sequence[bytes], revision: int) -> list[Row]:
+        """Put the keys in order, starting at `revision + 1`, and return their rows."""
+        return self._active.put_many(keys, values, revision, self._below)
+
+    def delete(self, row: Row, revision: int) -> None:
+        """Delete an existing key. `row` must be its current row, including the value."""
+        self._active.set(row.key, None, row, revision)
+
+    @contextmanager
+    def scan(
+        self,
+        start: bytes,
+        end: bytes | None,
+        *,
+        values: bool,
+        descending: bool = False,
+        revision: int | None = None,
+    ) -> Iterator[Iterator[Row]]:
+        """Provide a lazy iterator over the rows of `[start, end)` at `revision`, or over the current rows.
+
+        Values are empty unless `values` is set. Nothing may be written until the context exits.
+        """
+        if revision is None:
+            stored = self._base.scan(start, end, values=values, descending=descending)
+        else:
+            stored = self._base.scan_at(start, end, revision, values=values, descending=descending)
+        with stored as found:
+            batches = found
+            for overlay in reversed(self._overlays()):
+                changes = overlay.scan(start, end, revision, descending=descending)
+                if not values:
+                    changes = ((key, row and row._replace(value=b"")) for key, row in changes)
+                batches = merge_overlay(changes, batches, descending=descending)
+            yield chain.from_iterable(batches)
+
+    def count(self, start: bytes, end: bytes | None, revision: int | None = None) -> int:
+        """Count the keys in `[start, end)` at `revision`, or in the current state."""
+        base = self._base
+        count, slot = base.count(start, end) if revision is None else base.count_at(start, end, revision)
+        # The other thread may have committed the flushing layer, which this thread has not dropped yet.
+        if self._flushing is not None and slot < self._flushing_slot:
+            count += self._flushing.added(start, end, revision)
+        return count + self._active.added(start, end, revision)
+
+    def milestone(self, start: bytes, end: bytes | None, keys: int) -> bytes | None:
+        """See `Rows.milestone`. It serves historical states too, because they share most keys with the current one."""
+        return self._base.milestone(start, end, keys)
+
+    def begin_flush(self, slot: int) -> Overlay:
+        """Freeze the active overlay, which holds the changes through `slot`, and start an empty one."""
+        assert self._flushing is None, "a flush is under way"
+        self._flushing, self._flushing_slot, self._active = self._active, slot, Overlay()
+        return self._flushing
+
+    def end_flush(self) -> None:
+        """Drop the frozen overlay, now that the checkpoint contains it."""
+        assert self._flushing is not None, "no flush is under way"
+        self._cache.absorb(self._flushing.rows, self._flushing.rows_bytes)
+        self._flushing = None
+
+    def _overlays(self) -> Sequence[Overlay]:
+        """Return the non-empty overlays, topmost first."""
+        return [each for each in (self._active, self._flushing) if each is not None and each.rows]
+
+
+class RowsAt:
+    """A view of the rows at `revision`, which must be neither compacted nor in the future."""
+
+    def __init__(self, layers: Layers, revision: int) -> None:
+        self._layers = layers
+        self._revision = revision
+
+    def get(self, key: bytes) -> Row | None:
+        return self._layers.get_at(key, self._revision)
+
+    def scan(
+        self, start: bytes, end: bytes | None, *, values: bool, descending: bool = False
+    ) -> AbstractContextManager[Iterator[Row]]:
+        return self._layers.scan(start, end, values=values, descending=descending, revision=self._revision)
+
+    def count(self, start: bytes, end: bytes | None) -> int:
+        return self._layers.count(start, end, self._revision)
+
+    def milestone(self, start: bytes, end: bytes | None, keys: int) -> bytes | None:
+        return self._layers.milestone(start, end, keys)

@@ -1,0 +1,144 @@
+"""An in-memory layer of changes that are not in the checkpoint yet, including the rows that they replaced."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
+
+from sortedcontainers import SortedList
+
+from ostraka_server.machine.mvcc.rows import UNKNOWN, Unknown
+from ostraka_server.values import PastFields, Row, row_of
+
+ROW_OVERHEAD_BYTES = 400
+"""The memory of a changed key apart from its key and value: the row, integers, object headers and container entries."""
+
+PAST_OVERHEAD_BYTES = 300
+"""The memory of a replaced row apart from its value. Its key is shared with the current row."""
+
+_MOD: Final = 3
+_END: Final = 5
+"""The indexes, in a replaced row, of the revisions at which it was written and at which it ended."""
+
+
+class Overlay:
+    """Changed rows by key, with None marking a deleted key. It grows until a flush freezes it.
+
+    The sort order and the history index are built lazily by the reads that need them, so writes do not pay for them.
+    """
+
+    def __init__(self) -> None:
+        self.rows: dict[bytes, Row | None] = {}
+        self.rows_bytes = 0
+        """Estimated memory of `rows`."""
+        self._past: list[PastFields] = []  # Ordered by the revision at which they ended.
+        self._past_bytes = 0
+        self._new: set[bytes] = set()  # The keys that do not exist in the layers below.
+        self._sorted: SortedList = SortedList()
+        self._unsorted: list[bytes] = []
+        self._past_of: defaultdict[bytes, list[PastFields]] = defaultdict(list)
+        self._indexed = 0  # The number of items of `_past` that are in `_past_of`.
+
+    @property
+    def size_bytes(self) -> int:
+        """The estimated memory of the current and the replaced rows."""
+        return self.rows_bytes + self._past_bytes
+
+    def set(self, key: bytes, row: Row | None, prev: Row | None, revision: int) -> None:
+        """Store a row or a tombstone. `prev` is the key's previous row in any layer, which ends at `revision`."""
+        size = 0 if row is None else len(row[1])
+        if key not in self.rows:
+            self._unsorted.append(key)
+            size += ROW_OVERHEAD_BYTES + len(key)
+            if prev is None:
+                self._new.add(key)
+        elif prev is not None:
+            size -= len(prev[1])
+        self.rows_bytes += size
+        self.rows[key] = row
+        if prev is not None:
+            self._past.append((*prev, revision))
+            self._past_bytes += PAST_OVERHEAD_BYTES + len(prev[1])
+
+    def put_many(
+        self, keys: Sequence[bytes], values: Sequence[bytes], revision: int, below: Callable[[bytes], Row | None]
+    ) -> list[Row]:
+        """Put the keys at consecutive revisions after `revision`, and return their rows.
+
+        `below` looks up a key that this layer does not know. Nearly all writes take this path, so `row_put` and `set`
+        are inlined.
+        """
+        known, put = self.rows, []
+        rows_bytes = past_bytes = 0
+        for key, value in zip(keys, values, strict=True):
+            revision += 1
+            prev = known.get(key, UNKNOWN)
+            if prev is UNKNOWN:
+                prev = below(key)
+                self._unsorted.append(key)
+                rows_bytes += ROW_OVERHEAD_BYTES + len(key)
+                if prev is None:
+                    self._new.add(key)
+            elif prev is not None:
+                rows_bytes -= len(prev[1])
+            if prev is None:
+                row = row_of((key, value, revision, revision, 1))
+            else:
+                row = row_of((key, value, prev[2], revision, prev[4] + 1))
+                self._past.append((*prev, revision))
+                past_bytes += PAST_OVERHEAD_BYTES + len(prev[1])
+            known[key] = row
+            put.append(row)
+            rows_bytes += len(value)
+        self.rows_bytes += rows_bytes
+        self._past_bytes += past_bytes
+        return put
+
+    def past(self, compact_revision: int) -> Sequence[PastFields]:
+        """Return the rows that ended after `compact_revision`, oldest first. The others can no longer be read."""
+        first = bisect_right(self._past, compact_revision, key=lambda past: past[_END])
+        return self._past[first:] if first else self._past
+
+    def at(self, key: bytes, revision: int) -> Row | Unknown | None:
+        """Return the key's row at `revision`, None if it did not exist, or UNKNOWN if only lower layers know."""
+        row = self.rows.get(key, UNKNOWN)
+        if row is UNKNOWN or (row is not None and row.mod_revision <= revision):
+            return row
+        ended = self._ended(key)
+        before = bisect_right(ended, revision, key=lambda past: past[_MOD])
+        if not before:
+            return UNKNOWN
+        last = ended[before - 1]
+        return row_of(last[:_END]) if revision < last[_END] else None
+
+    def scan(
+        self, start: bytes, end: bytes | None, revision: int | None = None, *, descending: bool = False
+    ) -> Iterator[tuple[bytes, Row | None]]:
+        """Iterate over the changes in `[start, end)` that this layer knows at `revision`, or in the current state."""
+        rows = self.rows
+        if revision is None:
+            return ((key, rows[key]) for key in self._keys(start, end, descending))
+        known = ((key, self.at(key, revision)) for key in self._keys(start, end, descending))
+        return ((key, row) for key, row in known if row is not UNKNOWN)
+
+    def added(self, start: bytes, end: bytes | None, revision: int | None = None) -> int:
+        """Return the number of keys in `[start, end)` that this layer creates, minus the number that it deletes."""
+        # If this layer knows a key at a revision, the lower layers have it at that revision if they have it at all.
+        new = self._new
+        return sum((row is not None) - (key not in new) for key, row in self.scan(start, end, revision))
+
+    def _keys(self, start: bytes, end: bytes | None, descending: bool) -> Iterator[bytes]:
+        if self._unsorted:
+            self._sorted.update(self._unsorted)
+            self._unsorted.clear()
+        keys: Iterator[bytes] = self._sorted.irange(start, end, inclusive=(True, False), reverse=descending)
+        return keys
+
+    def _ended(self, key: bytes) -> Sequence[PastFields]:
+        """Return the rows of `key` that ended in this layer, oldest first."""
+        for past in self._past[self._indexed :]:
+            self._past_of[past[0]].append(past)
+        self._indexed = len(self._past)
+        return self._past_of.get(key, ())

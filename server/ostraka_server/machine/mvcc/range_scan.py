@@ -1,0 +1,279 @@
+"""Executes range reads: filtering, sorting, paging and counting.
+
+A page in key order, ascending or descending, reads only the rows that it returns and takes a single step. Any other
+order must see the whole range, a filter may skip almost every row, and a count covers the whole range. Such reads use a
+`RangeScan`, which runs in steps limited by a `ScanBudget` so that other calls can run in between.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, Protocol
+
+from sortedcontainers import SortedKeyList
+
+from ostraka.v1.kv_pb2 import (
+    BY_CREATE_REVISION,
+    BY_KEY,
+    BY_MOD_REVISION,
+    BY_VALUE,
+    BY_VERSION,
+    DESCENDING,
+    RangeRequest,
+    SortTarget,
+)
+from ostraka_server.machine.mvcc.rows import Rows, span
+from ostraka_server.machine.results import RangeResult
+from ostraka_server.values import Row
+
+MESSAGE_BYTES = 40
+"""An upper bound on the encoded size of a row, apart from its key and value."""
+
+ROW_COST = 64
+"""The cost of reading a row, in units of one key counted by the store.
+
+Loading a row into Python and verifying it takes about 4 us, and counting a key about 0.1 us.
+"""
+
+_BYTES_COST_BITS = 6
+"""A row costs one more unit per 64 bytes, because reading and verifying 1 MiB takes about 1 ms."""
+
+_UNLIMITED = 1 << 48
+"""A budget of more rows than any range can have."""
+
+_NO_BOUND = (1 << 64) - 1
+
+_COUNTED_AT_ONCE = 1 << 16
+"""The approximate number of keys to count in one query, which takes about 10 ms."""
+
+Order = Callable[[Row], Any]
+
+ORDERS: dict[SortTarget.ValueType, Callable[[Any], Any]] = {
+    BY_KEY: lambda row: row.key,
+    BY_VERSION: lambda row: (row.version, row.key),
+    BY_CREATE_REVISION: lambda row: (row.create_revision, row.key),
+    BY_MOD_REVISION: lambda row: (row.mod_revision, row.key),
+    BY_VALUE: lambda row: (row.value, row.key),
+}
+"""The sort keys, for both `Row` and `KeyValue`. Ties are ordered by key, and descending is the exact reverse."""
+
+
+def answer_bytes(row: Row) -> int:
+    """Return an upper bound on the size of `row` in a response."""
+    return len(row[0]) + len(row[1]) + MESSAGE_BYTES
+
+
+class BudgetExceeded(Exception):
+    """A read would have to scan more than its budget allows."""
+
+
+class ScanBudget:
+    """Limits the work of a read before it yields, expressed as a number of rows of ordinary size."""
+
+    __slots__ = ("left",)
+
+    def __init__(self, rows: int) -> None:
+        self.left = rows * ROW_COST
+        """The budget is spent when this is negative. Costs are additive, so batch boundaries do not affect it."""
+
+    @property
+    def is_spent(self) -> bool:
+        return self.left < 0
+
+    def charge_row(self, row: Row) -> None:
+        """Charge for reading a row."""
+        self.left -= ROW_COST + (len(row[0]) + len(row[1]) >> _BYTES_COST_BITS)
+
+    def charge_count(self, keys: int) -> None:
+        """Charge for counting this number of keys."""
+        self.left -= keys
+
+    def within(self, rows: Iterator[Row]) -> Iterator[Row]:
+        """Yield the rows and charge for each. Raises BudgetExceeded when the budget is spent."""
+        for row in rows:
+            self.charge_row(row)
+            if self.is_spent:
+                raise BudgetExceeded
+            yield row
+
+
+def needs_scan(request: RangeRequest) -> bool:
+    """Return whether a sort order, a filter or the count may make the request scan more rows than it returns."""
+    counts = bool(request.range_end) and not request.without_count
+    return counts or request.sort_target != BY_KEY or _filter(request) is not None
+
+
+def read(rows: Rows, request: RangeRequest, bytes_max: int) -> RangeResult:
+    """Execute a range read in a single step, even if that scans the whole range.
+
+    The result has at most about `bytes_max` bytes, but at least one row if any matches, so that paging makes progress.
+    `count` covers the whole range regardless of limit and filters, and is 0 with `without_count`. The request must be
+    well-formed (`refuse_shape`). Its revision is ignored, because `rows` determines the state.
+    """
+    if request.count_only or needs_scan(request):
+        found = RangeScan(request, bytes_max).advance(rows, ScanBudget(_UNLIMITED))
+        assert found is not None, "the budget is never spent"
+        return found
+    start, end = span(request.key, request.range_end)
+    backwards = request.sort_order == DESCENDING
+    with rows.scan(start, end, values=not request.keys_only, descending=backwards) as each:
+        page, more = _first_page(each, request.limit, bytes_max)
+    return RangeResult(page, more, 0 if request.without_count else len(page))
+
+
+def _first_page(found: Iterable[Row], limit: int, bytes_max: int) -> tuple[list[Row], bool]:
+    """Return the first page and whether more rows follow. This is `_FirstRows` without a call per row."""
+    rows: list[Row] = []
+    size = 0
+    for row in found:
+        size += len(row[0]) + len(row[1]) + MESSAGE_BYTES  # `answer_bytes` is inlined for speed.
+        if rows and (len(rows) == limit or size > bytes_max):
+            return rows, True
+        rows.append(row)
+    return rows, False
+
+
+class RangeScan:
+    """An incremental range read of one state.
+
+    It holds only the rows that it will return: at most `limit` rows and about `bytes_max` bytes, but at least one row
+    if any matches, so that paging makes progress.
+    """
+
+    def __init__(self, request: RangeRequest, bytes_max: int) -> None:
+        """The request must be well-formed (`refuse_shape`). Its revision is ignored."""
+        self._request = request
+        self._rest: tuple[bytes, bytes | None] | None = span(request.key, request.range_end)
+        """The part of the range that has been neither scanned nor counted."""
+        self._seen = 0
+        self._page = _page(request, bytes_max)
+        self._is_complete = request.count_only
+
+    def advance(self, rows: Rows, budget: ScanBudget) -> RangeResult | None:
+        """Scan as much as the budget allows. Return the result if the scan is complete, or else None.
+
+        `rows` must be the same state in every call. The last step may exceed the budget.
+        """
+        while not budget.is_spent:
+            if not self._is_complete:
+                self._look(rows, budget)
+            elif self._rest is not None and not self._request.without_count:
+                self._count(rows, budget)
+            else:
+                return self._result()
+        return None
+
+    def _look(self, rows: Rows, budget: ScanBudget) -> None:
+        """Read rows until the page is complete or the budget is spent."""
+        assert self._rest is not None
+        (start, end), request, page = self._rest, self._request, self._page
+        wanted = _filter(request)
+        backwards = request.sort_target == BY_KEY and request.sort_order == DESCENDING
+        values = request.sort_target == BY_VALUE or not request.keys_only
+        with rows.scan(start, end, values=values, descending=backwards) as found:
+            for row in found:
+                if (wanted is None or wanted(row)) and not page.add(row):
+                    self._is_complete = True
+                    self._rest = (start, row.key + b"\0") if backwards else (row.key, end)
+                    return
+                self._seen += 1
+                budget.charge_row(row)
+                if budget.is_spent:
+                    self._rest = (start, row.key) if backwards else (row.key + b"\0", end)
+                    return
+        self._is_complete, self._rest = True, None
+
+    def _count(self, rows: Rows, budget: ScanBudget) -> None:
+        """Count about as many of the remaining keys as the budget allows."""
+        assert self._rest is not None
+        start, end = self._rest
+        milestone = rows.milestone(start, end, min(budget.left + 1, _COUNTED_AT_ONCE))
+        count = rows.count(start, end if milestone is None else milestone)
+        self._seen += count
+        budget.charge_count(count)
+        self._rest = None if milestone is None else (milestone, end)
+
+    def _result(self) -> RangeResult:
+        request = self._request
+        rows: Sequence[Row] = () if request.count_only else list(self._page)
+        if request.keys_only and request.sort_target == BY_VALUE:
+            rows = [row._replace(value=b"") for row in rows]
+        return RangeResult(rows, self._page.more, 0 if request.without_count else self._seen)
+
+
+class _Page(Protocol):
+    """Collects the rows of a response."""
+
+    @property
+    def more(self) -> bool:
+        """Whether rows were left out after the last one."""
+
+    def add(self, row: Row) -> bool:
+        """Offer a row in scan order. Return False if the page is complete, in which case the row was not added."""
+
+    def __iter__(self) -> Iterator[Row]: ...
+
+
+def _page(request: RangeRequest, bytes_max: int) -> _Page:
+    if request.sort_target == BY_KEY:
+        return _FirstRows(request.limit, bytes_max)
+    backwards = request.sort_order == DESCENDING
+    return _BestRows(ORDERS[request.sort_target], request.limit, bytes_max, descending=backwards)
+
+
+class _FirstRows:
+    """A page of the first rows in scan order."""
+
+    def __init__(self, limit: int, bytes_max: int) -> None:
+        self.more = False
+        self._limit, self._bytes_left = limit, bytes_max
+        self._rows: list[Row] = []
+
+    def add(self, row: Row) -> bool:
+        self._bytes_left -= answer_bytes(row)
+        if self._rows and (len(self._rows) == self._limit or self._bytes_left < 0):
+            self.more = True
+            return False
+        self._rows.append(row)
+        return True
+
+    def __iter__(self) -> Iterator[Row]:
+        return iter(self._rows)
+
+
+class _BestRows:
+    """A page of the first rows in an order other than the scan order."""
+
+    def __init__(self, order: Order, limit: int, bytes_max: int, *, descending: bool) -> None:
+        self._order, self._limit, self._bytes_max, self._descending = order, limit, bytes_max, descending
+        self._rows = SortedKeyList(key=order)
+        self._size = 0
+        self._cut: Any = None
+
+    @property
+    def more(self) -> bool:
+        return self._cut is not None
+
+    def add(self, row: Row) -> bool:
+        rank, cut, rows = self._order(row), self._cut, self._rows
+        if cut is not None and (rank < cut if self._descending else rank > cut):
+            return True  # Skip the row even if it would fit, because a page must have no gaps.
+        rows.add(row)
+        self._size += answer_bytes(row)
+        while len(rows) > 1 and (self._size > self._bytes_max or len(rows) > self._limit > 0):
+            dropped = rows.pop(0 if self._descending else -1)
+            self._size -= answer_bytes(dropped)
+            self._cut = self._order(dropped)
+        return True
+
+    def __iter__(self) -> Iterator[Row]:
+        return reversed(self._rows) if self._descending else iter(self._rows)
+
+
+def _filter(request: RangeRequest) -> Callable[[Row], bool] | None:
+    """Return a predicate for the request's revision filters, or None if it has none."""
+    mod_min, mod_max = request.min_mod_revision, request.max_mod_revision or _NO_BOUND
+    create_min, create_max = request.min_create_revision, request.max_create_revision or _NO_BOUND
+    if not mod_min and not create_min and mod_max == create_max == _NO_BOUND:
+        return None
+    return lambda row: mod_min <= row.mod_revision <= mod_max and create_min <= row.create_revision <= create_max

@@ -1,0 +1,1 @@
+"""Executes transactions, and participates in two-phase commit."""

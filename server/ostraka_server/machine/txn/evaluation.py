@@ -1,0 +1,312 @@
+"""Executes a transaction in a workspace, which the machine then commits.
+
+The order is that of etcd. First all compares, including those of nested transactions, are evaluated on the state before
+the transaction. Then the operations of the selected branches run, and each sees the writes before it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from ostraka.v1 import common_pb2
+from ostraka.v1.kv_pb2 import (
+    Compare,
+    DeleteRequest,
+    GetRequest,
+    LeasedPutRequest,
+    Operation,
+    PutRequest,
+    RangeRequest,
+    TxnRequest,
+)
+from ostraka.v1.transaction_pb2 import Part
+from ostraka_server.machine.lease.handlers import Leasing
+from ostraka_server.machine.lease.leases import held_bytes
+from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, ToDelete, rows_to_delete
+from ostraka_server.machine.mvcc.range_scan import BudgetExceeded, RangeScan, ScanBudget, answer_bytes
+from ostraka_server.machine.mvcc.rows import Rows, span
+from ostraka_server.machine.results import (
+    DeleteResult,
+    OperationResult,
+    PutResult,
+    RangeResult,
+    ReadResult,
+    Refused,
+    TxnResult,
+)
+from ostraka_server.machine.txn.workspace import Workspace
+from ostraka_server.machine.txn_validation import OPERATORS
+from ostraka_server.values import Row
+
+TXN_RESPONSE_BYTES_MAX = 3 << 20
+"""The maximum size of a transaction's response.
+
+A transaction that exceeds it fails and changes nothing. Like DELETE_PREV_BYTES_MAX, it is part of the entry format and
+not configurable.
+"""
+
+TXN_ROWS_MAX = 20_000
+"""The maximum number of rows that a transaction's ranges and compares may scan.
+
+A transaction runs in one iteration of the event loop, and this many rows take about 0.1 s. A long value counts as
+several rows, and 64 keys that are only counted count as one. The limit is part of the entry format.
+"""
+
+_OPERATION_BYTES = 64
+"""An upper bound on the size of an operation's response, apart from its rows."""
+
+_FIELDS: dict[str, Callable[[Row], bytes | int]] = {
+    "value": lambda row: row.value,
+    "version": lambda row: row.version,
+    "create_revision": lambda row: row.create_revision,
+    "mod_revision": lambda row: row.mod_revision,
+}
+"""The row fields that a compare can test. Leases and lock tokens are handled separately."""
+
+_RowsAt = Callable[[int], Rows | Refused]
+"""A function that returns the rows at a revision."""
+
+
+def execute(request: TxnRequest, workspace: Workspace, rows_at: _RowsAt, leasing: Leasing) -> TxnResult | Refused:
+    """Execute a well-formed transaction in a new workspace.
+
+    `rows_at` provides historical rows. After an error the workspace may hold partial writes, and must not be committed.
+    """
+    try:
+        budget = ScanBudget(TXN_ROWS_MAX)
+        outcomes = list(_outcomes(request, workspace, budget, leasing, rows_at))
+        return _Execution(workspace, rows_at, leasing, budget, outcomes).run(request)
+    except _Refusal as refusal:
+        return refusal.refused
+    except BudgetExceeded:
+        return _TOO_MUCH
+
+
+class PartDone(NamedTuple):
+    """The result of executing a part of a cross-shard transaction.
+
+    `held` says for each check whether all of its compares were true. `results` is None if a check did not have the
+    expected outcome.
+    """
+
+    held: Sequence[bool]
+    results: Sequence[OperationResult] | None
+
+
+def execute_part(part: Part, workspace: Workspace, rows_at: _RowsAt, leasing: Leasing) -> PartDone | Refused:
+    """Execute one shard's part of a cross-shard transaction. See `execute`."""
+    budget = ScanBudget(TXN_ROWS_MAX)
+    try:
+        held = [
+            all(_holds(each, workspace, budget, leasing, rows_at) for each in check.compares)
+            and all(_holds(each, workspace, budget, leasing, rows_at, of_nothing=True) for each in check.partial)
+            for check in part.checks
+        ]
+        if any(
+            check.expected == (_SOME_FAIL if holds else _ALL_HOLD)
+            for check, holds in zip(part.checks, held, strict=True)
+        ):
+            return PartDone(held, None)
+        return PartDone(held, _Execution(workspace, rows_at, leasing, budget).do_all(part.operations))
+    except _Refusal as refusal:
+        return refusal.refused
+    except BudgetExceeded:
+        return _TOO_MUCH
+
+
+def write_again(writes: Iterable[Operation], workspace: Workspace, leasing: Leasing) -> None:
+    """Replay the writes of a staged part. They were validated at staging, and the claims have kept them valid."""
+    for write in writes:
+        kind = write.WhichOneof("request")
+        if kind == "delete":
+            found = rows_to_delete(workspace, write.delete, _ANY_SIZE)
+            if isinstance(found, ToDelete) and found.rows:
+                workspace.delete(found.rows)
+        elif kind == "put":
+            workspace.put(write.put.key, write.put.value)
+        else:
+            put, lease = write.leased_put.put, leasing.leases.get(write.leased_put.lease)
+            if lease is not None:
+                workspace.leased.append((put, lease))
+                workspace.put(put.key, put.value)
+            # Below level CLAIMED_LEASES, the lease may have ended with its last other key.
+            elif (row := workspace.get(put.key)) is not None:
+                workspace.delete((row,))
+
+
+class _Refusal(Exception):
+    def __init__(self, refused: Refused) -> None:
+        self.refused = refused
+
+
+class _Execution:
+    def __init__(
+        self,
+        workspace: Workspace,
+        rows_at: _RowsAt,
+        leasing: Leasing,
+        budget: ScanBudget,
+        outcomes: Iterable[bool] = (),
+    ) -> None:
+        """`outcomes` are the results of the compares, in the order in which `_outcomes` yields them."""
+        self._budget = budget
+        self._leasing = leasing
+        self._outcomes = iter(outcomes)
+        self._workspace = workspace
+        self._rows_at = rows_at
+        self._bytes_left = TXN_RESPONSE_BYTES_MAX
+        self._deletes_left = DELETE_BYTES_MAX
+
+    def run(self, request: TxnRequest) -> TxnResult:
+        succeeded = next(self._outcomes)
+        results = self.do_all(_chosen(request, succeeded))
+        return TxnResult(self._workspace.revision, succeeded, results)
+
+    def do_all(self, operations: Iterable[Operation]) -> Sequence[OperationResult]:
+        """Execute the operations in order."""
+        return [self._do(operation) for operation in operations]
+
+    def _do(self, operation: Operation) -> OperationResult:
+        self._spend(_OPERATION_BYTES)
+        kind = operation.WhichOneof("request")
+        if kind == "get":
+            return self._get(operation.get)
+        if kind == "range":
+            return self._range(operation.range)
+        if kind == "put":
+            return self._put(operation.put)
+        if kind == "delete":
+            return self._delete(operation.delete)
+        if kind == "leased_put":
+            return self._put_leased(operation.leased_put)
+        assert kind == "txn", "refuse_shape let it pass"
+        return self.run(operation.txn)
+
+    def _get(self, request: GetRequest) -> ReadResult:
+        row = self._rows(request.revision).get(request.key)
+        if row is not None:
+            self._spend(answer_bytes(row))
+        return self._have_read(request.revision, row)
+
+    def _range(self, request: RangeRequest) -> ReadResult:
+        found = RangeScan(request, self._bytes_left).advance(self._rows(request.revision), self._budget)
+        if found is None:
+            raise BudgetExceeded
+        self._spend(sum(map(answer_bytes, found.rows)))
+        if found.more and len(found.rows) != request.limit:
+            raise _too_large()
+        return self._have_read(request.revision, found)
+
+    def _put(self, request: PutRequest) -> PutResult:
+        prev = self._workspace.put(request.key, request.value)
+        if prev is None or not request.prev_kv:
+            return PutResult(self._workspace.revision, None)
+        self._spend(answer_bytes(prev))
+        return PutResult(self._workspace.revision, prev)
+
+    def _put_leased(self, request: LeasedPutRequest) -> PutResult:
+        more = sum(held_bytes(put.key, put.value) for put, lease in self._workspace.leased if lease.id == request.lease)
+        lease = self._leasing.lease_for(request, more)
+        if isinstance(lease, Refused):
+            raise _Refusal(lease)
+        self._workspace.leased.append((request.put, lease))
+        return self._put(request.put)
+
+    def _delete(self, request: DeleteRequest) -> DeleteResult:
+        found = rows_to_delete(self._workspace, request, self._deletes_left)
+        if isinstance(found, Refused):
+            raise _Refusal(found)
+        rows, self._deletes_left = found.rows, self._deletes_left - found.size
+        if request.prev_kv:
+            self._spend(sum(map(answer_bytes, rows)))
+        if rows:
+            self._workspace.delete(rows)
+        return DeleteResult(self._workspace.revision, len(rows), rows if request.prev_kv else ())
+
+    def _rows(self, revision: int) -> Rows:
+        rows = self._rows_at(revision) if revision else self._workspace
+        if isinstance(rows, Refused):
+            raise _Refusal(rows)
+        return rows
+
+    def _have_read(self, revision: int, found: Row | RangeResult | None) -> ReadResult:
+        return ReadResult(self._workspace.revision, revision or self._workspace.revision, found)
+
+    def _spend(self, size: int) -> None:
+        self._bytes_left -= size
+        if self._bytes_left < 0:
+            raise _too_large()
+
+
+_ALL_HOLD, _SOME_FAIL = Part.Check.ALL_HOLD, Part.Check.SOME_FAIL
+
+_ANY_SIZE = 1 << 62
+
+_TOO_MUCH = Refused(
+    common_pb2.TOO_LARGE,
+    f"the ranges and compares of the transaction would scan more than TXN_ROWS_MAX ({TXN_ROWS_MAX}) rows: use "
+    "smaller ranges, set without_count if you do not need the count, or read outside the transaction",
+)
+
+
+def _too_large() -> _Refusal:
+    message = f"the transaction's response would exceed {TXN_RESPONSE_BYTES_MAX} bytes: read less in one transaction"
+    return _Refusal(Refused(common_pb2.TOO_LARGE, message))
+
+
+def _outcomes(
+    request: TxnRequest, rows: Rows, budget: ScanBudget, leasing: Leasing, rows_at: _RowsAt
+) -> Iterator[bool]:
+    """Yield whether the compares are true, for this transaction and each selected nested one, in execution order."""
+    succeeded = all(_holds(compare, rows, budget, leasing, rows_at) for compare in request.compares)
+    yield succeeded
+    for operation in _chosen(request, succeeded):
+        if operation.HasField("txn"):
+            yield from _outcomes(operation.txn, rows, budget, leasing, rows_at)
+
+
+def _chosen(request: TxnRequest, succeeded: bool) -> Sequence[Operation]:
+    return request.then if succeeded else request.otherwise
+
+
+def _holds(
+    compare: Compare, rows: Rows, budget: ScanBudget, leasing: Leasing, rows_at: _RowsAt, *, of_nothing: bool = False
+) -> bool:
+    """Return whether a well-formed compare is true for every key in its range.
+
+    An empty range is treated as one absent key, unless `of_nothing` is set, which makes it true. That is used if the
+    range is part of a larger one. Raises BudgetExceeded if the range has too many rows.
+    """
+    target = compare.WhichOneof("target")
+    assert target is not None, "refuse_shape let it pass"
+    wanted, related = getattr(compare, target), OPERATORS[compare.operator]
+    if target == "held":
+        return related(leasing.locks.token(compare.key), wanted)
+    if target == "unchanged_since":
+        return _is_unchanged(compare, rows, budget, rows_at(wanted))
+    field = _FIELDS.get(target) or leasing.lease_of
+
+    def test(row: Row | None) -> bool:
+        return related(field(row), wanted) if row is not None else target != "value" and related(0, wanted)
+
+    if not compare.range_end:
+        return test(rows.get(compare.key))
+    with rows.scan(*span(compare.key, compare.range_end), values=target == "value") as each:
+        found = budget.within(each)
+        first = next(found, None)
+        return (of_nothing if first is None and of_nothing else test(first)) and all(map(test, found))
+
+
+def _is_unchanged(compare: Compare, rows: Rows, budget: ScanBudget, then: Rows | Refused) -> bool:
+    """Return whether the range has the same rows as at the compare's revision.
+
+    The result is False if that revision cannot be read, because the answer is then unknown.
+    """
+    if isinstance(then, Refused):
+        return False
+    start, end = span(compare.key, compare.range_end)
+    with rows.scan(start, end, values=False) as each:
+        if any(row.mod_revision > compare.unchanged_since for row in budget.within(each)):
+            return False
+    return rows.count(start, end) == then.count(start, end)

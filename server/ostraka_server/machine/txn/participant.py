@@ -1,0 +1,156 @@
+"""Applies single-shard transactions, and the steps of cross-shard transactions, to the state of one shard.
+
+Each handler takes the shard's revision and returns the new one, which is higher if a row has changed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from ostraka.v1 import common_pb2
+from ostraka.v1.kv_pb2 import TxnRequest
+from ostraka.v1.transaction_pb2 import CommitRequest, ForgetRequest, OutcomeRequest, ResolveRequest, StageRequest
+from ostraka_server.machine.lease.handlers import Leasing
+from ostraka_server.machine.mvcc.layers import Layers
+from ostraka_server.machine.mvcc.rows import Rows
+from ostraka_server.machine.results import (
+    CommitResult,
+    Done,
+    OutcomeResult,
+    Refused,
+    Result,
+    StagedResult,
+    TxnResult,
+)
+from ostraka_server.machine.state_digest import StateDigest
+from ostraka_server.machine.txn.claims import of_part, spans
+from ostraka_server.machine.txn.evaluation import execute, execute_part, write_again
+from ostraka_server.machine.txn.staging import Stage, Staging, name_of
+from ostraka_server.machine.txn.workspace import Workspace
+from ostraka_server.machine.validation import refuse_part
+
+Answer = tuple[Result, int]
+"""A result, and the shard's revision after the command."""
+
+_WRITES = frozenset(("put", "delete", "leased_put"))
+
+
+class Transacting:
+    """Executes the transaction commands of one shard."""
+
+    def __init__(
+        self, group: int, layers: Layers, leasing: Leasing, staging: Staging, rows_at: Callable[[int], Rows | Refused]
+    ) -> None:
+        self._group = group
+        self._layers = layers
+        self._leasing = leasing
+        self._staging = staging
+        self._rows_at = rows_at
+        self.slot = 0
+        """The slot of the entry that is being applied."""
+
+    def read(self, request: TxnRequest, revision: int) -> TxnResult | Refused:
+        """Execute a read-only transaction."""
+        return execute(request, Workspace(self._layers, revision), self._rows_at, self._leasing)
+
+    def _transact(self, request: TxnRequest, revision: int, digest: StateDigest) -> Answer:
+        if (claims := self._staging.claims) and claims.stand_against(spans("txn", request)):
+            return CLAIMED, revision
+        workspace = Workspace(self._layers, revision)
+        result = execute(request, workspace, self._rows_at, self._leasing)
+        if isinstance(result, Refused):
+            return result, revision
+        return result, self._write(workspace, digest, succeeded=result.succeeded)
+
+    def _write(self, workspace: Workspace, digest: StateDigest, *, succeeded: bool = True) -> int:
+        """Apply the workspace's writes to the shard, and return the new revision."""
+        digest.transact(succeeded, len(workspace.writes))
+        workspace.commit(self._layers, digest)
+        named = {lease.id for _, lease in workspace.leased}
+        for put, lease in workspace.leased:
+            self._leasing.attach(put, lease, digest, spared=named)
+        leased = {put.key for put, _ in workspace.leased}
+        self._leasing.leases.detach(key for key in workspace.changed if key not in leased)
+        return workspace.revision
+
+    def _stage(self, request: StageRequest, revision: int, digest: StateDigest) -> Answer:
+        part, attempt, claims = request.part, request.attempt, self._staging.claims
+        if (refused := refuse_part(part)) is not None:
+            return refused, revision
+        wanted = tuple(of_part(part))
+        if claims and claims.stand_against(wanted, but=name_of(attempt)):
+            return CLAIMED, revision
+        workspace = Workspace(self._layers, revision)
+        done = execute_part(part, workspace, self._rows_at, self._leasing)
+        if isinstance(done, Refused):
+            return done, revision
+        if done.results is None:
+            return StagedResult(revision, 0, 0, done.held, ()), revision
+        revision = workspace.revision  # A replica that has reached this revision knows the claims, so its reads wait.
+        writes = [each for each in part.operations if each.WhichOneof("request") in _WRITES]
+        stage = Stage(attempt, self._group, self.slot, wanted, writes)
+        if stage.name not in self._staging.stages:  # Otherwise this entry has a duplicate of the message.
+            self._staging.stage(stage)
+        digest.stage(b"staged", stage.name)
+        return StagedResult(revision, self._group, self.slot, done.held, done.results), revision
+
+    def _commit(self, request: CommitRequest, revision: int, digest: StateDigest) -> Answer:
+        attempt = request.attempt
+        if not self._staging.may_commit(attempt):
+            return _DEPOSED, revision
+        if (refused := refuse_part(request.part)) is not None:
+            return refused, revision
+        claims = self._staging.claims
+        if claims and claims.stand_against(of_part(request.part), but=name_of(attempt)):
+            return CLAIMED, revision
+        workspace = Workspace(self._layers, revision)
+        done = execute_part(request.part, workspace, self._rows_at, self._leasing)
+        if isinstance(done, Refused):
+            return done, revision
+        if done.results is None:
+            return StagedResult(revision, 0, 0, done.held, ()), revision
+        digest.stage(b"commits", name_of(attempt))
+        revision = self._write(workspace, digest)
+        if request.staged:
+            self._staging.commit(attempt, list(request.staged))
+        return CommitResult(revision, attempt, done.results, request.others), revision
+
+    def _resolve(self, request: ResolveRequest, revision: int, digest: StateDigest) -> Answer:
+        committed = {(each.group, each.slot) for each in request.staged}
+        for stage in self._staging.of(request.attempt):
+            if (stage.group, stage.slot) in committed:
+                workspace = Workspace(self._layers, revision)
+                write_again(stage.writes, workspace, self._leasing)
+                revision = self._write(workspace, digest)
+            digest.stage(b"ended", stage.name)
+            self._staging.end(stage)
+        return Done(revision), revision
+
+    def _tell_outcome(self, request: OutcomeRequest, revision: int, digest: StateDigest) -> Answer:
+        """Report an attempt's outcome. Applying this entry prevents the attempt from committing later."""
+        return OutcomeResult(revision, self._staging.committed(request.attempt)), revision
+
+    def _forget(self, request: ForgetRequest, revision: int, digest: StateDigest) -> Answer:
+        self._staging.forget(request.attempts)
+        for attempt in request.attempts:
+            digest.stage(b"forgot", name_of(attempt))
+        return Done(revision), revision
+
+
+CLAIMED = Refused(
+    common_pb2.CLAIMED,
+    "an unfinished cross-shard transaction holds keys, locks or leases that the request needs: try again",
+)
+_DEPOSED = Refused(
+    common_pb2.NOT_LEADER, "the coordinator of the transaction is no longer the leader: retry the transaction"
+)
+
+TRANSACTING: Final[Mapping[str, Callable[[Transacting, Any, int, StateDigest], Answer]]] = {
+    "txn": Transacting._transact,
+    "stage": Transacting._stage,
+    "commit": Transacting._commit,
+    "resolve": Transacting._resolve,
+    "outcome": Transacting._tell_outcome,
+    "forget": Transacting._forget,
+}

@@ -1,0 +1,104 @@
+"""A transaction's private view of the rows: its own writes on top of the unchanged rows of the shard."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import chain
+
+from sortedcontainers import SortedDict
+
+from ostraka.v1.kv_pb2 import PutRequest
+from ostraka_server.machine.lease.leases import Lease
+from ostraka_server.machine.mvcc.layers import Layers
+from ostraka_server.machine.mvcc.rows import UNKNOWN, Rows, Unknown, row_put
+from ostraka_server.machine.state_digest import StateDigest
+from ostraka_server.overlay_merge import merge_overlay
+from ostraka_server.values import Row
+
+
+@dataclass(frozen=True, slots=True)
+class Put:
+    """A row that was put, and the one before it."""
+
+    row: Row
+    prev: Row | None
+
+
+Write = Put | Sequence[Row]
+"""A put, or the rows that one delete removes."""
+
+
+class Workspace(Rows):
+    """Buffers one transaction's writes over `rows` at `revision`. No key is written twice (`txn_validation.py`)."""
+
+    def __init__(self, rows: Rows, revision: int) -> None:
+        self._below = rows
+        self._begun = revision
+        self._changes: SortedDict[bytes, Row | None] = SortedDict()
+        self._new: set[bytes] = set()
+        self.writes: list[Write] = []
+        """The writes in execution order."""
+        self.leased: list[tuple[PutRequest, Lease]] = []
+        """The puts whose keys must be attached to a lease."""
+
+    @property
+    def revision(self) -> int:
+        """The revision that the shard would have if the transaction ended now."""
+        return self._begun + bool(self.writes)
+
+    @property
+    def changed(self) -> Iterable[bytes]:
+        """The keys that were put or deleted."""
+        keys: Iterable[bytes] = self._changes.keys()
+        return keys
+
+    def get(self, key: bytes) -> Row | None:
+        row: Row | Unknown | None = self._changes.get(key, UNKNOWN)
+        return self._below.get(key) if row is UNKNOWN else row
+
+    @contextmanager
+    def scan(
+        self, start: bytes, end: bytes | None, *, values: bool, descending: bool = False
+    ) -> Iterator[Iterator[Row]]:
+        changes = ((key, self._changes[key]) for key in self._changed(start, end, descending=descending))
+        with self._below.scan(start, end, values=values, descending=descending) as found:
+            seen = chain.from_iterable(merge_overlay(changes, zip(found), descending=descending))
+            yield seen if values else (row._replace(value=b"") for row in seen)
+
+    def count(self, start: bytes, end: bytes | None) -> int:
+        added = sum((self._changes[key] is not None) - (key not in self._new) for key in self._changed(start, end))
+        return self._below.count(start, end) + added
+
+    def milestone(self, start: bytes, end: bytes | None, keys: int) -> bytes | None:
+        return self._below.milestone(start, end, keys)
+
+    def put(self, key: bytes, value: bytes) -> Row | None:
+        """Put a key, and return its previous row."""
+        prev = self.get(key)
+        if prev is None:
+            self._new.add(key)
+        self._changes[key] = row = row_put(key, value, prev, self._begun + 1)
+        self.writes.append(Put(row, prev))
+        return prev
+
+    def delete(self, rows: Sequence[Row]) -> None:
+        """Delete one or more existing rows."""
+        self._changes.update((row.key, None) for row in rows)
+        self.writes.append(rows)
+
+    def commit(self, layers: Layers, digest: StateDigest) -> None:
+        """Apply the buffered writes to `layers`."""
+        for write in self.writes:
+            if isinstance(write, Put):
+                layers.put(write.row, write.prev)
+                digest.put(write.row)
+            else:
+                for row in write:
+                    layers.delete(row, self.revision)
+                digest.delete(self.revision, write)
+
+    def _changed(self, start: bytes, end: bytes | None, *, descending: bool = False) -> Iterator[bytes]:
+        keys: Iterator[bytes] = self._changes.irange(start, end, inclusive=(True, False), reverse=descending)
+        return keys

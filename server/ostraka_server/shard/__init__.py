@@ -1,0 +1,1 @@
+"""One replica of a shard. Nothing here awaits on the request path."""

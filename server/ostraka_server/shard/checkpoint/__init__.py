@@ -1,0 +1,1 @@
+"""Writes applied state to the store, and discards old versions."""

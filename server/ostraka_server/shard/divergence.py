@@ -1,0 +1,147 @@
+"""Detects replicas whose state has diverged, by comparing state digests at equal slots.
+
+The leader picks a slot that no replica has passed yet. Each replica records its digest when it has applied that slot,
+and sends it to all nodes. Every node compares the digests, so the result does not depend on which node leads.
+
+Rule 1: only digests of the same group at the same slot are compared.
+Rule 2: a replica is judged by its most recent digest. The result stands until it sends another, even if it is down.
+Rule 3: if a majority of the replicas has the same digest, exactly the replicas with another digest have diverged.
+Rule 4: if digests differ and none has a majority, the mismatch is reported for all of them, except if the replicas that
+differ are already known to have diverged.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from ostraka_server.logging_setup import fields
+from ostraka_server.shard.group import Group
+
+ROUNDS_MAX = 8
+"""The number of comparisons that are kept open for replicas that lag."""
+
+MAJORITY_WAIT_S = 5.0
+"""How long differing digests wait for the digests of the remaining replicas before rule 4 applies."""
+
+log = logging.getLogger("ostraka.group")
+
+
+class Mismatch(NamedTuple):
+    """A replica's digest differed from that of other replicas."""
+
+    slot: int
+    is_outvoted: bool
+    """True if a majority agrees on another digest. False if no digest has a majority."""
+
+
+@dataclass(slots=True)
+class _Round:
+    """The digests at one slot, by node."""
+
+    digests: dict[str, bytes] = field(default_factory=dict)
+    changed_at: float = 0.0
+
+
+class DigestCheck:
+    """Compares the replicas of one group. It never wakes the group and never reads its store."""
+
+    def __init__(self, group: Group) -> None:
+        self._group = group
+        self._node = group.members[group.replica.id]
+        self._rounds: dict[int, _Round] = {}
+        self._unjudged: dict[str, int] = {}
+        """The slot of each node's most recent digest, until that digest has been compared with a majority."""
+        self.mismatches: dict[str, Mismatch] = {}
+        """By node."""
+        self.verified_slot = 0
+        """The last slot at which this node's replica agreed with a majority."""
+
+    @property
+    def nodes(self) -> list[str]:
+        """The nodes that have a replica of the group."""
+        return sorted(self._group.members.values())
+
+    def start_round(self) -> int | None:
+        """If this replica leads, request its own digest at the last proposed slot and return that slot."""
+        leadership = self._group.replica.leadership
+        if leadership is None or not leadership.serving:
+            return None
+        slot = leadership.next_slot - 1
+        self.request(slot)
+        return slot
+
+    def request(self, slot: int) -> None:
+        """Record this replica's digest at `slot`, unless the replica has already passed that slot."""
+        applier = self._group.applier
+        if not applier.lost and slot == applier.machine.applied_slot:
+            applier.sampled_digests[slot] = applier.machine.digest
+        elif slot > applier.machine.applied_slot:
+            applier.sampled_digests[slot] = None
+        if len(applier.sampled_digests) > ROUNDS_MAX:
+            del applier.sampled_digests[min(applier.sampled_digests)]
+
+    def take_own(self, now: float) -> Iterator[tuple[int, bytes]]:
+        """Yield the slots and digests that this replica has recorded since the last call, to be sent to all nodes."""
+        sampled = self._group.applier.sampled_digests
+        for slot, digest in sorted(sampled.items()):
+            if digest is not None:
+                del sampled[slot]
+                self.add(self._node, slot, digest, now)
+                yield slot, digest
+
+    def add(self, node: str, slot: int, digest: bytes, now: float) -> None:
+        """Record the digest of a node's replica."""
+        round_ = self._rounds.setdefault(slot, _Round())
+        if round_.digests.get(node) != digest:
+            round_.digests[node], round_.changed_at = digest, now
+        self._unjudged[node] = slot
+        if len(self._rounds) > ROUNDS_MAX:
+            del self._rounds[min(self._rounds)]
+
+    def compare(self, now: float) -> None:
+        """Update `mismatches` from the digests that have arrived."""
+        for node, slot in tuple(self._unjudged.items()):
+            round_ = self._rounds.get(slot)
+            if round_ is None or self._judge(node, slot, round_, now):
+                del self._unjudged[node]
+
+    def _judge(self, node: str, slot: int, round_: _Round, now: float) -> bool:
+        """Judge one digest. Return whether there was a majority to compare it with."""
+        digests = round_.digests
+        ((commonest, votes),) = Counter(digests.values()).most_common(1)
+        if votes >= self._group.replica.quorum:
+            if digests[node] == commonest:
+                self._clear(node, slot)
+            else:
+                self._report(node, Mismatch(slot, is_outvoted=True))
+            return True
+        outvoted = {each for each, mismatch in self.mismatches.items() if mismatch.is_outvoted}
+        unexplained = {digest for each, digest in digests.items() if each not in outvoted}
+        if node not in outvoted and len(unexplained) > 1 and now >= round_.changed_at + MAJORITY_WAIT_S:
+            self._report(node, Mismatch(slot, is_outvoted=False))
+        return False
+
+    def _report(self, node: str, mismatch: Mismatch) -> None:
+        known = self.mismatches.get(node)
+        if known is None or known.is_outvoted != mismatch.is_outvoted:
+            self.mismatches[node] = mismatch
+            why = (
+                "its state digest differs from that of the majority: "
+                "rebuild the replica as described under OstrakaReplicaDiverged in docs/runbook.md"
+            )
+            if not mismatch.is_outvoted:
+                why = (
+                    "the state digests differ and no majority agrees, so it is unknown which replica is correct: "
+                    "start any node that is down, and see OstrakaReplicaDiverged in docs/runbook.md"
+                )
+            log.error("replica diverged", extra=fields(group=self._group.id, node=node, slot=mismatch.slot, why=why))
+
+    def _clear(self, node: str, slot: int) -> None:
+        if node == self._node:
+            self.verified_slot = slot
+        if self.mismatches.pop(node, None) is not None:
+            log.info("replica agrees with the majority again", extra=fields(group=self._group.id, node=node, slot=slot))

@@ -1,0 +1,1 @@
+"""Serves reads from a replica."""

@@ -1,0 +1,87 @@
+"""Handing leadership over before a node stops, so that nobody waits for an election timeout."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from enum import Enum
+from typing import Any
+
+from ostraka.clock import Clock
+from ostraka_server.shard.group import Group
+from ostraka_server.values import ReplicaId
+
+
+class TransferFailure(Enum):
+    """Why the target of a transfer does not lead. The values are explanations for operators."""
+
+    BUSY = "the leader has just been elected, or another transfer is in progress"
+    """The transfer did not start."""
+
+    NOT_CAUGHT_UP = "the node did not catch up with the leader in time; check that it is running and reachable"
+    """The transfer was abandoned before the target was told to take over."""
+
+    UNCONFIRMED = "the node has not taken over in time, but it still may; see `ostraka shards`"
+    """The target was told to take over, or may still be told."""
+
+
+async def transfer(group: Group, target: ReplicaId, clock: Clock, deadline: float) -> TransferFailure | None:
+    """Transfer leadership to `target`. Return None once this replica knows `target` as the leader."""
+    replica = group.replica
+    if replica.leader == target:
+        return None
+    leadership = replica.leadership
+    if leadership is None or not group.transfer(target):
+        return TransferFailure.BUSY
+    attempt = leadership.transfer
+    assert attempt is not None, "the transfer has just started"
+    abandoned_by = attempt.deadline + 2 * replica.config.heartbeat_s  # The leader checks it with each heartbeat.
+    if await _until_leader(group, target, clock, min(deadline, abandoned_by)):
+        return None
+
+    def may_succeed() -> bool:
+        return attempt.asked or (replica.leadership is leadership and leadership.transfer is attempt)
+
+    if may_succeed() and await _until_leader(group, target, clock, deadline):
+        return None
+    return TransferFailure.UNCONFIRMED if may_succeed() else TransferFailure.NOT_CAUGHT_UP
+
+
+async def _until_leader(group: Group, target: ReplicaId, clock: Clock, deadline: float) -> bool:
+    """Wait until this replica knows `target` as the leader. Return False if the deadline passes first."""
+    changed = asyncio.Event()
+    group.listeners.append(changed.set)
+    try:
+        while group.replica.leader != target:
+            changed.clear()
+            if clock.now() >= deadline or not await within(clock, deadline, changed.wait()):
+                return False
+        return True
+    finally:
+        group.listeners.remove(changed.set)
+
+
+async def hand_over(group: Group, clock: Clock) -> None:
+    """Return once this replica does not lead. Tries the other members in turn, as long as it takes."""
+    while group.leads and group.replica.others:
+        for target in group.replica.others:
+            await transfer(group, target, clock, clock.now() + 2 * group.replica.config.election_timeout_s)
+            if not group.leads:
+                return
+        await clock.sleep(group.replica.config.heartbeat_s)
+
+
+async def within(clock: Clock, deadline: float, work: Coroutine[Any, Any, object]) -> bool:
+    """Await `work` until `deadline` on the clock; whether it finished. What has not is cancelled."""
+    task = asyncio.create_task(work)
+    timer = clock.call_at(deadline, task.cancel)
+    try:
+        await asyncio.wait((task,))
+    finally:
+        timer.cancel()
+        if not task.done():
+            task.cancel()
+    if task.cancelled():
+        return False
+    task.result()
+    return True

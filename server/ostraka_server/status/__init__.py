@@ -1,0 +1,1 @@
+"""Collects a node's status, load and readiness for operators and clients."""

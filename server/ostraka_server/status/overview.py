@@ -1,0 +1,222 @@
+"""Collects the data of the status page from this node and the other nodes.
+
+The other nodes are polled only on demand. A request waits for their responses, so it never gets data from an earlier
+visit. Requests that arrive close together share one poll, which bounds the load that visitors can cause.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from heapq import nlargest
+from typing import Any, Final
+
+from ostraka.background import Background
+from ostraka.clock import Clock
+from ostraka.transport import STATUS, Transport, TransportError
+from ostraka.v1.cluster_pb2 import ReplicaStatus, StatusRequest, StatusResponse
+from ostraka.v1.lock_pb2 import LockClient
+from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.status.node_status import MemberView, NodeStatus
+
+POLL_SHARED_S: Final = 1.0
+"""Requests that arrive within this time after the start of a poll use its result."""
+POLL_TIMEOUT_S: Final = 1.0
+LOCKS_MAX = 20
+"""The number of locks that are shown."""
+TRANSACTIONS_MAX = 20
+
+Statuses = Mapping[str, StatusResponse | None]
+"""Responses by node name. The value is None if the node did not respond."""
+
+
+@dataclass(slots=True)
+class Overview:
+    """The state of the cluster, as seen from one node."""
+
+    view: NodeStatus
+    own: Callable[[], StatusResponse]
+    """Returns this node's status, including its samples."""
+    gateway: Gateway
+    transport: Transport
+    clock: Clock
+    _poll: asyncio.Task[Statuses] | None = field(default=None, init=False)
+    _poll_started_at: float = field(default=0.0, init=False)
+    _background: Background = field(default_factory=Background, init=False)
+
+    async def document(self) -> dict[str, object]:
+        """Return the content of /status.json. This waits for the other nodes for at most `POLL_TIMEOUT_S`."""
+        now = self.clock.now()
+        if self._poll is None or now >= self._poll_started_at + POLL_SHARED_S:
+            self._poll, self._poll_started_at = self._background.start(self._poll_others()), now
+        others = await asyncio.shield(self._poll)
+        members = list(self.view.members)
+        said = {member.node: others.get(member.node) if member.reachable else None for member in members}
+        said[self.view.name] = self.own()
+        statuses = [status for status in said.values() if status is not None]
+        shards = list(self._shards(said))
+        return {
+            "cluster": self.view.cluster_name,
+            "node": self.view.name,
+            "problems": list(self._problems(members, said, shards)),
+            "nodes": [self._node(member, said[member.node]) for member in members],
+            "shards": shards,
+            "locks": self._locks(),
+            "transactions": _transactions(statuses),
+        }
+
+    async def close(self) -> None:
+        """Cancel the polls that are in flight."""
+        await self._background.cancel()
+
+    async def _poll_others(self) -> Statuses:
+        others = [member for member in self.view.members if member.node != self.view.name and member.reachable]
+        responses = await asyncio.gather(*(self._fetch(member.client_address) for member in others))
+        return {member.node: response for member, response in zip(others, responses, strict=True)}
+
+    async def _fetch(self, address: str) -> StatusResponse | None:
+        try:
+            return await STATUS.call(self.transport, address, StatusRequest(samples=True), POLL_TIMEOUT_S)
+        except TransportError:
+            return None
+
+    def _node(self, member: MemberView, status: StatusResponse | None) -> dict[str, object]:
+        entry: dict[str, object] = {"node": member.node, "address": member.client_address, "zone": member.zone}
+        if status is not None:
+            return entry | _node(status)
+        return entry | {"state": "silent" if member.reachable else "unreachable", "samples": []}
+
+    def _problems(
+        self, members: Iterable[MemberView], said: Statuses, shards: Iterable[dict[str, Any]]
+    ) -> Iterator[str]:
+        """Yield a sentence for each problem that needs an operator's attention."""
+        for member in members:
+            status = said[member.node]
+            if not member.reachable:
+                yield f"{member.node} is unreachable."
+            elif status is None:
+                yield f"{member.node} is not responding."
+            elif not status.ready:
+                yield f"{member.node} is not ready."
+        for shard in shards:
+            if not shard["leader"]:
+                yield f"Shard {shard['shard']} has no leader, so its keys cannot be written."
+        yield from _mismatches(status for status in said.values() if status is not None)
+        if self.gateway.router is None:
+            yield "The cluster is not formed yet."
+
+    def _shards(self, said: Statuses) -> Iterator[dict[str, Any]]:
+        router = self.gateway.router
+        by_group: dict[int, dict[str, ReplicaStatus]] = defaultdict(dict)
+        for node, status in said.items():
+            for replica in () if status is None else status.replicas:
+                by_group[replica.group][node] = replica
+        for shard in () if router is None else router.layout.shards:
+            replicas = by_group[shard.group]
+            own = replicas.get(self.view.name)
+            leader = "" if own is None else own.leader_node
+            leading = replicas.get(leader)
+            yield {
+                "shard": shard.shard,
+                "start": shown(shard.start),
+                "end": shown(shard.end),
+                "leader": leader,
+                "keys": None if leading is None else leading.keys,
+                "bytes": None if leading is None else leading.bytes,
+                "writes_per_s": None if leading is None else leading.writes_per_s,
+                "reads_per_s": sum(replica.reads_per_s for replica in replicas.values()),
+                "behind": {node: _behind(replicas.get(node), leading) for node in said},
+            }
+
+    def _locks(self) -> dict[str, object]:
+        """Describe the locks according to this node's replicas, which cover every shard."""
+        parts = [group.machine.leasing for group in self.view.groups.values()]
+        held = [
+            (len(lock.queue), leasing.leases.time_ms - holder.held_ms, lock.name, holder.by)
+            for leasing in parts
+            for lock in leasing.locks.most_wanted(LOCKS_MAX)
+            if (holder := lock.holder) is not None
+        ]
+        return {
+            "held": sum(leasing.locks.held for leasing in parts),
+            "waiting": sum(leasing.locks.waiting for leasing in parts),
+            "list": [
+                {"name": shown(name), "holder": _who(LockClient.FromString(by)), "held_ms": held_ms, "waiting": waiting}
+                for waiting, held_ms, name, by in nlargest(LOCKS_MAX, held)
+            ],
+        }
+
+
+def shown(data: bytes) -> str:
+    """Return `data` as one line of text, escaping unprintable characters and invalid UTF-8."""
+    text = data.decode(errors="backslashreplace")
+    return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
+
+
+def _mismatches(statuses: Iterable[StatusResponse]) -> Iterator[str]:
+    """Describe the diverged replicas that any of the nodes reports."""
+    found = {
+        (replica.shard, mismatch.node, mismatch.outvoted)
+        for status in statuses
+        for replica in status.replicas
+        for mismatch in replica.mismatches
+    }
+    for shard, node, outvoted in sorted(found):
+        finding = (
+            "has diverged from the majority" if outvoted else "differs from another replica, and no majority agrees"
+        )
+        yield f"The replica of shard {shard} on {node} {finding}. See OstrakaReplicaDiverged in the runbook."
+
+
+def _node(status: StatusResponse) -> dict[str, object]:
+    shards = [replica for replica in status.replicas if replica.shard]
+    return {
+        "state": "serving" if status.ready else "starting",
+        "version": status.version,
+        "uptime_s": status.uptime_ms // 1000,
+        "shards": len(shards),
+        "leads": sum(replica.role == "leader" for replica in shards),
+        "samples": [
+            {
+                "length_ms": each.length_ms,
+                "calls_per_s": round(1000 * each.answered / max(each.length_ms, 1), 1),
+                "failed": each.failed,
+                "p50_ms": round(each.p50_ms, 2),
+                "p99_ms": round(each.p99_ms, 2),
+                "cpu": round(each.cpu, 2),
+            }
+            for each in status.samples
+        ],
+    }
+
+
+def _behind(replica: ReplicaStatus | None, leading: ReplicaStatus | None) -> int | None:
+    """Return the number of decided log entries that the replica has not applied, or None if it is unknown."""
+    if replica is None:
+        return None
+    known = replica.decided_through if leading is None else max(leading.decided_through, replica.decided_through)
+    return known - replica.applied_slot
+
+
+def _who(by: LockClient) -> str:
+    """Format a lock holder as `host:pid label`."""
+    process = f"{by.host}:{by.pid}" if by.host else ""
+    return shown(f"{process} {by.label}".strip().encode())
+
+
+def _transactions(statuses: Iterable[StatusResponse]) -> dict[str, object]:
+    """Describe the unfinished cross-shard transactions, oldest first."""
+    found = [each for status in statuses for each in status.transactions]
+    listed = [
+        {
+            "id": each.id,
+            "shard": each.shard,
+            "key": shown(each.anchor),
+            "state": "committed" if each.committed else "staged",
+            "age_ms": each.age_ms,
+        }
+        for each in nlargest(TRANSACTIONS_MAX, found, key=lambda each: each.age_ms)
+    ]
+    return {"count": len(found), "list": listed}

@@ -1,0 +1,107 @@
+"""What nodes report is what balancers of gRPC go by, in whichever way it reaches them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from types import SimpleNamespace
+
+import grpc
+import pytest
+
+from ostraka.clock import BootClock
+from ostraka.v1.load_pb2 import LoadReport, LoadReportRequest
+from ostraka_server.api.grpc.counting import RpcCounter
+from ostraka_server.api.grpc.orca import SERVICE, TRAILER, TRAILERS_MAX, LoadService, Trailers
+from tests.api.cluster import ManualClock
+from tests.api.loads import SteadyLoad
+from tests.api.serving import serving
+
+UTILIZATIONS = (0.9, 0.1, 0.3)
+METHOD = "/test.Service/Echo"
+SETTLED = 20
+"""Rounds of calls in a row: a channel learns the weights of its nodes one after the other."""
+
+
+async def _echo(request: bytes, context: object) -> bytes:
+    return request
+
+
+def adding(load: SteadyLoad) -> Callable[[grpc.aio.Server], None]:
+    def add(server: grpc.aio.Server) -> None:
+        echo = {"Echo": grpc.unary_unary_rpc_method_handler(_echo)}
+        handlers = grpc.method_handlers_generic_handler("test.Service", echo), LoadService(load, BootClock()).handler()
+        server.add_generic_rpc_handlers(handlers)
+
+    return add
+
+
+async def shares(config: dict[str, object], calls: int = 600) -> list[float]:
+    """Of three nodes, as busy as `UTILIZATIONS` say, when a channel picks by its own policy."""
+    counting = [RpcCounter(ManualClock(), SteadyLoad(each)) for each in UTILIZATIONS]
+    async with AsyncExitStack() as stack:
+        addresses = [
+            await stack.enter_async_context(serving(adding(SteadyLoad(utilization)), counter.wrap))
+            for utilization, counter in zip(UTILIZATIONS, counting, strict=True)
+        ]
+        options = [("grpc.service_config", json.dumps({"loadBalancingConfig": [{"weighted_round_robin": config}]}))]
+        channel = await stack.enter_async_context(
+            grpc.aio.insecure_channel("ipv4:" + ",".join(addresses), options=options)
+        )
+        echo = channel.unary_unary(METHOD)
+
+        def found() -> list[int]:
+            return [each.methods[METHOD].started if METHOD in each.methods else 0 for each in counting]
+
+        def settled(before: list[int]) -> bool:
+            """Whether the channel goes by weights: by turns each would get as much as the others."""
+            counts = [now - then for now, then in zip(found(), before, strict=True)]
+            return counts[1] > 2 * counts[0]
+
+        weighed = 0
+        for _ in range(2000):
+            before = found()
+            await asyncio.gather(*(echo(b"") for _ in range(30)))
+            weighed = weighed + 1 if settled(before) else 0
+            if weighed == SETTLED:
+                break
+        before = found()
+        for _ in range(calls // 30):
+            await asyncio.gather(*(echo(b"") for _ in range(30)))
+        return [(now - then) / calls for now, then in zip(found(), before, strict=True)]
+
+
+BY_TRAILERS = {"blackoutPeriod": "0s", "weightUpdatePeriod": "0.1s"}
+OUT_OF_BAND = BY_TRAILERS | {"enableOobLoadReport": True, "oobReportingPeriod": "0.1s"}
+
+
+@pytest.mark.parametrize("config", [BY_TRAILERS, OUT_OF_BAND], ids=["trailers", "out of band"])
+def test_grpcs_own_policy_weighs_nodes_by_their_reports(config: dict[str, object]) -> None:
+    expected = [1 / each for each in UTILIZATIONS]
+    found = asyncio.run(shares(config))
+    assert found == pytest.approx([each / sum(expected) for each in expected], abs=0.03)
+
+
+def test_reports_are_streamed_as_often_as_is_wanted() -> None:
+    async def scenario() -> None:
+        load, request = SteadyLoad(0.25), LoadReportRequest()
+        request.report_interval.FromMilliseconds(100)
+        async with serving(adding(load)) as address, grpc.aio.insecure_channel(address) as channel:
+            stream = channel.unary_stream(f"/{SERVICE}/StreamCoreMetrics")(request.SerializeToString())
+            reports = [LoadReport.FromString(await stream.read()) for _ in range(3)]
+            assert [report.application_utilization for report in reports] == [0.25] * 3
+            stream.cancel()
+
+    asyncio.run(scenario())
+
+
+def test_each_report_is_in_the_trailers_of_a_bounded_number_of_calls():
+    load = SteadyLoad()
+    trailers = Trailers(load)
+    for load.number, load.utilization in ((1, 0.25), (2, 0.5)):
+        told = []
+        for _ in range(2 * TRAILERS_MAX):
+            trailers.add_to(SimpleNamespace(set_trailing_metadata=told.extend))
+        assert told == [(TRAILER, load.report())] * TRAILERS_MAX

@@ -1,0 +1,247 @@
+"""Which shards are split, where, and what is said where that cannot be."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field, replace
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from ostraka.v1.common_pb2 import Reason
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.cluster.splitter import LOOK_S, Splitter
+from ostraka_server.config import Split
+from ostraka_server.gateway.layout import SHARDS_MAX
+from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.levels import Level
+from ostraka_server.shard.group import Group
+from tests.client.virtual_time import VirtualClock, turns, virtual_time
+from tests.gateway.lone_node import LoneNode
+from tests.machine.commands import delete, put
+from tests.metered_node import CONFIG
+
+
+@dataclass
+class Hosted:
+    """What the splitter sees of a `HostedGroup`."""
+
+    node: LoneNode
+    group: Group
+    store_bytes: int = 0
+    present_bytes: int = 0
+    has_room_to_split: bool = True
+    load: SimpleNamespace = field(default_factory=lambda: SimpleNamespace(writes_per_s=0, reads_per_s=0))
+    reclaimer: SimpleNamespace = field(default_factory=lambda: SimpleNamespace(is_done=True))
+
+    @property
+    def flusher(self) -> Hosted:
+        return self
+
+    def hurry(self) -> None:
+        self.node.flush(self.group.id)
+
+    def measure(self) -> None: ...
+
+
+class Splitting:
+    """A splitter at work on a node, by the settings of `config`."""
+
+    def __init__(self, clock: VirtualClock, *keys: bytes, level: int = Level.SHARDS, **config: Any) -> None:
+        """`keys` are there."""
+        self.clock = clock
+        self.node = LoneNode(clock, level=level)
+        for key in keys:
+            self.node.ask(put(key))
+        self.hosted = dict[int, Hosted]()
+        for group in self.node.groups.values():
+            self.host(group)
+        self.node.on_split = self.host
+        self.has_numbers = True
+        """Whether one is allotted for the next shard."""
+        self.splitter = Splitter(replace(CONFIG, **config), clock)
+        self._run = asyncio.create_task(
+            self.splitter.run(cast("dict[int, HostedGroup]", self.hosted), lambda group: self._next_number)
+        )
+
+    def host(self, group: Group) -> None:
+        self.hosted[group.id] = Hosted(self.node, group)
+
+    @property
+    def _next_number(self) -> int:
+        return max(self.hosted) + 1 if self.has_numbers else 0
+
+    @property
+    def starts(self) -> list[bytes]:
+        """Where shards begin."""
+        assert self.node.gateway.router is not None
+        return [shard.start for shard in self.node.gateway.router.layout.shards]
+
+    async def split(self, group: int, at: bytes | None = None, within_s: float = 1.0) -> Reply | bytes:
+        await turns()
+        return await self.splitter.split(group, at, self.clock.now() + within_s)
+
+    async def refused(self, group: int, at: bytes | None = None) -> tuple[Reason.ValueType, str]:
+        reply = await self.split(group, at)
+        assert isinstance(reply, Reply)
+        assert reply.error.detail.surely_not_done
+        return reply.error.detail.reason, reply.error.message
+
+
+@virtual_time
+async def test_a_shard_is_split_where_it_is_told(clock: VirtualClock) -> None:
+    splitting = Splitting(clock)
+    assert await splitting.split(1, b"m") == b"m"
+    assert await splitting.split(2, b"t") == b"t"
+    assert splitting.starts == [b"", b"m", b"t"]
+
+
+@virtual_time
+async def test_where_a_shard_begins_already_nothing_is_done(clock: VirtualClock) -> None:
+    splitting = Splitting(clock)
+    await splitting.split(1, b"m")
+    assert await splitting.split(2, b"m") == b"m"
+    assert splitting.starts == [b"", b"m"]
+
+
+@virtual_time
+async def test_a_key_that_is_another_shards_by_now_is_to_be_asked_for_there(clock: VirtualClock) -> None:
+    splitting = Splitting(clock)
+    await splitting.split(1, b"m")
+    assert await splitting.refused(1, b"t") == (
+        Reason.WRONG_SHARD,
+        "shard 1 no longer contains the key b't': try again",
+    )
+    assert (await splitting.refused(2, b"a"))[0] == Reason.WRONG_SHARD
+
+
+@pytest.mark.parametrize("count", [2, 3, 10, 11, 19, 20, 21, 30, 31, 99, 100])
+def test_by_itself_it_takes_a_key_in_the_middle(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("ostraka_server.cluster.splitter.STRIDE", 10)
+
+    @virtual_time
+    async def check(clock: VirtualClock) -> None:
+        keys = [b"%03d" % number for number in range(count)]
+        splitting = Splitting(clock, *keys, b"x", b"y", b"z")
+        await splitting.split(1, b"x")
+        at = await splitting.split(1)
+        assert isinstance(at, bytes)
+        assert count / 3 <= keys.index(at) <= count * 2 / 3
+
+    check()
+
+
+@virtual_time
+async def test_a_shard_without_two_keys_has_no_middle(clock: VirtualClock) -> None:
+    splitting = Splitting(clock, b"a", b"b", b"z")
+    await splitting.split(1, b"b")
+    splitting.node.ask(delete(b"z"))
+    for shard in (1, 2):
+        reason, message = await splitting.refused(shard)
+        assert (reason, message) == (Reason.INVALID, f"shard {shard} has too few keys to be split in the middle")
+    splitting.node.ask(put(b"c"))
+    assert await splitting.split(2) == b"c"
+
+
+@virtual_time
+async def test_splits_of_one_shard_wait_for_each_other(clock: VirtualClock) -> None:
+    splitting = Splitting(clock, *(b"%d" % number for number in range(8)))
+    splitting.has_numbers = False
+    attempts = [asyncio.create_task(splitting.split(1, at)) for at in (None, None, b"7")]
+    await clock.sleep(0.5)
+    assert not any(attempt.done() for attempt in attempts)
+    splitting.has_numbers = True
+    first, second, third = await asyncio.gather(*attempts)
+    assert (first, second) == (b"4", b"2")
+    assert isinstance(third, Reply) and third.error.detail.reason == Reason.WRONG_SHARD
+    assert splitting.starts == [b"", b"2", b"4"]
+
+
+@virtual_time
+async def test_a_split_that_gets_no_number_in_time_was_surely_not_done(clock: VirtualClock) -> None:
+    splitting = Splitting(clock)
+    splitting.has_numbers = False
+    assert (await splitting.refused(1, b"m"))[0] == Reason.DEADLINE
+    splitting.has_numbers = True
+    await clock.sleep(5.0)
+    assert splitting.starts == [b""], "nor is it done later"
+    assert await splitting.split(1, b"m") == b"m"
+
+
+@virtual_time
+async def test_before_every_node_knows_of_shards_none_is_split(clock: VirtualClock) -> None:
+    splitting = Splitting(clock, b"a", b"z", level=Level.SHARDS - 1, split_at=(b"m",))
+    reason, message = await splitting.refused(1, b"m")
+    assert reason == Reason.NOT_UPGRADED
+    assert "a split" in message
+    await clock.sleep(5 * LOOK_S)
+    assert splitting.starts == [b""]
+    splitting.node.groups[1].own.propose(clock.now(), 0, (), Level.SHARDS)
+    splitting.node.settle()
+    await clock.sleep(2 * LOOK_S)
+    assert splitting.starts == [b"", b"m"]
+
+
+@virtual_time
+async def test_there_are_no_more_shards_than_a_log_takes(clock: VirtualClock) -> None:
+    splitting = Splitting(clock)
+    system = splitting.hosted[0]
+    splitting.hosted |= dict.fromkeys(range(2, SHARDS_MAX + 1), system)
+    reason, message = await splitting.refused(1, b"m")
+    assert reason == Reason.TOO_LARGE
+    assert f"already has {SHARDS_MAX} shards" in message
+
+
+@virtual_time
+async def test_a_shard_whose_copy_finds_no_room_on_the_disk_stays_whole(clock: VirtualClock) -> None:
+    splitting = Splitting(clock, b"a", b"z")
+    splitting.hosted[1].store_bytes, splitting.hosted[1].has_room_to_split = 5000, False
+    reason, message = await splitting.refused(1, b"m")
+    assert reason == Reason.TOO_LARGE
+    assert "the store of shard 1 (5000 bytes), and the disk does not have enough space" in message
+    assert splitting.starts == [b""]
+
+
+@virtual_time
+async def test_shards_begin_at_the_keys_that_the_configuration_names(clock: VirtualClock) -> None:
+    wanted = (b"b", b"d", b"m", b"t")
+    splitting = Splitting(clock, split_at=wanted)
+    await turns(20)
+    await clock.sleep(0.1)
+    assert splitting.starts == [b"", *wanted]
+    assert len(splitting.hosted) == 2 + len(wanted), "each was made once"
+
+
+@pytest.mark.parametrize("why", ["size", "writes", "reads"])
+def test_a_shard_that_has_grown_is_split_in_the_middle(why: str) -> None:
+    @virtual_time
+    async def check(clock: VirtualClock) -> None:
+        keys = [b"%d" % number for number in range(8)]
+        splitting = Splitting(clock, *keys, split=Split(above_bytes=1000, above_operations=100))
+        first = splitting.hosted[1]
+        first.present_bytes, first.load.writes_per_s, first.load.reads_per_s = 1000, 50, 50
+        splitting.hosted[0].present_bytes = 5000
+        await clock.sleep(5 * LOOK_S)
+        assert splitting.starts == [b""], "none is above its limit but the system group, which is no shard"
+        splitting.node.on_split = lambda group: (splitting.host(group), splitting.host(first.group))
+        match why:
+            case "size":
+                first.present_bytes = 1001
+            case "writes":
+                first.load.writes_per_s = 51
+            case "reads":
+                first.load.reads_per_s = 51
+        await clock.sleep(5 * LOOK_S)
+        assert splitting.starts == [b"", b"4"]
+
+    check()
+
+
+@virtual_time
+async def test_size_counts_only_once_the_rows_of_the_last_split_are_gone(clock: VirtualClock) -> None:
+    """Until then the store has the other shard's, too, and both would be split again and again."""
+    splitting = Splitting(clock, b"a", b"b", b"c", split=Split(above_bytes=1000))
+    splitting.hosted[1].present_bytes, splitting.hosted[1].reclaimer.is_done = 5000, False
+    await clock.sleep(5 * LOOK_S)
+    assert splitting.starts == [b""]

@@ -1,0 +1,174 @@
+"""When a leader raises its group's feature level, and what is said while it does not."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from ostraka_server.cluster.upgrade import LOOK_S, Upgrade
+from ostraka_server.config import Address, Config, Member
+from ostraka_server.config import Upgrade as Settings
+from ostraka_server.levels import HIGHEST
+from ostraka_server.peers.member_levels import MemberLevels
+from ostraka_server.wire.replica_pb2 import Hello
+from tests.client.virtual_time import VirtualClock, turns, virtual_time
+from tests.shard.script import Script
+
+DAY_S = 24 * 3600.0
+OLD = Hello()
+NEW = Hello(feature_level=HIGHEST)
+
+
+class Connections:
+    """What an `Upgrade` asks of `Peers`."""
+
+    def __init__(self) -> None:
+        self.heard = {"n2", "n3"}
+        self.hellos = 0
+
+    def hears(self, node: str) -> bool:
+        return node in self.heard
+
+    def say_hello(self) -> None:
+        self.hellos += 1
+
+
+class Node:
+    """n1 of three, with a group that it leads; the others are played by the test."""
+
+    def __init__(self, clock: VirtualClock, *others: Hello, finish_after_s: float = DAY_S) -> None:
+        names = ("n1", "n2", "n3")
+        config = Config(
+            cluster="c",
+            node="n1",
+            data_dir=Path("/nowhere"),
+            members=tuple(Member(name, Address(name, 1), Address(name, 2)) for name in names),
+            listen_replica=Address("n1", 1),
+            listen_client=Address("n1", 2),
+            listen_http=Address("n1", 3),
+            upgrade=Settings(finish_after_ms=int(1000 * finish_after_s)),
+        )
+        self.clock = clock
+        self.levels = MemberLevels("n1", clock)
+        self.connections = Connections()
+        self.upgrade = Upgrade(config, self.levels, self.connections, clock)  # type: ignore[arg-type]
+        self.script = Script()
+        self.group = self.script.group
+        for name, hello in zip(("n2", "n3"), others, strict=False):
+            self.levels.hear(name, hello)
+        self.upgrade.follow(self.group)
+        self.task = asyncio.create_task(self.upgrade.run({1: self.group}))
+
+    async def level(self, after_s: float = 2 * LOOK_S) -> int:
+        """The group's, after a while in which what was proposed is decided."""
+        await self.clock.sleep(after_s)
+        self.script.accept()
+        return self.group.machine.level
+
+    async def stop(self) -> None:
+        self.task.cancel()
+        await asyncio.gather(self.task, return_exceptions=True)
+
+
+@virtual_time
+async def test_a_new_clusters_groups_begin_with_what_all_its_nodes_know(clock: VirtualClock) -> None:
+    node = Node(clock, NEW, NEW)
+    node.levels.form()
+    await turns()
+    node.script.lead()
+    assert [entry.slot for entry in node.script.proposed()] == [1], "the barrier"
+    node.script.accept()
+    assert node.group.machine.level == HIGHEST
+    await node.stop()
+
+
+@virtual_time
+async def test_a_leader_waits_for_its_time_once_all_know_a_level(clock: VirtualClock) -> None:
+    node = Node(clock, NEW, OLD)
+    node.script.lead()
+    assert await node.level(2 * DAY_S) == 4
+    node.levels.hear("n3", NEW)
+    assert await node.level(DAY_S - 2 * LOOK_S) == 4
+    assert await node.level(4 * LOOK_S) == HIGHEST
+    await node.stop()
+
+
+@virtual_time
+async def test_a_day_of_0_never_comes(clock: VirtualClock) -> None:
+    node = Node(clock, NEW, NEW, finish_after_s=0)
+    node.script.lead()
+    assert await node.level(1000 * LOOK_S) == 4
+    assert node.upgrade.waits_for(node.group) == ["`ostraka upgrade --finish`"]
+    await node.stop()
+
+
+@virtual_time
+async def test_nobody_is_left_behind_who_is_not_connected(clock: VirtualClock) -> None:
+    """It may be coming back with the old release at this moment."""
+    node = Node(clock, NEW, NEW, finish_after_s=1)
+    node.connections.heard.remove("n3")
+    node.script.lead()
+    assert await node.level(100.0) == 4
+    node.connections.heard.add("n3")
+    assert await node.level() == HIGHEST
+    await node.stop()
+
+
+@virtual_time
+async def test_a_node_that_was_never_heard_counts_as_one_that_knows_nothing(clock: VirtualClock) -> None:
+    node = Node(clock, NEW, finish_after_s=1)
+    node.script.lead()
+    assert await node.level(100.0) == 4
+    await node.stop()
+
+
+@virtual_time
+async def test_who_is_asked_tells_the_leaders_and_waits_for_them(clock: VirtualClock) -> None:
+    node = Node(clock, NEW, NEW)
+    node.script.lead()
+    finishing = asyncio.create_task(node.upgrade.finish(clock.now() + 10.0))
+    assert await node.level() == HIGHEST
+    assert await finishing
+    assert (node.connections.hellos, node.levels.asked) == (1, HIGHEST)
+    await node.stop()
+
+
+@virtual_time
+async def test_a_leader_hears_from_others_that_somebody_asked(clock: VirtualClock) -> None:
+    node = Node(clock, NEW, NEW)
+    node.script.lead()
+    node.levels.hear("n2", Hello(feature_level=HIGHEST, asked_level=HIGHEST))
+    assert await node.level() == HIGHEST
+    await node.stop()
+
+
+@virtual_time
+async def test_without_a_leader_it_is_not_done_by_the_deadline(clock: VirtualClock) -> None:
+    node = Node(clock, NEW, NEW)
+    await turns()
+    assert not await node.upgrade.finish(clock.now() + 3.0)
+    assert 3.0 <= clock.now() < 3.2
+    await node.stop()
+
+
+@pytest.mark.parametrize("connected", [True, False])
+def test_what_a_group_waits_for_is_said_by_name(connected: bool) -> None:
+    @virtual_time
+    async def test(clock: VirtualClock) -> None:
+        node = Node(clock, NEW, OLD)
+        if not connected:
+            node.connections.heard.clear()
+        old, gone = "n3 supports only feature levels up to 4", "n2 is not connected"
+        assert node.upgrade.waits_for(node.group) == ([old] if connected else [gone, old])
+        node.levels.hear("n3", NEW)
+        node.connections.heard = {"n2", "n3"}
+        assert node.upgrade.waits_for(node.group) == ["`ostraka upgrade --finish`, or 86400 s"]
+        node.script.lead()
+        node.levels.asked = HIGHEST
+        await node.level()
+        assert node.upgrade.waits_for(node.group) == ()
+        await node.stop()
+
+    test()

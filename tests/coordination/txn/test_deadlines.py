@@ -1,0 +1,41 @@
+"""A transaction over several shards ends in time, whatever other nodes do, and tells the truth of it."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from ostraka.v1.common_pb2 import DEADLINE
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.kv_pb2 import Operation, PutRequest, TxnRequest
+from ostraka_server.config import Limits
+from ostraka_server.coordination.txn.asking import Asking
+from tests.client.virtual_time import VirtualClock, turns, virtual_time
+from tests.gateway.lone_node import LoneNode
+
+
+@pytest.mark.parametrize(("silent", "surely_not_done"), [("stage", True), ("commit", False)])
+def test_it_is_answered_at_its_deadline(silent: str, surely_not_done: bool) -> None:
+    ask = Asking.ask
+
+    async def asked(self: Asking, kind: str, *arguments: Any) -> Any:
+        return await (asyncio.Event().wait() if kind == silent else ask(self, kind, *arguments))
+
+    @virtual_time
+    async def check(clock: VirtualClock) -> None:
+        node = LoneNode(clock)
+        node.split(b"m")
+        puts = [Operation(put=PutRequest(key=key, value=b"v")) for key in (b"a", b"z")]
+        with patch.object(Asking, "ask", asked):
+            replies = node.ask(Command(txn=TxnRequest(then=puts)))
+            await clock.sleep(Limits().default_timeout_ms / 1000 - 0.001)
+            assert not replies
+            await clock.sleep(0.001)
+            await turns()
+        (reply,) = replies
+        assert (reply.error.detail.reason, reply.error.detail.surely_not_done) == (DEADLINE, surely_not_done)
+
+    check()

@@ -1,0 +1,18 @@
+"""Entries that come as a snapshot covers them are not held: the log would not find them again either."""
+
+import pytest
+
+from ostraka_server.disk.log import AcceptorLog, LogConfig, MemoryDirectory
+from ostraka_server.values import Ballot
+
+
+@pytest.mark.parametrize("is_pending", [False, True])
+def test_only_what_is_above_the_base_is_held(is_pending):
+    log, ballot = AcceptorLog.open(MemoryDirectory(), b"owner", LogConfig(segment_bytes=256 << 10)), Ballot(1, 2, 3)
+    if not is_pending:
+        log.truncate(1, 5)
+    for slot in (5, 6):
+        log.accept(1, slot, ballot, b"entry")
+    log.truncate(1, 5)
+    log.flush()
+    assert log.held(1).entries == 1

@@ -1,0 +1,121 @@
+"""Stores and snapshots pass between this code and each release, although their page sizes differ."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from ostraka_server.disk.store import FileFactory, Owner, Store, begin_with, complete, take
+from ostraka_server.disk.store.factory import PAGE_BYTES
+from ostraka_server.values import Delta, MachineState, PastRow, Row
+from tests.upgrade.releases import wheel
+
+NEW, OLD = Owner("c", "new", 1), Owner("c", "old", 1)
+KEYS = [b"%04d" % number for number in range(1200)]
+
+RELEASE = """
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+from ostraka_server import store as package
+from ostraka_server.store import FileFactory, Owner, Store, complete, take
+
+assert ".whl" in package.__file__
+keys = [b"%04d" % number for number in range(1200)]
+new, old = Owner("c", "new", 1), Owner("c", "old", 1)
+
+def write(store, slot, values):
+    rows = {key: (key, value, 4, 4, 1) for key, value in values.items()}
+    state = getattr(package, "StoredState", None) or package.store.MachineState  # The releases name it differently.
+    store.write(SimpleNamespace(changes=rows, past=(), records={}, state=state(slot, 4, bytes(16))))
+
+def check_and_write(factory, owner):
+    store = Store.open(factory, owner)
+    assert all(store.get(key)[1] == key * 250 and store.get_at(key, 2)[1] == key * 32 for key in keys)
+    write(store, 2, {b"old": b"value"})
+    store.close()
+
+# Install the snapshot that the new code took, in place of a store that this release created.
+receiver = FileFactory(Path("receiver.db"))
+Store.open(receiver, old).close()
+image = receiver.receive()
+image.write(0, Path("new.db.copy").read_bytes())
+assert complete(image, bytes.fromhex(sys.argv[1]), old)
+receiver.replace(image)
+check_and_write(receiver, old)
+
+# Open the new code's store, as after a downgrade.
+check_and_write(FileFactory(Path("new.db")), new)
+
+# Create a store and a snapshot for the new code.
+sender = FileFactory(Path("old.db"))
+store = Store.open(sender, old)
+write(store, 5, {key: key * 250 for key in keys})
+print(take(sender).digest.hex())
+store.close()
+"""
+
+
+def page_bytes(factory: FileFactory) -> int:
+    with closing(sqlite3.connect(factory.name)) as connection:
+        return int(connection.execute("PRAGMA page_size").fetchone()[0])
+
+
+def check_and_empty(factory: FileFactory, owner: Owner) -> None:
+    """Check that the store holds `KEYS`, and that it returns their space when they are deleted."""
+    with closing(Store.open(factory, owner)) as store:
+        assert [store.get(key)[1] for key in KEYS] == [key * 250 for key in KEYS]
+        store.write(Delta(dict.fromkeys(KEYS), (), {}, MachineState(9, 9, bytes(16))))
+        while store.reclaim(9, 128) or store.trim(256):
+            pass
+        assert factory.size < 100_000
+
+
+@pytest.mark.parametrize("level", [4, 9])
+def test_stores_and_snapshots_pass_in_both_directions(level: int, tmp_path: Path) -> None:
+    new, old, receiver, child = (FileFactory(tmp_path / f"{name}.db") for name in ("new", "old", "mine", "child"))
+    with closing(Store.open(new, NEW)) as store:
+        past = [PastRow(key, key * 32, 2, 2, 1, 3) for key in KEYS]
+        store.write(Delta({key: Row(key, key * 250, 2, 3, 2) for key in KEYS}, past, {}, MachineState(1, 3, bytes(16))))
+        assert not store.trim(256)
+        digest = take(new).digest
+
+    environment = {**os.environ, "PYTHONPATH": str(wheel(level).resolve())}
+    command = (sys.executable, "-c", RELEASE, digest.hex())
+    release = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    assert release.returncode == 0, release.stderr
+
+    Store.open(receiver, NEW).close()
+    image = receiver.receive()
+    image.write(0, (tmp_path / "old.db.copy").read_bytes())
+    assert complete(image, bytes.fromhex(release.stdout), NEW)
+    receiver.replace(image)
+
+    Store.open(child, OLD._replace(group=2)).close()
+    image = child.begin()
+    begin_with(old, OLD.group, image, OLD._replace(group=2))
+    child.replace(image)
+
+    assert [page_bytes(each) for each in (new, old, receiver, child)] == [PAGE_BYTES, 4096, 4096, 4096]
+    check_and_empty(new, NEW)
+    check_and_empty(FileFactory(tmp_path / "receiver.db"), OLD)
+    check_and_empty(old, OLD)
+    check_and_empty(receiver, NEW)
+    check_and_empty(child, OLD._replace(group=2))
+
+
+def test_the_documented_conversion_gives_an_existing_store_the_new_page_size(tmp_path: Path) -> None:
+    factory = FileFactory(tmp_path / "old.db", page_bytes=4096)
+    with closing(Store.open(factory, OLD)) as store:
+        store.write(Delta({key: Row(key, key * 250, 2, 2, 1) for key in KEYS}, (), {}, MachineState(1, 2, bytes(16))))
+    before = factory.size
+    with closing(sqlite3.connect(factory.name)) as connection:
+        connection.executescript("PRAGMA journal_mode = DELETE; PRAGMA page_size = 8192; VACUUM")
+    assert page_bytes(factory) == PAGE_BYTES and factory.size < before / 3
+    check_and_empty(factory, OLD)

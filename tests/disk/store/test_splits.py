@@ -1,0 +1,184 @@
+"""What a store does for a shard that is split: the new shard's begins as a copy, and each loses the other's rows."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from ostraka_server.disk.store import (
+    FileFactory,
+    ForeignStore,
+    MemoryFactory,
+    Owner,
+    Store,
+    begin_with,
+    records_in,
+)
+from ostraka_server.disk.store.verification import verify
+from ostraka_server.values import Delta, MachineState, PastRow, Row
+
+PARENT, CHILD = Owner("c", "n1", 2), Owner("c", "n1", 3)
+KEYS = [b"a", b"c", b"c\0", b"l\xff", b"m", b"m\0", b"z", b"\xff\xff"]
+
+
+@pytest.fixture(params=["file", "memory"])
+def factories(request, tmp_path: Path):
+    if request.param == "memory":
+        return lambda name: MemoryFactory(name=name)
+    return lambda name: FileFactory(tmp_path / f"{name}.db")
+
+
+def write(store, slot, keys, records=None, past=()):
+    changes = {key: Row(key, b"of " + key, 2, 2, 1) for key in keys}
+    store.write(Delta(changes, past, records or {}, MachineState(slot, slot + 1, bytes(16))))
+
+
+def keys_in(store):
+    with store.scan(b"", None, values=False) as batches:
+        return [row[0] for rows in batches for row in rows]
+
+
+def filled(factory=None, keys=KEYS):
+    store = Store.open(factory or MemoryFactory(), PARENT)
+    write(store, 5, keys)
+    return store
+
+
+def delete_all_outside(store, start, end, rows_max=64):
+    """As long as there are more; how many steps that took."""
+    steps = 1
+    while store.delete_outside(start, end, rows_max):
+        steps += 1
+        assert steps < 50, "it never ends"
+    return steps
+
+
+# Rows of others
+
+
+@pytest.mark.parametrize(
+    ("start", "end", "left"),
+    [
+        (b"", b"m", [b"a", b"c", b"c\0", b"l\xff"]),
+        (b"m", b"", [b"m", b"m\0", b"z", b"\xff\xff"]),
+        (b"m\0", b"", [b"m\0", b"z", b"\xff\xff"]),
+        (b"a", b"m", [b"a", b"c", b"c\0", b"l\xff"]),
+        (b"m", b"\xff\xff\0", [b"m", b"m\0", b"z", b"\xff\xff"]),
+    ],
+)
+def test_only_the_rows_of_the_shard_are_left(start, end, left):
+    store = filled()
+    delete_all_outside(store, start, end)
+    assert keys_in(store) == left
+    assert store.rows == len(left)
+
+
+@pytest.mark.parametrize("rows_max", [1, 3, 4, 5, 64])
+def test_rows_go_a_few_at_a_time_until_there_are_no_more(rows_max):
+    store = filled()
+    before = store.rows
+    store.delete_outside(b"m", b"", rows_max)
+    assert before - store.rows == min(rows_max, 4)
+    delete_all_outside(store, b"m", b"", rows_max)
+    assert keys_in(store) == [b"m", b"m\0", b"z", b"\xff\xff"]
+
+
+def test_a_store_whose_foreign_rows_are_gone_is_sound_and_takes_writes(tmp_path: Path):
+    factory = FileFactory(tmp_path / "parent.db")
+    store = filled(factory)
+    ended = PastRow(b"z", b"old", 2, 2, 1, 3)
+    write(store, 6, [b"z"], past=[ended])
+    delete_all_outside(store, b"", b"m", rows_max=2)
+    assert store.state().applied_slot == 6
+    assert store.get_at(b"z", 2).value == b"old", "the past goes by compaction alone"
+    write(store, 7, [b"b"])
+    assert verify(store._reader, "n1") == 7
+    store.close()
+    again = Store.open(factory, PARENT)
+    assert (again.rows, again.state().applied_slot) == (5, 7)
+    again.close()
+
+
+# The copy
+
+
+def settled(factory, source):
+    """The store of the new shard, made of its parent's."""
+    image = factory.receive()
+    begin_with(source, PARENT.group, image, CHILD)
+    factory.replace(image)
+    return Store.open(factory, CHILD)
+
+
+def test_a_new_shard_begins_with_its_parents_store(factories):
+    source, target = factories("parent"), factories("child")
+    parent = filled(source)
+    write(parent, 6, [b"y"], {b"domain": b"x", b"lease/1": b""})
+    child = settled(target, source)
+    assert keys_in(child) == keys_in(parent)
+    assert child.records() == {b"domain": b"x", b"lease/1": b""}
+    assert child.state() == parent.state()
+    assert (child.installed_slot(), parent.installed_slot()) == (6, 0)
+    write(child, 7, [b"z2"])
+    write(parent, 7, [b"a2"])
+    assert (b"z2" in keys_in(parent), b"a2" in keys_in(child)) == (False, False)
+    delete_all_outside(child, b"m", b"")
+    assert b"a" in keys_in(parent)
+    child.close()
+    parent.close()
+    with pytest.raises(ForeignStore):
+        Store.open(target, PARENT)
+
+
+def test_a_copy_is_of_the_shard_that_it_is_said_to_be_of(factories):
+    source = factories("other")
+    other = Store.open(source, PARENT._replace(group=9))
+    image = factories("child").receive()
+    with pytest.raises(ForeignStore):
+        begin_with(source, PARENT.group, image, CHILD)
+    other.close()
+
+
+def test_a_copy_is_durable_once_it_is_there():
+    source = MemoryFactory()
+    filled(source)
+    image = MemoryFactory().receive()
+    begin_with(source, PARENT.group, image, CHILD)
+    assert image.durable == image.read(0, image.size) != b""
+
+
+def test_a_copy_that_was_begun_and_left_is_begun_anew(tmp_path: Path):
+    """A crash, or a full disk, ended the first one."""
+    source, target = FileFactory(tmp_path / "parent.db"), FileFactory(tmp_path / "child.db")
+    parent = filled(source)
+    target.receive().write(0, b"the beginning of a file")
+    child = settled(target, source)
+    assert keys_in(child) == KEYS
+    child.close()
+    parent.close()
+
+
+def test_records_are_read_from_an_image_without_changing_it(factories):
+    source = factories("parent")
+    parent = filled(source)
+    write(parent, 6, [], {b"domain": b"x"})
+    image = factories("child").receive()
+    begin_with(source, PARENT.group, image, CHILD)
+    before = image.read(0, image.size)
+    assert records_in(image) == {b"domain": b"x"}
+    assert image.read(0, image.size) == before
+    parent.close()
+
+
+def test_the_room_of_rows_that_were_anothers_is_given_back_to_the_disk(tmp_path: Path):
+    factory = FileFactory(tmp_path / "parent.db")
+    store = filled(factory, [b"a", *(b"z%04d" % number + bytes(400) for number in range(2000))])
+    before = factory.size
+    delete_all_outside(store, b"", b"m", rows_max=500)
+    while store.trim(256):
+        pass
+    assert factory.size < before / 10
+    write(store, 6, [b"b"])
+    assert keys_in(store) == [b"a", b"b"]
+    store.close()

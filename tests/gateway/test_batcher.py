@@ -1,0 +1,230 @@
+"""Unary calls that come together are carried out together, and answered each by itself."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from ostraka.errors import Status
+from ostraka.v1.common_pb2 import Reason
+from ostraka.v1.kv_pb2 import GetRequest, PutRequest
+from ostraka_server.api.v1.kv_service import KvService
+from ostraka_server.gateway.batcher import HELD_S, HELD_SHARE, LOOK_S, MANY
+from ostraka_server.machine.txn.claims import of_key
+from tests.api.v1.test_kv_service import Aborted, Context, leading
+from tests.client.virtual_time import VirtualClock, turns, virtual_time
+from tests.gateway.lone_node import LoneNode
+from tests.gateway.test_gateway import Entrance
+
+
+def putting(kv: KvService, *keys: bytes, remaining_s: float | None = None) -> list[asyncio.Task]:
+    return [asyncio.create_task(kv.Put(PutRequest(key=key, value=b"v"), Context(remaining_s))) for key in keys]
+
+
+async def carry_out(entrance: Entrance) -> None:
+    entrance.data.turn()
+    entrance.data.accept()
+    await turns()
+
+
+@virtual_time
+async def test_puts_of_one_turn_share_a_command_and_have_a_revision_each(clock: VirtualClock) -> None:
+    entrance, kv = leading(clock)
+    puts = putting(kv, b"a", b"b", b"a")
+    await turns()
+    assert entrance.gateway.in_flight == 3 and len(entrance.data.group._proposals._queue) == 1
+    await carry_out(entrance)
+    assert [put.result().header.revision for put in puts] == [2, 3, 4]
+    assert puts[0].result().header.node == "n1"
+
+
+@virtual_time
+async def test_gets_of_one_turn_share_a_read(clock: VirtualClock) -> None:
+    entrance, kv = leading(clock)
+    puts = putting(kv, b"a")
+    await turns()
+    await carry_out(entrance)
+    assert puts[0].done()
+    gets = [asyncio.create_task(kv.Get(GetRequest(key=key), Context())) for key in (b"a", b"none", b"a")]
+    await turns()
+    assert entrance.data.group._reads.pending.calls == 1
+    entrance.data.turn()
+    entrance.data.acknowledge()
+    a, none, again = await asyncio.gather(*gets)
+    assert a.kv.value == again.kv.value == b"v" and a.read_revision == 2 and a.header.revision == 2
+    assert not none.HasField("kv")
+
+
+@virtual_time
+async def test_what_is_wrong_with_one_is_told_to_that_one(clock: VirtualClock) -> None:
+    entrance, kv = leading(clock)
+    limit = entrance.gateway._limits.key_bytes_max
+    fine, wrong = putting(kv, b"a", b"k" * (limit + 1))
+    await turns()
+    with pytest.raises(Aborted):
+        await wrong
+    await carry_out(entrance)
+    assert fine.result().header.revision == 2
+
+
+@virtual_time
+async def test_calls_gather_while_a_command_is_under_way_but_not_for_long(clock: VirtualClock) -> None:
+    entrance, kv = leading(clock)
+    (first,) = putting(kv, b"a")
+    await turns()
+    second = putting(kv, b"b")
+    await turns()
+    second += putting(kv, b"c")
+    await turns()
+    assert entrance.gateway.in_flight == 1, "the others wait"
+    await carry_out(entrance)
+    assert first.done() and entrance.gateway.in_flight == 2
+    third = putting(kv, b"d")
+    await turns()
+    assert entrance.gateway.in_flight == 2
+    await clock.sleep(HELD_S)
+    assert entrance.gateway.in_flight == 3
+    await carry_out(entrance)
+    assert all(put.done() for put in (*second, *third))
+
+
+@virtual_time
+async def test_a_command_is_withdrawn_once_nobody_waits_for_it(clock: VirtualClock) -> None:
+    entrance, kv = leading(clock)
+    puts = putting(kv, b"a", b"b")
+    await turns()
+    puts[0].cancel()
+    await turns()
+    assert entrance.gateway.in_flight == 2
+    puts[1].cancel()
+    await turns()
+    assert entrance.gateway.in_flight == 0
+
+
+@virtual_time
+async def test_an_error_is_every_callers(clock: VirtualClock) -> None:
+    kv = KvService(Entrance(clock).gateway, clock)
+    contexts = [Context(0.5), Context(0.5)]
+    puts = [asyncio.create_task(kv.Put(PutRequest(key=b"k"), context)) for context in contexts]
+    await clock.sleep(0.6)
+    assert [type(put.exception()) for put in puts] == [Aborted, Aborted]
+    assert all(context.detail.reason == Reason.DEADLINE for context in contexts)
+
+
+async def crowded(clock: VirtualClock, cpu: float, callers=MANY) -> tuple[Entrance, KvService]:
+    """A node whose latest command was shared by many, and took a while."""
+    entrance, _ = leading(clock)
+    kv = KvService(entrance.gateway, clock, lambda: cpu)
+    puts = putting(kv, *[b"a"] * callers)
+    await clock.sleep(HELD_S / 2)
+    await carry_out(entrance)
+    assert all(put.done() for put in puts)
+    return entrance, kv
+
+
+@virtual_time
+async def test_calls_that_keep_coming_gather_on_a_busy_node_for_a_bounded_time(clock):
+    for cpu, remaining_s, held_s in ((1.0, None, HELD_S), (1.0, 0.2, HELD_SHARE * 0.2), (0.3, None, 0.0)):
+        entrance, kv = await crowded(clock, cpu, callers=100)
+        began, puts = clock.now(), []
+        while not entrance.gateway.in_flight:
+            puts += putting(kv, b"b", remaining_s=remaining_s)
+            await clock.sleep(LOOK_S / 4)
+        assert clock.now() - began == pytest.approx(held_s, abs=LOOK_S / 2)
+        for put in puts:
+            put.cancel()
+        await turns()
+
+
+@virtual_time
+async def test_calls_leave_as_soon_as_all_who_were_answered_are_back(clock):
+    entrance, kv = await crowded(clock, 1.0)
+    puts = []
+    for _ in range(MANY):
+        assert entrance.gateway.in_flight == 0
+        puts += putting(kv, b"b")
+        await turns()
+    await carry_out(entrance)
+    assert all(put.done() for put in puts)
+
+
+@virtual_time
+async def test_once_the_crowd_has_gone_one_call_waits_for_one_look_and_the_next_for_none(clock):
+    entrance, kv = await crowded(clock, 1.0)
+    for waits_s in (1.1 * LOOK_S, 0.0):
+        (put,) = putting(kv, b"b")
+        await turns()
+        await clock.sleep(waits_s)
+        await carry_out(entrance)
+        assert put.done()
+
+
+@virtual_time
+async def test_a_put_whose_caller_has_gone_before_it_left_is_left_out(clock):
+    entrance, kv = leading(clock)
+    puts = putting(kv, b"a")
+    await turns()
+    puts += putting(kv, b"gone", b"b")
+    await turns()
+    puts[1].cancel()
+    await carry_out(entrance)
+    await carry_out(entrance)
+    assert puts[2].done() and entrance.data.group.machine.get(b"gone") is None
+
+
+@virtual_time
+async def test_without_a_leader_each_call_ends_by_itself(clock):
+    gateway = Entrance(clock).gateway
+    kv = KvService(gateway, clock)
+    patient, cancelled = putting(kv, b"a", b"b", remaining_s=30.0)
+    (hasty,), (by_default,) = putting(kv, b"c", remaining_s=0.5), putting(kv, b"d")
+    await turns()
+    cancelled.cancel()
+    await clock.sleep(0.6)
+    assert gateway.in_flight == 2 and isinstance(hasty.exception(), Aborted)
+    await clock.sleep(gateway.default_timeout_ms / 1000)
+    assert gateway.in_flight == 1 and isinstance(by_default.exception(), Aborted)
+    patient.cancel()
+    await turns()
+
+
+@virtual_time
+async def test_no_put_outlives_its_deadline_or_gets_anothers(clock):
+    entrance, kv = leading(clock)
+    (patient,), (hasty,) = putting(kv, b"a", remaining_s=30.0), putting(kv, b"b", remaining_s=0.1)
+    await clock.sleep(0.2)
+    entrance.data.group.expire(clock.now())
+    await carry_out(entrance)
+    assert patient.result().header.revision == 2 and isinstance(hasty.exception(), Aborted)
+
+
+@virtual_time
+async def test_each_call_is_counted_once(clock):
+    node = LoneNode(clock)
+    kv = KvService(node.gateway, clock)
+    for keys in ((b"a", b"a", b"b"), (b"a", b"", b"b")):
+        await asyncio.gather(*(kv.Get(GetRequest(key=key), Context()) for key in keys), return_exceptions=True)
+    await node.gateway.close()
+    await asyncio.gather(*putting(kv, b"a", b"b"), return_exceptions=True)
+    counted = {("get", 0): 5, ("get", Status.INVALID_ARGUMENT): 1, ("unread", Status.UNAVAILABLE): 2}
+    assert +node.gateway.tally.operations == counted
+
+
+@pytest.mark.parametrize(("method", "kind"), [("Get", GetRequest), ("Put", PutRequest)])
+def test_nobody_waits_for_a_claim_on_anothers_key(method, kind):
+    @virtual_time
+    async def check(clock):
+        node = LoneNode(clock)
+        node.groups[1].machine.staging.claims.add(b"somebody", [of_key(b"claimed", writes=True)])
+        ask = getattr(KvService(node.gateway, clock), method)
+        claimed, free = (asyncio.create_task(ask(kind(key=key), Context())) for key in (b"claimed", b"free"))
+        await clock.sleep(LOOK_S)
+        assert free.done() and not free.exception() and not claimed.done()
+        for _ in range(10):
+            await ask(kind(key=b"free"), Context())
+        assert clock.now() < 2 * HELD_S, "nor do later calls"
+        claimed.cancel()
+        await turns()
+
+    check()

@@ -1,0 +1,336 @@
+"""Leases and locks in the machine: held to a model, from one flush and restart to the next."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from hypothesis import settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
+
+from ostraka.v1 import common_pb2
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.kv_pb2 import LeasedPutRequest, Operation, PutRequest, TxnRequest
+from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RevokeRequest
+from ostraka.v1.lock_pb2 import AcquireRequest, Fence, FencedRequest, ProclaimRequest, ReleaseRequest
+from ostraka_server.levels import Level
+from ostraka_server.machine import Machine, Refused, Result, standing
+from ostraka_server.machine.lease import handlers as leasing
+from ostraka_server.machine.lease.locks import PAST_MAX
+from ostraka_server.machine.results import BatchResult, DeleteResult, NumbersResult, PutResult, TxnResult
+from tests import audit
+from tests.machine.bases import DictBase, apply, empty, flush
+from tests.machine.commands import batch, delete, entry, numbered, put, puts, register, scan
+from tests.machine.leasing_model import Model
+
+START_MS = 1_000
+KEYS, NAMES = st.sampled_from([b"a", b"b", b"c"]), st.sampled_from([b"door", b"gate"])
+LEASES, TTLS = st.integers(1, 5), st.sampled_from([100, 250, 1000])
+
+
+def acquire(name: bytes, owner: int, ttl_ms: int = 1000, no_wait: bool = False) -> Command:
+    return Command(acquire=AcquireRequest(name=name, owner=owner, ttl_ms=ttl_ms, no_wait=no_wait))
+
+
+def release(name: bytes, owner: int, only_waiting: bool = False) -> Command:
+    return Command(release=ReleaseRequest(name=name, owner=owner, force=not owner, only_waiting=only_waiting))
+
+
+def leased(key: bytes, lease: int, ttl_ms: int = 0) -> Command:
+    return Command(leased_put=LeasedPutRequest(put=PutRequest(key=key), lease=lease, ttl_ms=ttl_ms))
+
+
+def fenced(key: bytes, name: bytes, token: int) -> Command:
+    return Command(fenced=FencedRequest(fences=[Fence(name=name, token=token)], put=PutRequest(key=key)))
+
+
+def renew(leases: list[int], ttl_ms: int, add: bool) -> Command:
+    return Command(renew=RenewRequest(leases=leases, ttl_ms=ttl_ms, add=add))
+
+
+COMMANDS = st.one_of(
+    st.builds(lambda lease, ttl: Command(grant=GrantRequest(lease=lease, ttl_ms=ttl)), LEASES, TTLS),
+    st.builds(renew, st.lists(LEASES, min_size=1, max_size=3, unique=True), TTLS | st.just(0), st.booleans()),
+    st.builds(lambda lease: Command(revoke=RevokeRequest(lease=lease)), LEASES),
+    st.builds(acquire, NAMES, LEASES, TTLS, st.booleans()),
+    st.builds(acquire, NAMES, LEASES, TTLS),
+    st.builds(release, NAMES, LEASES | st.just(0), st.booleans()),
+    st.builds(leased, KEYS, LEASES, TTLS | st.just(0)),
+    st.builds(fenced, KEYS, NAMES, st.integers(1, 3)),
+    st.builds(put, KEYS),
+    st.builds(delete, KEYS),
+)
+
+
+class Modelled(RuleBasedStateMachine):
+    """Every answer, and afterwards every lease, lock, queue and key."""
+
+    @initialize()
+    def begin(self) -> None:
+        self.base, self.model, self.log = DictBase(), Model(), [entry(level=Level.LEASES, wall_ms=1_800_000_000_000)]
+        self.machine = Machine(self.base, self.base.state)
+        apply(self.machine, self.log[0])
+        self.tokens: dict[tuple[bytes, int], int] = {}
+        """Of each lock and number of its grants."""
+        self.time_ms = START_MS
+
+    @rule(pause_ms=st.sampled_from([0, 1, 100, 300]), commands=st.lists(COMMANDS, max_size=4), together=st.booleans())
+    def perform(self, pause_ms: int, commands: list[Command], together: bool) -> None:
+        """An entry with these commands, by themselves or in a batch."""
+        self.time_ms += pause_ms
+        self.model.pass_time(self.time_ms)
+        expected = [self.model.perform(self._with_known_fence(command)) for command in commands]
+        several = list(map(self._with_token, commands))
+        several = [batch(*several)] if together and commands else several
+        self.log.append(entry(*several, group_ms=self.time_ms, level=Level.LEASES))
+        results: Any = apply(self.machine, self.log[-1])
+        if together and commands:
+            (result,) = results
+            results = result.results
+        self._learn_tokens()
+        assert [_told(result) for result in results] == expected
+
+    def _with_known_fence(self, command: Command) -> Command:
+        """Nobody can name the token of a grant that is yet to come: that fence never holds."""
+        is_known = all((fence.name, fence.token) in self.tokens for fence in command.fenced.fences)
+        return command if is_known else fenced(command.fenced.put.key, b"none", 1)
+
+    def _with_token(self, command: Command) -> Command:
+        """The token itself, in place of the number of the grant."""
+        if command.WhichOneof("request") != "fenced":
+            return command
+        (fence,) = command.fenced.fences
+        return fenced(command.fenced.put.key, fence.name, self.tokens.get((fence.name, fence.token), 1))
+
+    def _learn_tokens(self) -> None:
+        for name, lock in self.model.locks.items():
+            if lock.holder and (name, lock.grants) not in self.tokens:
+                token = self.machine.leasing.locks.token(name)
+                assert token > max((each for (of, _), each in self.tokens.items() if of == name), default=0)
+                self.tokens[name, lock.grants] = token
+
+    @rule()
+    def restart(self) -> None:
+        """From the last flush; what followed is applied once more."""
+        digest = self.machine.digest
+        self.machine = Machine(self.base, self.base.state)
+        for slot in range(self.machine.applied_slot + 1, len(self.log) + 1):
+            self.machine.apply(slot, self.log[slot - 1])
+        assert self.machine.digest == digest
+
+    @rule()
+    def flush(self) -> None:
+        if self.machine.applied_slot > self.base.state.applied_slot:
+            flush(self.machine, self.base)
+
+    def teardown(self) -> None:
+        assert audit.of_machine(self.machine) == []
+
+    @invariant()
+    def all_is_as_in_the_model(self) -> None:
+        leasing = self.machine.leasing
+        assert {lease.id: (lease.deadline_ms, lease.lock) for lease in leasing.leases.after(0)} == {
+            name: (lease.deadline_ms, lease.lock) for name, lease in self.model.leases.items()
+        }
+        assert {key: leasing.leases.attached.get(key, 0) for key in self.model.keys} == self.model.keys
+        assert {key for key in (b"a", b"b", b"c") if self.machine.get(key)} == set(self.model.keys)
+        for name, lock in self.model.locks.items():
+            found = leasing.locks.get(name)
+            queue = [] if found is None else list(found.queue)
+            assert queue == list(lock.queue)
+            held = {owner for owner in range(6) if standing(leasing, name, owner).token}
+            assert held == ({lock.holder} if lock.holder else set())
+
+
+def _told(result: Result) -> Any:
+    """As the model says it."""
+    if isinstance(result, Refused):
+        return result.reason
+    if isinstance(result, NumbersResult):
+        numbers = list(result.numbers)
+        return ["token", *numbers[1:]] if len(numbers) == 4 and numbers[0] else numbers
+    if isinstance(result, DeleteResult):
+        return "deleted" if result.deleted else "nothing to delete"
+    assert isinstance(result, PutResult), result
+    return "put"
+
+
+TestLeasing = Modelled.TestCase
+TestLeasing.settings = settings(max_examples=150, stateful_step_count=25, deadline=None)
+
+
+def at_level(level: int, *commands: Command) -> Machine:
+    machine = empty()
+    apply(machine, entry(*commands, level=level))
+    return machine
+
+
+def test_each_command_of_a_batch_stands_for_itself_and_all_are_answered_again() -> None:
+    machine = at_level(Level.LEASES, register(7))
+    several = numbered(batch(put(b"k"), leased(b"l", 9), delete(b"k"), acquire(b"door", 3), acquire(b"door", 4)), 7, 1)
+    (result,) = apply(machine, entry(several))
+    assert isinstance(result, BatchResult) and machine.revision == 4
+    assert [_told(each) for each in result.results] == [
+        "put",
+        common_pb2.NO_SUCH_LEASE,
+        "deleted",
+        ["token", 1000, 0, 3],
+        [0, 0, 1, 4],
+    ]
+    assert apply(machine, entry(several)) == [result]
+    base = DictBase()
+    flush(machine, base)
+    restarted = Machine(base, base.state)
+    assert apply(restarted, entry(several)) == [result] and restarted.revision == 4
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        delete(b"a", b"b"),
+        delete(b"a", prev_kv=True),
+        put(b"a", prev_kv=True),
+        puts((b"a", b"")),
+        batch(put(b"a")),
+        scan(b"a"),
+        register(8),
+        Command(),
+    ],
+    ids=str,
+)
+def test_what_may_take_or_answer_much_is_not_for_a_batch_and_costs_all(command: Command) -> None:
+    machine = at_level(Level.LEASES)
+    (refused,) = apply(machine, entry(batch(put(b"k"), command)))
+    assert isinstance(refused, Refused) and refused.reason == common_pb2.INVALID
+    assert "send it separately" in refused.message
+    assert machine.revision == 1
+
+
+@pytest.mark.parametrize("command", [batch(put(b"k")), acquire(b"door", 1), leased(b"k", 1, 100)], ids=str)
+def test_below_their_level_they_are_as_unknown_as_to_an_older_release(command: Command) -> None:
+    machine = at_level(Level.RECORDED)
+    (refused,) = apply(machine, entry(command, level=Level.RECORDED))
+    assert isinstance(refused, Refused) and refused.message == "the command carries no write that is known here"
+    assert machine.revision == 1
+
+
+def test_a_transaction_with_leases_is_as_unknown_below_their_level() -> None:
+    command = Command(txn=TxnRequest(then=[Operation(leased_put=leased(b"k", 1, 100).leased_put)]))
+    (refused,) = apply(at_level(Level.RECORDED), entry(command, level=Level.RECORDED))
+    assert isinstance(refused, Refused) and refused.message == "the command carries no write that is known here"
+
+
+def test_leases_that_run_out_together_end_a_few_an_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+    machine = at_level(Level.LEASES, *(leased(b"%d" % lease, lease, 100) for lease in range(1, 6)))
+    of_one = next(machine.leasing.leases.after(0)).size
+    assert of_one > 0
+    monkeypatch.setattr(leasing, "DELETE_BYTES_MAX", 2 * of_one)
+    left = []
+    for _ in range(4):
+        apply(machine, entry(group_ms=1_000, level=Level.LEASES))
+        left.append(len(list(machine.leasing.leases.after(0))))
+    assert left == [3, 1, 0, 0]
+
+
+def test_a_lease_takes_as_many_keys_as_are_deleted_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    machine = at_level(Level.LEASES, leased(b"1", 1, 100))
+    monkeypatch.setattr(leasing, "DELETE_BYTES_MAX", 2 * next(machine.leasing.leases.after(0)).size)
+    results = [apply(machine, entry(leased(key, 1)))[0] for key in (b"2", b"3")]
+    assert [_told(result) for result in results] == ["put", common_pb2.TOO_LARGE]
+
+
+HISTORY = (
+    leased(b"k", 1, 100),
+    leased(b"k", 1),
+    leased(b"l", 1),
+    leased(b"k", 2, 100),
+    put(b"k"),
+    acquire(b"door", 3, 100),
+    acquire(b"door", 4),
+    acquire(b"gate", 5),
+    leased(b"m", 5),
+    renew([5], 100, add=True),
+    leased(b"m", 5),
+    delete(b"m"),
+    release(b"door", 3),
+    release(b"gate", 5),
+)
+
+
+@pytest.mark.parametrize("length", range(1, len(HISTORY) + 1))
+def test_after_each_command_memory_is_as_a_restart_would_have_it(length: int) -> None:
+    machine = at_level(Level.LEASES)
+    for command in HISTORY[:length]:
+        (result,) = apply(machine, entry(command))
+        assert not isinstance(result, Refused)
+    assert audit.of_machine(machine) == []
+
+
+def test_locks_are_listed_in_order_with_who_held_them_last() -> None:
+    machine = at_level(Level.LEASES, *(acquire(name, owner, 100) for owner, name in enumerate((b"b", b"a2", b"a1"), 1)))
+    apply(machine, entry(release(b"a1", 3)))
+    apply(machine, entry(group_ms=1_000, level=Level.LEASES))
+
+    def names(prefix: bytes, after: bytes) -> list[bytes]:
+        return [lock.name for lock in machine.leasing.locks.all(prefix, after)]
+
+    assert (names(b"", b""), names(b"a", b""), names(b"a", b"a1")) == ([b"a1", b"a2", b"b"], [b"a1", b"a2"], [b"a2"])
+    lost = {lock.name: [claim.lost for claim in lock.past] for lock in machine.leasing.locks.all(b"", b"")}
+    assert lost == {b"a1": [False], b"a2": [True], b"b": [True]}
+
+
+def test_holders_and_waiters_are_counted() -> None:
+    machine, counts = at_level(Level.LEASES), []
+    for command in (
+        acquire(b"door", 3),
+        acquire(b"door", 4),
+        acquire(b"gate", 5),
+        release(b"door", 3),
+        release(b"", 5),
+    ):
+        apply(machine, entry(command))
+        counts.append((machine.leasing.locks.held, machine.leasing.locks.waiting))
+    assert counts == [(1, 0), (1, 1), (2, 1), (2, 0), (2, 0)]
+
+
+def test_only_the_holder_shows_another_value() -> None:
+    machine = at_level(Level.LEASES, acquire(b"door", 3))
+    token = machine.leasing.locks.token(b"door")
+
+    def proclaim(name: bytes, token: int) -> Result:
+        command = Command(proclaim=ProclaimRequest(name=name, token=token, value=b"here"))
+        return apply(machine, entry(command))[0]
+
+    for name, other in ((b"door", token + 1), (b"door", 0), (b"gate", token), (b"gate", 0)):
+        assert isinstance(proclaim(name, other), Refused)
+    assert not isinstance(proclaim(b"door", token), Refused)
+    assert next(iter(machine.leasing.locks.all(b"", b""))).holder.value == b"here"
+    apply(machine, entry(release(b"door", 3)))
+    assert isinstance(proclaim(b"door", token), Refused) and isinstance(proclaim(b"door", 0), Refused)
+
+
+def transaction(*puts: Command) -> Command:
+    return Command(txn=TxnRequest(then=[Operation(leased_put=each.leased_put) for each in puts]))
+
+
+def test_puts_of_a_transaction_go_with_their_leases_or_none_takes_effect(monkeypatch: pytest.MonkeyPatch) -> None:
+    machine = at_level(Level.LEASES, *(leased(b"%d" % lease, lease, 100) for lease in (1, 2)))
+    leases, revision = machine.leasing.leases, machine.revision
+    (refused,) = apply(machine, entry(transaction(leased(b"k", 1), leased(b"l", 9))))
+    assert isinstance(refused, Refused) and refused.reason == common_pb2.NO_SUCH_LEASE
+    assert machine.revision == revision and b"k" not in leases.attached
+    (done,) = apply(machine, entry(transaction(leased(b"k", 1), leased(b"l", 2))))
+    assert isinstance(done, TxnResult) and done.succeeded
+    assert leases.attached == {b"1": 1, b"2": 2, b"k": 1, b"l": 2}
+    monkeypatch.setattr(leasing, "DELETE_BYTES_MAX", 2 * next(iter(leases.after(0))).size - 1)
+    (refused,) = apply(machine, entry(transaction(leased(b"m", 1), leased(b"n", 1))))
+    assert isinstance(refused, Refused) and refused.reason == common_pb2.TOO_LARGE, "each would fit by itself"
+
+
+def test_the_last_holders_of_a_lock_are_remembered_the_latest_first() -> None:
+    machine = at_level(Level.LEASES)
+    for owner in range(1, PAST_MAX + 3):
+        apply(machine, entry(acquire(b"door", owner), release(b"door", owner)))
+    (lock,) = machine.leasing.locks.all(b"", b"")
+    assert [claim.owner for claim in lock.past] == list(range(PAST_MAX + 2, 2, -1))

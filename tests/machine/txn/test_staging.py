@@ -1,0 +1,319 @@
+"""Parts of transactions over several shards, as a shard applies them: rules X2 to X8 of coordination/txn/DESIGN.md."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+
+import pytest
+
+from ostraka.v1 import common_pb2
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.kv_pb2 import Compare, GetRequest, LeasedPutRequest, Operation, PutRequest, TxnRequest
+from ostraka.v1.lease_pb2 import GrantRequest
+from ostraka.v1.lock_pb2 import AcquireRequest, ReleaseRequest
+from ostraka.v1.transaction_pb2 import (
+    Attempt,
+    CommitRequest,
+    ForgetRequest,
+    OutcomeRequest,
+    Part,
+    ResolveRequest,
+    Staged,
+    StageRequest,
+)
+from ostraka_server.levels import HIGHEST, Level
+from ostraka_server.machine import Machine, Refused
+from ostraka_server.machine.results import CommitResult, OutcomeResult, StagedResult
+from ostraka_server.machine.txn.claims import of_key
+from ostraka_server.wire.entry_pb2 import Entry
+from tests import audit
+from tests.machine.bases import DictBase, apply, flush
+from tests.machine.commands import delete, numbered, operation, put, register, txn
+from tests.machine.splitting import split_entry
+
+GROUP, CHILD, LEADER = 2, 3, 5
+
+
+class Shard:
+    def __init__(self, *commands, level=HIGHEST):
+        self.base, self.level = DictBase(), level
+        self.machine = Machine(self.base, self.base.state, group=GROUP)
+        self.does(*commands)
+
+    def does(self, *commands, round=1, time_ms=0):
+        """What comes of an entry with these commands, proposed under a ballot of this round."""
+        data = [command.SerializeToString() for command in commands]
+        return apply(
+            self.machine,
+            Entry(format=self.level, round=round, proposer=LEADER, commands=data, group_ms=time_ms).SerializeToString(),
+        )
+
+    def restarts(self):
+        flush(self.machine, self.base)
+        self.machine = Machine(self.base, self.base.state, group=GROUP)
+
+    def splits(self, at):
+        """The new shard."""
+        apply(self.machine, split_entry(CHILD, at))
+        flush(self.machine, self.base)
+        child = Shard()
+        child.base = deepcopy(self.base)
+        child.machine = Machine(child.base, child.base.state, group=CHILD)
+        return child
+
+    def value(self, key):
+        row = self.machine.get(key)
+        return None if row is None else row.value
+
+
+def attempt(number=1, round=1, group=GROUP):
+    return Attempt(group=group, round=round, replica=LEADER, number=number, anchor=b"a")
+
+
+def part(*commands, compares=()):
+    operations = [Operation(leased_put=c.leased_put) if c.HasField("leased_put") else operation(c) for c in commands]
+    return Part(checks=[Part.Check(compares=compares)], operations=operations)
+
+
+def stage(*commands, of=None, compares=()):
+    return Command(stage=StageRequest(attempt=of or attempt(), part=part(*commands, compares=compares)))
+
+
+def resolve(*staged, of=None, key=b""):
+    named = [Staged(group=each.group, slot=each.slot) for each in staged]
+    return Command(resolve=ResolveRequest(attempt=of or attempt(), staged=named, start=key, end=key and key + b"\0"))
+
+
+def commit(*commands, of=None, staged=()):
+    return Command(commit=CommitRequest(attempt=of or attempt(), part=part(*commands), staged=staged))
+
+
+def leased(key, lease, value=b"", ttl_ms=0):
+    return Command(leased_put=LeasedPutRequest(put=PutRequest(key=key, value=value), lease=lease, ttl_ms=ttl_ms))
+
+
+def test_what_is_staged_shows_once_it_is_resolved_as_committed():
+    shard = Shard(put(b"k", b"before"))
+    (staged,) = shard.does(stage(put(b"k", b"after")))
+    assert isinstance(staged, StagedResult)
+    assert (staged.group, staged.slot, shard.value(b"k")) == (GROUP, 2, b"before")
+    assert staged.results[0].revision == shard.machine.revision == 3
+    shard.restarts()
+    shard.does(resolve(staged))
+    assert (shard.value(b"k"), shard.machine.revision) == (b"after", 4)
+    assert not shard.machine.staging.claims
+    assert audit.of_machine(shard.machine) == []
+
+
+@pytest.mark.parametrize("named", [[], [StagedResult(0, GROUP, 99, (), ())]], ids=["not committed", "another copy"])
+def test_what_the_commit_does_not_name_is_dropped(named):
+    shard = Shard()
+    shard.does(stage(put(b"k")))
+    shard.does(resolve(*named))
+    assert shard.value(b"k") is None
+    assert not shard.machine.staging.stages
+
+
+def test_resolves_end_what_is_of_their_attempt_and_may_come_again():
+    shard = Shard()
+    (mine,) = shard.does(stage(put(b"a", b"1")))
+    shard.does(stage(put(b"b", b"1"), of=attempt(2)))
+    for _ in range(2):
+        shard.does(resolve(mine))
+        assert (shard.value(b"a"), shard.value(b"b")) == (b"1", None)
+    assert len(shard.machine.staging.stages) == 1
+
+
+def test_two_copies_in_one_entry_are_one():
+    shard = Shard()
+    first, second = shard.does(stage(put(b"a", b"1")), stage(put(b"a", b"1")))
+    assert first.slot == second.slot
+    shard.does(resolve(first))
+    assert shard.value(b"a") == b"1"
+    assert not shard.machine.staging.claims
+
+
+IN_THE_WAY = {
+    "put": put(b"b"),
+    "delete of a range": delete(b"a", b"c"),
+    "another's stage": stage(put(b"b"), of=attempt(2)),
+    "a transaction that reads": txn(Compare(key=b"b", version=1), then=[put(b"z")]),
+    "another's commit": commit(put(b"b"), of=attempt(2)),
+}
+
+
+@pytest.mark.parametrize("command", IN_THE_WAY.values(), ids=IN_THE_WAY)
+def test_nobody_passes_a_claim_until_it_goes(command):
+    shard = Shard(put(b"b", b"before"), register(7))
+    shard.does(stage(put(b"b", b"after")))
+    (refused,) = shard.does(command)
+    assert isinstance(refused, Refused)
+    assert refused.reason == common_pb2.CLAIMED
+    shard.does(resolve())
+    (done,) = shard.does(command)
+    assert not isinstance(done, Refused)
+
+
+def test_what_is_only_read_may_be_read_by_others_and_not_written():
+    shard = Shard(put(b"b"), put(b"c"))
+    shard.does(stage(compares=[Compare(key=b"b", range_end=b"d", version=1)]))
+    (read,) = shard.does(stage(of=attempt(2), compares=[Compare(key=b"c", version=1)]))
+    assert read.slot
+    (refused,) = shard.does(put(b"ba"))
+    assert refused.reason == common_pb2.CLAIMED, "a key that would be new in the range"
+
+
+def test_a_write_that_met_a_claim_keeps_its_number():
+    shard = Shard(register(7))
+    shard.does(stage(put(b"b")))
+    write = numbered(put(b"b", b"mine"), 7, 1)
+    shard.does(write)
+    shard.does(resolve())
+    shard.does(write)
+    assert shard.value(b"b") == b"mine"
+
+
+def test_a_commit_counts_only_under_the_ballot_of_its_attempt():
+    shard = Shard()
+    (late,) = shard.does(commit(put(b"a")), round=2)
+    assert late.reason == common_pb2.NOT_LEADER
+    shard.restarts()
+    (after,) = shard.does(commit(put(b"a")))
+    assert after.reason == common_pb2.NOT_LEADER, "an entry of a later leader was applied before"
+    (done,) = shard.does(commit(put(b"a"), of=attempt(round=2)), round=2)
+    assert isinstance(done, CommitResult)
+
+
+def test_a_number_is_answered_once_whichever_attempt_comes():
+    shard = Shard(register(7))
+    refused = numbered(commit(delete(b"a"), of=attempt(1, round=9)), 7, 1)
+    shard.does(refused)
+    (first,) = shard.does(numbered(commit(put(b"a", b"1"), of=attempt(2)), 7, 1))
+    (again,) = shard.does(numbered(commit(put(b"a", b"2"), of=attempt(3)), 7, 1))
+    assert again.attempt == first.attempt == attempt(2)
+    assert shard.value(b"a") == b"1"
+
+
+def test_the_anchor_knows_what_it_has_committed_until_all_is_resolved():
+    shard, parts = Shard(), [Staged(group=9, slot=4, start=b"x", end=b"y")]
+    shard.does(commit(put(b"a"), staged=parts))
+    shard.restarts()
+    ask = Command(outcome=OutcomeRequest(attempt=attempt()))
+    (known,) = shard.does(ask)
+    assert isinstance(known, OutcomeResult)
+    assert list(known.staged) == parts
+    shard.does(Command(forget=ForgetRequest(attempts=[attempt()])))
+    (gone,) = shard.does(ask)
+    assert not gone.staged
+
+
+def test_a_split_divides_what_is_staged_and_the_commits():
+    shard = Shard()
+    (staged,) = shard.does(stage(put(b"b", b"1"), delete(b"c", b"w"), put(b"x", b"1")))
+    shard.does(commit(put(b"a"), of=attempt(2), staged=[Staged(group=9, slot=4)]))
+    child = shard.splits(b"m")
+    for each, own, other in ((shard, b"b", b"x"), (child, b"x", b"b")):
+        each.does()
+        assert bool(each.machine.staging.commits) == (each is shard)
+        (refused,) = each.does(put(own))
+        assert refused.reason == common_pb2.CLAIMED
+        each.does(resolve(staged, key=own))
+        assert (each.value(own), each.value(other)) == (b"1", None)
+        assert not each.machine.staging.claims
+
+
+def test_leases_and_locks_last_as_long_as_a_transaction_counts_on_them():
+    shard = Shard(
+        Command(grant=GrantRequest(lease=5, ttl_ms=1000)),
+        Command(acquire=AcquireRequest(name=b"l", owner=6, ttl_ms=1000)),
+    )
+    token = shard.machine.leasing.locks.token(b"l")
+    (staged,) = shard.does(stage(leased(b"b", 5), compares=[Compare(key=b"l", held=token)]))
+    shard.does(time_ms=5000)
+    (refused,) = shard.does(Command(release=ReleaseRequest(name=b"l", owner=6)))
+    assert refused.reason == common_pb2.CLAIMED
+    assert shard.machine.leasing.locks.token(b"l") == token
+    shard.does(resolve(staged))
+    assert shard.value(b"b") == b""
+    shard.does(time_ms=6000)
+    assert shard.value(b"b") is None
+    assert shard.machine.leasing.locks.token(b"l") == 0
+
+
+def test_keys_may_swap_the_leases_that_came_with_them():
+    shard = Shard(leased(b"x", 1, ttl_ms=1000), leased(b"y", 2, ttl_ms=9000))
+    swap = [Operation(leased_put=leased(key, lease).leased_put) for key, lease in ((b"x", 2), (b"y", 1))]
+    shard.does(Command(txn=TxnRequest(then=swap)))
+    shard.restarts()
+    shard.does(time_ms=5000)
+    assert (shard.value(b"x"), shard.value(b"y")) == (b"", None)
+    assert audit.of_machine(shard.machine) == []
+
+
+@pytest.mark.parametrize(("level", "value"), [(Level.CLAIMED_LEASES, b"new"), (Level.TRANSACTIONS, None)])
+def test_a_lease_outlives_its_last_key_for_a_put_that_is_staged(level, value):
+    shard = Shard(leased(b"y", 1, ttl_ms=9000), put(b"z", b"old"), level=level)
+    (staged,) = shard.does(stage(leased(b"z", 1, b"new")))
+    shard.does(delete(b"y"))
+    shard.restarts()
+    shard.does(resolve(staged))
+    assert shard.value(b"z") == value
+    assert audit.of_machine(shard.machine) == []
+
+
+@pytest.mark.parametrize(
+    "has_it",
+    [leased(b"b", 1, ttl_ms=9000), Command(acquire=AcquireRequest(name=b"b", owner=1, ttl_ms=9000))],
+    ids=["a key", "a lock"],
+)
+def test_a_lease_goes_along_with_a_staged_put_that_is_split_off_from_all_else_of_it(has_it):
+    shard = Shard(has_it)
+    (staged,) = shard.does(stage(leased(b"z", 1, b"new")))
+    child = shard.splits(b"m")
+    shard.does(resolve(staged, key=b"b"))
+    child.does(resolve(staged, key=b"z"))
+    assert child.value(b"z") == b"new"
+    assert shard.machine.leasing.leases.get(1).also == (CHILD,)
+    assert audit.of_machine(child.machine) == []
+
+
+@pytest.mark.parametrize(("level", "left"), [(Level.CLAIMED_LEASES, 0), (Level.TRANSACTIONS, 2)])
+def test_a_lease_ends_that_staged_puts_have_filled_beyond_its_limit(level, left):
+    shard, large = Shard(leased(b"a", 1, ttl_ms=1000), leased(b"b", 2, ttl_ms=2000), level=level), bytes(9 << 20)
+    attempts = attempt(1), attempt(2)
+    staged = shard.does(*(stage(leased(b"k%d" % each.number, 1, large), of=each) for each in attempts))
+    shard.does(*(resolve(part, of=each) for part, each in zip(staged, attempts, strict=True)))
+    for time_ms in (5000, 5001):
+        shard.does(time_ms=time_ms)
+    assert len(shard.machine.leasing.leases) == left
+
+
+def test_a_part_without_claims_fares_alike_in_a_split_whether_or_not_the_replica_has_restarted():
+    digests = set()
+    for restarts in (False, True):
+        shard = Shard(put(b"b"))
+        past = Part(operations=[Operation(get=GetRequest(key=b"b", revision=2))])
+        shard.does(Command(stage=StageRequest(attempt=attempt(), part=past)))
+        if restarts:
+            shard.restarts()
+        shard.splits(b"m")
+        shard.does(resolve(key=b"b"))
+        digests.add(shard.machine.digest)
+    assert len(digests) == 1
+
+
+def test_a_lease_that_is_overdue_keeps_claims_off_all_its_keys_until_it_ends():
+    shard = Shard(leased(b"a", 1, ttl_ms=1000))
+    shard.does(stage(compares=[Compare(key=b"a", version=1)]))
+
+    def is_kept_off(key):
+        return shard.machine.leasing.overdue.stand_against([of_key(key, writes=False)])
+
+    assert not is_kept_off(b"a")
+    shard.does(time_ms=1000)
+    assert is_kept_off(b"a") and not is_kept_off(b"b")
+    shard.does(leased(b"b", 1), time_ms=1100)
+    assert is_kept_off(b"b")
+    shard.does(resolve())
+    shard.does(time_ms=1200)
+    assert not is_kept_off(b"a")

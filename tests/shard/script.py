@@ -1,0 +1,208 @@
+"""A replica's group on node n1 whose other members, on n2 and n3, are played by the test."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from random import Random
+from typing import cast
+
+from ostraka_server.calls.call import Call
+from ostraka_server.calls.responses import Answers
+from ostraka_server.machine import Machine
+from ostraka_server.machine.mvcc.rows import Base
+from ostraka_server.paxos import Durable, PaxosConfig, Ready, Replica
+from ostraka_server.paxos.messages import (
+    Accept,
+    Accepted,
+    Heartbeat,
+    HeartbeatAck,
+    Message,
+    Prepare,
+    PrePromise,
+    Promise,
+)
+from ostraka_server.shard.group import Group
+from ostraka_server.shard.group_host import GroupHost
+from ostraka_server.shard.reads.read_index import AskReadPoint, ReadPoint, ReadPointMessage
+from ostraka_server.values import EMPTY_STATE, Ballot, Entry, ReplicaId
+from tests.machine.bases import DictBase
+
+CONFIG = PaxosConfig()
+FIRST_NONCE = 100
+ANSWERS = Answers(cluster=77, shard=1, node="n1", range_bytes_max=1000)
+
+
+class RecordingHost:
+    """A `GroupHost` that writes down what the group asks for. The test may have it do more."""
+
+    def __init__(self) -> None:
+        self.told: list[tuple[ReplicaId, ReadPointMessage]] = []
+        self.rerouted: list[Call] = []
+        self.wakes = 0
+        self.losses = self.splits = self.minded = 0
+        self.on_wake: Callable[[], object] = lambda: None
+        self.on_send: Callable[[ReplicaId, ReadPointMessage], object] = lambda to, message: None
+        self.on_reroute: Callable[[Call], object] = lambda call: None
+
+    def wake(self) -> None:
+        self.wakes += 1
+        self.on_wake()
+
+    def send(self, to: ReplicaId, message: ReadPointMessage) -> None:
+        self.told.append((to, message))
+        self.on_send(to, message)
+
+    def reroute(self, call: Call) -> None:
+        self.rerouted.append(call)
+        self.on_reroute(call)
+
+    def store_lost(self) -> None:
+        self.losses += 1
+
+    def mind(self) -> None:
+        self.minded += 1
+
+    def has_split(self) -> None:
+        self.splits += 1
+
+
+class StoppedWall:
+    """An `ostraka.clock.WallClock` that always shows the same."""
+
+    def unix_ms(self) -> int:
+        return 1_700_000_000_000
+
+
+def new_group(
+    *,
+    members: int = 3,
+    number: int = 1,
+    config: PaxosConfig = CONFIG,
+    base: Base | None = None,
+    unflushed_max: int = 1000,
+    step_rows: int = 500,
+    durable: Durable | None = None,
+    base_slot: int = 0,
+    now: Callable[[], float] = lambda: 0.0,
+    host: GroupHost | None = None,
+) -> Group:
+    """Replica 1 of 1 to `members`, at time 0."""
+    nodes = {replica: f"n{replica}" for replica in range(1, members + 1)}
+    replica = Replica(
+        replica=1, epoch=1, members=nodes, config=config, random=Random(1), durable=durable or Durable(), now=0.0
+    )
+    return Group(
+        group=number,
+        shard=number,
+        replica=replica,
+        members=nodes,
+        machine=Machine(base or DictBase(), EMPTY_STATE, group=number),
+        answers=ANSWERS,
+        host=host or RecordingHost(),
+        now=now,
+        first_nonce=FIRST_NONCE,
+        wall=StoppedWall(),
+        unflushed_max=unflushed_max,
+        step_rows=step_rows,
+        base=base_slot,
+    )
+
+
+class Script:
+    """Turns the group as its driver would, with a disk that takes no time, and plays replicas 2 and 3."""
+
+    def __init__(self, group: Group | None = None) -> None:
+        self.group = group or new_group(now=lambda: self.now)
+        self.host = cast(RecordingHost, self.group._host)
+        self.now = 0.0
+        self.sent: list[Message] = []
+        """Everything of consensus that left for others."""
+        self.told = self.host.told
+        """What else did."""
+        self.rerouted = self.host.rerouted
+
+    @property
+    def ballot(self) -> Ballot:
+        """What the replica has promised."""
+        return self.group.replica.ballot
+
+    def turn(self) -> Ready:
+        """One turn; votes for itself are taken in the next."""
+        ready = self.group.turn(self.now)
+        for send in (*ready.at_once, *ready.after_sync):
+            if send.to == 1:
+                self.group.receive(1, send.message)
+            else:
+                self.sent.append(send.message)
+        self.group.finish(ready)
+        self.group.read_on()
+        return ready
+
+    def hear(self, sender: int, message: Message) -> None:
+        """A message from replica 2 or 3, for the next turn."""
+        self.group.receive(sender, message)
+
+    def elect(self, *accepted: Entry) -> None:
+        """Have the others promise, having accepted this much, before the replica's own promise is counted."""
+        self.now = max(self.now, self.group.replica.deadline)
+        replica = self.group.replica
+        self.turn()
+        asked = Ballot(1, self.ballot.round + 1, 1)
+        for other in replica.others:
+            self.hear(other, PrePromise(asked, True, self.ballot, replica.decided_through))
+        self.turn()
+        for other in replica.others:
+            self.hear(other, Promise(self.ballot, accepted, replica.decided_through))
+        self.turn()
+        assert replica.leads
+
+    def lead(self, *, followers: Sequence[int] = (2,)) -> None:
+        """Be elected and get the barrier decided."""
+        self.elect()
+        self.accept(followers)
+        assert self.group.replica.serving
+
+    def accept(self, followers: Sequence[int] = (2,)) -> None:
+        """They accept all that is proposed; two turns, since the replica's own vote comes back in the second."""
+        self.turn()
+        pending = range(self.group.replica.decided_through + 1, self.group.replica.decided_through + 100)
+        for follower in followers:
+            self.hear(follower, Accepted(self.ballot, tuple(pending)))
+        self.turn()
+
+    def acknowledge(self, followers: Sequence[int] = (2,)) -> None:
+        """They answer the latest heartbeat."""
+        nonce = max(m.nonce for m in self.sent if isinstance(m, Heartbeat))
+        for follower in followers:
+            self.hear(follower, HeartbeatAck(self.ballot, nonce, self.group.replica.decided_through))
+        self.turn()
+
+    def deposed(self) -> Ballot:
+        """2 asks for promises under a higher ballot, which is given."""
+        ballot = Ballot(1, self.ballot.round + 1, 2)
+        self.hear(2, Prepare(ballot, self.group.replica.decided_through + 1))
+        self.turn()
+        assert not self.group.leads
+        return ballot
+
+    def tell_read_point(self, slot: int) -> None:
+        """2 answers the latest request for a read point."""
+        to, message = self.told[-1]
+        assert to == 2
+        assert isinstance(message, AskReadPoint)
+        self.group.hear(2, ReadPoint(message.ballot, message.nonce, slot))
+
+    def led_by_2(self, *payloads: bytes) -> None:
+        """2 leads and has these payloads decided, from the first slot not decided here on."""
+        ballot = Ballot(1, self.ballot.round + 1, 2)
+        first = self.group.replica.decided_through + 1
+        entries = tuple(Entry(slot, ballot, payload) for slot, payload in enumerate(payloads, first))
+        self.hear(2, Accept(ballot, entries, 0))
+        self.turn()
+        self.hear(2, Heartbeat(ballot, 1, first + len(payloads) - 1))
+        self.turn()
+
+    def proposed(self) -> list[Entry]:
+        """Every entry that was proposed, once."""
+        entries = [entry for m in self.sent if isinstance(m, Accept) for entry in m.entries]
+        return sorted(dict.fromkeys(entries))

@@ -1,0 +1,86 @@
+"""What a leader proposes of its own accord: a higher feature level, and splits."""
+
+from __future__ import annotations
+
+import pytest
+
+from ostraka_server.levels import Level
+from ostraka_server.wire.entry_pb2 import Entry
+from tests.machine.commands import puts
+from tests.shard.asking import Asked, put
+from tests.shard.script import Script
+
+
+def leading(level=Level.SHARDS):
+    """At this level."""
+    script = Script()
+    script.lead()
+    assert script.group.own.raise_level(level)
+    script.accept()
+    assert script.group.machine.level == level
+    script.sent.clear()
+    return script
+
+
+def entries(script):
+    return [Entry.FromString(each.payload) for each in script.proposed()]
+
+
+def test_a_split_is_followed_by_an_entry_with_which_both_sides_let_go():
+    script = leading()
+    assert script.group.own.split(5, b"m")
+    script.turn()
+    split, behind = entries(script)
+    assert (split.split.group, split.split.at, len(split.commands)) == (5, b"m", 0)
+    assert not behind.HasField("split") and not behind.commands
+    script.accept()
+    (birth,) = script.group.machine.domain.births
+    assert (birth.group, birth.start, birth.end) == (5, b"m", b"")
+    assert script.host.splits == 1
+
+
+def test_who_does_not_lead_splits_nothing():
+    script = Script()
+    assert not script.group.own.split(5, b"m")
+    script = leading()
+    script.deposed()
+    assert not script.group.own.split(5, b"m")
+
+
+def test_below_its_feature_level_nothing_is_split():
+    script = leading(Level.SHARDS - 1)
+    assert not script.group.own.split(5, b"m")
+    script.turn()
+    assert script.proposed() == []
+
+
+def test_a_level_is_proposed_once_a_ballot():
+    script = leading()
+    assert not script.group.own.raise_level(Level.SHARDS)
+    script.deposed()
+    script.lead()
+    assert script.group.own.raise_level(Level.SHARDS)
+
+
+@pytest.mark.parametrize("command", [put(b"z"), puts((b"z", b""), (b"y", b""))], ids=str)
+def test_a_write_that_was_proposed_behind_a_split_goes_to_the_new_shard(command):
+    script = leading()
+    script.group.own.split(5, b"m")
+    theirs, own = Asked(command), Asked(put(b"a"))
+    script.group.submit(theirs)
+    script.group.submit(own)
+    script.accept()
+    assert script.group.applier.stands and not own.replies
+    script.group.applier.go_behind()
+    script.turn()
+    script.accept()
+    assert own.reply.HasField("put")
+    assert (script.rerouted, theirs.replies) == ([theirs], [])
+
+
+def test_a_leader_raises_the_level_again_once_all_know_a_higher_one():
+    script = leading(Level.SHARDS)
+    assert not script.group.own.raise_level(Level.SHARDS)
+    assert script.group.own.raise_level(Level.TRANSACTIONS)
+    script.accept()
+    assert script.group.machine.level == Level.TRANSACTIONS

@@ -1,0 +1,55 @@
+"""Rates of writes and reads, on average over some seconds."""
+
+from __future__ import annotations
+
+import pytest
+
+from ostraka_server.shard.request_rate import MEMORY_S, Load
+
+
+def measured(*counts, every_s=2.0, began=100.0):
+    """The load after these totals of writes and reads, one every so many seconds."""
+    load = Load(began)
+    for place, (writes, reads) in enumerate(counts, 1):
+        load.measure(writes, reads, began + place * every_s)
+    return load
+
+
+def test_what_was_before_the_first_look_is_no_load():
+    """A shard of a million keys is opened."""
+    assert measured((1_000_000, 0)).writes_per_s == 0
+
+
+def test_a_steady_load_is_told_as_it_is():
+    load = measured(*((1_000_000 + 600 * at, 200 * at) for at in range(60)))
+    assert load.writes_per_s == pytest.approx(300, rel=0.01)
+    assert load.reads_per_s == pytest.approx(100, rel=0.01)
+
+
+def test_how_often_one_looks_makes_no_difference():
+    seldom = measured((1, 0), (1001, 500), every_s=10.0)
+    often = measured((1, 0), *((1 + 100 * at, 50 * at) for at in range(1, 11)), every_s=1.0)
+    assert often.writes_per_s == pytest.approx(seldom.writes_per_s)
+
+
+def test_a_load_that_ends_is_forgotten_by_and_by():
+    load = measured(*((1 + 1000 * at, 0) for at in range(60)))
+    before = load.writes_per_s
+    load.measure(59_001, 0, 100.0 + 120.0 + MEMORY_S)
+    assert load.writes_per_s == pytest.approx(before / 2.718, rel=0.01)
+    load.measure(59_001, 0, 100.0 + 120.0 + 20 * MEMORY_S)
+    assert load.writes_per_s < 1e-4
+
+
+def test_counts_that_fall_are_no_load():
+    """A machine takes the place of another one, which had applied more."""
+    load = measured((5000, 10), (4000, 10), (4010, 10))
+    assert 0 < load.writes_per_s < 5
+
+
+def test_two_looks_at_the_same_moment_are_one():
+    load = measured((1, 0), (201, 0))
+    before = load.writes_per_s
+    load.measure(9999, 9999, 104.0)
+    load.measure(9999, 9999, 103.0)
+    assert (load.writes_per_s, load.reads_per_s) == (before, 0)

@@ -1,0 +1,35 @@
+"""A group's time goes on where the machine stood, by its leader's clock, and is told while leases need it."""
+
+from __future__ import annotations
+
+from math import inf
+
+import pytest
+
+from ostraka_server.shard.waits.group_time import GroupTime
+
+
+def test_it_goes_on_from_the_machines_by_the_clock() -> None:
+    time = GroupTime(tick_s=2.0)
+    assert not time.runs and time.ms(5.0) == 0
+    time.begin(1_000, now=5.0)
+    assert time.runs
+    assert [time.ms(at) for at in (5.0, 5.25, 7.5)] == [1_000, 1_250, 3_500]
+    assert time.tell(7.5) == 3_500
+    time.stop()
+    assert not time.runs and time.tell(8.0) == 0
+
+
+@pytest.mark.parametrize(
+    ("runs_out_ms", "due_at"),
+    [(None, inf), (60_000, 8.0), (3_500, 7.5), (2_000, 6.0), (500, 6.0)],
+    ids=["no lease", "a tick later", "when the first lease runs out", "at once", "not before it was told last"],
+)
+def test_it_is_due_each_tick_while_there_are_leases_and_when_one_runs_out(
+    runs_out_ms: int | None, due_at: float
+) -> None:
+    time = GroupTime(tick_s=2.0)
+    assert time.due_at(runs_out_ms) == inf, "it does not run"
+    time.begin(1_000, now=5.0)
+    time.tell(6.0)
+    assert time.due_at(runs_out_ms) == due_at

@@ -1,0 +1,40 @@
+"""Who waits for a lock stays in its queue while a call of theirs is here, and a while longer."""
+
+from __future__ import annotations
+
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.lock_pb2 import AcquireRequest, WaitRequest
+from ostraka_server.levels import Level
+from ostraka_server.machine import Machine
+from ostraka_server.shard.waits.lock_waits import ABSENT_S, LockWaits
+from tests.machine.bases import apply, empty
+from tests.machine.commands import entry
+from tests.shard.asking import Asked
+
+
+def queued() -> tuple[Machine, LockWaits]:
+    """Owner 3 holds the lock, 4 has asked for it at time 0 and is yet to wait."""
+    machine, waits = empty(), LockWaits(lambda call: Reply())
+    door = [AcquireRequest(name=b"door", owner=owner, ttl_ms=60_000) for owner in (3, 4)]
+    apply(machine, entry(*(Command(acquire=each) for each in door), level=Level.LEASES))
+    waits.begin(machine.leasing.locks, 0.0)
+    return machine, waits
+
+
+def call(deadline: float) -> Asked:
+    return Asked(Command(wait=WaitRequest(name=b"door", owner=4)), deadline)
+
+
+def test_who_never_waits_is_taken_out_of_the_queue_after_a_while() -> None:
+    _, waits = queued()
+    assert waits.absent_at == ABSENT_S and not waits.take_absent(0.9 * ABSENT_S)
+    (gone,) = waits.take_absent(ABSENT_S)
+    assert (gone.name, gone.owner, gone.only_waiting) == (b"door", 4, True)
+
+
+def test_who_waits_is_not_and_has_as_long_to_come_again() -> None:
+    machine, waits = queued()
+    assert waits.take(call(deadline=10.0), machine.leasing.locks)
+    assert waits.absent_at is None and not waits.take_absent(9.0)
+    waits.expire(10.0)
+    assert waits.absent_at == 10.0 + ABSENT_S

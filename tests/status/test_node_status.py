@@ -1,0 +1,34 @@
+"""A starting node is healthy only once it is ready. Later, a failed shard does not make it unhealthy."""
+
+from __future__ import annotations
+
+from ostraka_server.status.node_status import STARTUP_S
+from tests.metered_node import MeteredNode
+
+
+def test_a_shard_that_fails_after_startup_does_not_make_the_node_unhealthy() -> None:
+    node = MeteredNode()
+    assert not node.status.is_healthy()
+    node.serve()
+    assert node.status.is_healthy()
+    node.group.applier.lose()
+    assert not node.status.ready
+    assert node.status.is_healthy()
+
+
+def test_a_starting_node_waits_for_its_shards_for_a_limited_time() -> None:
+    node = MeteredNode()
+    node.serve()
+    node.group.applier.lose()
+    assert not node.status.is_healthy()
+    node.clock.advance(STARTUP_S)
+    assert node.status.is_healthy()
+
+
+def test_members_include_the_replicas_of_shards_that_splits_created() -> None:
+    node = MeteredNode()
+    node.serve()
+    before = {member.node: dict(member.replicas) for member in node.status.members}
+    node.status.groups = {**node.status.groups, 5: node.group}  # A new shard has the replica IDs of its parent.
+    after = {member.node: dict(member.replicas) for member in node.status.members}
+    assert after["n1"] == before["n1"] | {5: before["n1"][1]}

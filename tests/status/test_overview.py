@@ -1,0 +1,131 @@
+"""The data of the status page is current, for this node and for the others."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from ostraka.v1 import kv_pb2, lock_pb2
+from ostraka.v1.cluster_pb2 import CallSample, ReplicaStatus, StatusResponse
+from ostraka.v1.exchange_pb2 import Command, Error
+from ostraka_server.levels import HIGHEST
+from ostraka_server.status.node_status import MemberView
+from ostraka_server.status.overview import POLL_SHARED_S, Overview, shown
+from tests.api.cluster import Wire
+from tests.metered_node import MeteredNode
+
+HARMFUL = b"<script>alert(1)</script>\x1b[31m\n\xff"
+
+
+def own(node: MeteredNode) -> StatusResponse:
+    replicas = [
+        ReplicaStatus(group=number, shard=group.shard, role=group.replica.role, leader_node=group.leader_node or "")
+        for number, group in node.status.groups.items()
+    ]
+    samples = [CallSample(length_ms=5000, answered=10, p99_ms=1.5)]
+    return StatusResponse(ready=node.status.ready, version="1", replicas=replicas, samples=samples)
+
+
+def document(node: MeteredNode) -> Any:
+    """As the browser gets it."""
+    overview = Overview(node.status, lambda: own(node), node.gateway, Wire(), node.clock)
+    return json.loads(json.dumps(asyncio.run(overview.document())))
+
+
+def test_a_cluster_that_serves_has_no_problems() -> None:
+    node = MeteredNode()
+    node.serve()
+    told = document(node)
+    assert told["problems"] == []
+    (only,) = told["nodes"]
+    assert (only["node"], only["state"], only["leads"], only["shards"]) == ("n1", "serving", 1, 1)
+    assert only["samples"][0]["calls_per_s"] == 2
+    (shard,) = told["shards"]
+    assert (shard["leader"], shard["start"], shard["behind"]) == ("n1", "", {"n1": 0})
+
+
+def with_a_second_node(node: MeteredNode, wire: Wire) -> Overview:
+    """Return an overview of a cluster that also has the node n2, whose responses come from `wire`."""
+    members = [*node.status.members, MemberView("n2", "h:5", "h:6", "h:7", {}, True, "")]
+    view = SimpleNamespace(name="n1", cluster_name="c", groups=node.status.groups, members=members)
+    return Overview(view, lambda: own(node), node.gateway, wire, node.clock)
+
+
+def test_the_first_request_after_a_pause_reports_the_current_state() -> None:
+    async def visit() -> None:
+        for response, state, problems in [
+            (StatusResponse(ready=True).SerializeToString(), "serving", []),
+            (Error(code=4, message="timed out"), "silent", ["n2 is not responding."]),
+            (StatusResponse(ready=False).SerializeToString(), "starting", ["n2 is not ready."]),
+        ]:
+            wire.answer = response
+            found = await overview.document()
+            assert (found["nodes"][1]["state"], found["problems"]) == (state, problems)
+            node.clock.advance(POLL_SHARED_S)
+
+    node, wire = MeteredNode(), Wire()
+    node.serve()
+    overview = with_a_second_node(node, wire)
+    asyncio.run(visit())
+
+
+def test_concurrent_requests_share_one_poll_even_if_the_first_is_cancelled() -> None:
+    async def visit() -> None:
+        first, *others = (asyncio.create_task(overview.document()) for _ in range(5))
+        asyncio.get_running_loop().call_soon(first.cancel)
+        assert [found["problems"] for found in await asyncio.gather(*others)] == [[]] * 4
+        assert first.cancelled()
+
+    node, wire = MeteredNode(), Wire()
+    node.serve()
+    wire.answer = StatusResponse(ready=True).SerializeToString()
+    overview = with_a_second_node(node, wire)
+    asyncio.run(visit())
+    assert len(wire.calls) == 1
+
+
+def test_a_cluster_that_is_not_formed_says_so() -> None:
+    told = document(MeteredNode())
+    assert "The cluster is not formed yet." in told["problems"]
+    assert told["shards"] == []
+
+
+def test_locks_are_shown_with_their_holders_and_queues_and_names_stay_text() -> None:
+    node = MeteredNode()
+    node.serve()
+    node.group.own.raise_level(HIGHEST)
+    node.turn()
+    by = lock_pb2.LockClient(host="db1", pid=7, label="nightly \x1b[1m")
+    for owner in (1, 2, 3):
+        wanted = Command(acquire=lock_pb2.AcquireRequest(name=HARMFUL, owner=owner, ttl_ms=60_000, by=by))
+        node.gateway.submit(wanted.SerializeToString(), 1000, lambda reply: None)
+    node.turn()
+    node.call(Command(put=kv_pb2.PutRequest(key=b"k")))
+    locks = document(node)["locks"]
+    assert (locks["held"], locks["waiting"]) == (1, 2)
+    (lock,) = locks["list"]
+    assert lock["name"] == r"<script>alert(1)</script>\x1b[31m\n\xff"
+    assert (lock["holder"], lock["waiting"]) == (r"db1:7 nightly \x1b[1m", 2)
+
+
+@pytest.mark.parametrize(
+    ("data", "text"), [(b"", ""), ("Zürich ✓".encode(), "Zürich ✓"), ("a\u202eb".encode(), r"a\u202eb")]
+)
+def test_nothing_invisible_is_shown_as_it_is(data: bytes, text: str) -> None:
+    assert shown(data) == text
+
+
+def test_locks_that_are_held_longest_come_first_of_those_that_nobody_waits_for() -> None:
+    node = MeteredNode()
+    node.serve()
+    node.group.own.raise_level(HIGHEST)
+    node.turn()
+    for owner, name in enumerate((b"old", b"young"), 1):
+        node.call(Command(acquire=lock_pb2.AcquireRequest(name=name, owner=owner, ttl_ms=600_000)))
+        node.clock.advance(5.0)
+    (first,) = node.group.machine.leasing.locks.most_wanted(1)
+    assert first.name == b"old"
