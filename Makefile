@@ -13,7 +13,7 @@ NO_PACKAGES := { echo 'Installation failed. Check that pip can reach its package
 SIM := TIER SEEDS HOURS FIRST SEED KEEP WITHOUT SECONDS MEMBERS LOAD MUTANT
 
 .DELETE_ON_ERROR:
-.PHONY: help venv run check static unit test soak sim mutants bench tools proto format clean
+.PHONY: help venv run check static unit test soak sim mutants bench report tools proto format clean
 
 help: ## List the targets
 	@sed -n 's/^\([a-z]*\):[^#]*## \(.*\)/\1|\2/p' $(MAKEFILE_LIST) | while IFS='|' read -r target what; do \
@@ -59,7 +59,7 @@ test: tools static ## Run the static checks and all tests, as CI does (about 20 
 	$(BIN)/python -m pytest -n auto --dist worksteal -m 'not alone'
 	$(BIN)/python -m pytest -m alone tests/e2e
 
-soak: $(DEV) ## Run the long tests and benchmarks (hours) and update the tables in docs/; select with PARTS="kill-leader fuzz"
+soak: $(DEV) ## Run the fault campaigns at full size (hours); select with PARTS="kill-leader fuzz"
 	$(BIN)/python -m scripts.soak $(PARTS)
 
 sim: $(DEV) ## Run the simulator for a number of seeds (SEEDS=300), a duration (HOURS=10) or one seed (SEED=17)
@@ -70,6 +70,9 @@ mutants: $(DEV) ## Check that the simulator finds seeded bugs, or that the tests
 
 bench: $(RUN) ## Benchmark a temporary cluster; LOAD=--help lists the options, and PEERS=etcd compares it with etcd
 	$(BIN)/python -m $(if $(PEERS),bench.peers,bench.load $(LOAD))
+
+report: $(DEV) ## Run the benchmarks (about an hour) and update the figures in docs/; select with PARTS="cost tls"
+	$(BIN)/python -m scripts.report $(PARTS)
 
 tools: $(BIN)/python ## Install the programs that the tests need: Debian packages, and grpcurl from conda-forge
 	@scripts/tools

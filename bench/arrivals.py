@@ -1,4 +1,4 @@
-"""When calls are due: decided in advance in an open loop, by the answers in a closed one."""
+"""Schedules of request start times. An open loop fixes them in advance; in a closed loop they follow responses."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from ostraka.clock import Clock
 
 
 def back_to_back(clock: Clock) -> Iterator[float]:
-    """Closed loop: whoever asks is due at once."""
+    """Yield the schedule of a closed loop, in which a request is due as soon as a caller is free."""
     while True:
         yield clock.now()
 
 
 def fixed(rate_per_s: float, begin: float, random: Random) -> Iterator[float]:
-    """Evenly spaced from `begin` on. The first is drawn within the first gap, so that processes interleave."""
+    """Yield evenly spaced times from `begin`. The first has a random offset, so that processes interleave."""
     gap = 1 / rate_per_s
     due = begin + random.random() * gap
     while True:
@@ -24,7 +24,7 @@ def fixed(rate_per_s: float, begin: float, random: Random) -> Iterator[float]:
 
 
 def poisson(rate_per_s: float, begin: float, random: Random) -> Iterator[float]:
-    """As of many independent callers: the gaps are exponential, so that arrivals also come in bursts."""
+    """Yield times with exponentially distributed gaps, which include bursts, as many independent callers do."""
     due = begin
     while True:
         due += random.expovariate(rate_per_s)

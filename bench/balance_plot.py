@@ -1,6 +1,6 @@
-"""Draws which share of the reads each node gets, while one of three is slowed down and later killed.
+"""Plots each node's share of the reads while one of three nodes is first throttled and later killed.
 
-.venv/bin/python -m bench.balance_plot docs/balancing.svg
+Example: python -m bench.balance_plot docs/balancing.svg
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import asyncio
 import json
 import os
 import signal
-import tempfile
 from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
@@ -19,7 +18,6 @@ from matplotlib.figure import Figure
 
 from bench import clusters, machine
 from bench.balance_compare import follower
-from bench.cost import node_pids
 from bench.slowing import throttled
 from ostraka._routing.policies import Name
 from ostraka.aio import Client
@@ -27,31 +25,31 @@ from ostraka.clock import BootClock
 from ostraka.errors import OstrakaError
 
 BALANCERS: tuple[Name, ...] = ("round_robin", "weighted", "least_loaded")
-SLOW_S, WELL_S, DEAD_S, BACK_S, END_S = 5, 17, 30, 40, 55
+SLOW_S, RECOVERED_S, KILLED_S, RESTARTED_S, END_S = 5, 17, 30, 40, 55
 READS_PER_S = 150
 STEP_S = 0.5
 COLOURS = ("#4477aa", "#dd7733", "#228833")
 
 
-async def shares(endpoints: str, balancer: Name, directory: Path) -> Mapping[str, list[float]]:
-    """Of each node, its share of the reads in each step; the node in trouble comes last."""
-    slow, clock = await follower(endpoints), BootClock()
-    pid = node_pids(directory / "cluster.json")[slow]
-    supervisor = json.loads((directory / "cluster.json").read_text())["supervisor_pid"]
+async def shares(cluster: clusters.Cluster, balancer: Name) -> Mapping[str, list[float]]:
+    """Return each node's share of the reads in each time step. The faulty node comes last."""
+    slow, clock = await follower(cluster.endpoints), BootClock()
+    pid = cluster.pids[slow]
+    supervisor = json.loads((cluster.data / "cluster.json").read_text())["supervisor_pid"]
     found: dict[str, list[float]] = {}
-    async with Client(endpoints, balancer=balancer) as client:
+    async with Client(cluster.endpoints, balancer=balancer) as client:
         reading = asyncio.create_task(_read(client))
-        began, seen, trouble = clock.now(), dict[str, int](), ExitStack()
+        began, seen, throttle = clock.now(), dict[str, int](), ExitStack()
         for step in range(1, int(END_S / STEP_S) + 1):
             now = step * STEP_S
             if now == SLOW_S:
-                trouble.enter_context(throttled(pid))
-            elif now == WELL_S:
-                trouble.close()
-            elif now == DEAD_S:
-                os.kill(supervisor, signal.SIGSTOP)  # who would start it again at once
+                throttle.enter_context(throttled(pid))
+            elif now == RECOVERED_S:
+                throttle.close()
+            elif now == KILLED_S:
+                os.kill(supervisor, signal.SIGSTOP)  # Otherwise it would restart the node immediately.
                 os.kill(pid, signal.SIGKILL)
-            elif now == BACK_S:
+            elif now == RESTARTED_S:
                 os.kill(supervisor, signal.SIGCONT)
             await clock.sleep(began + step * STEP_S - clock.now())
             picks = {each.node: each.picks for each in client.balancer.snapshot() if each.node}
@@ -80,20 +78,20 @@ async def _read(client: Client) -> None:
 
 def draw(found: Mapping[Name, Mapping[str, list[float]]], path: Path) -> None:
     figure = Figure(figsize=(9, 6), layout="constrained")
-    figure.suptitle(f"Share of the reads, {READS_PER_S} a second\n{machine.describe()}", fontsize=9)
+    figure.suptitle(f"Share of reads per node at {READS_PER_S} reads/s\n{machine.describe()}", fontsize=9)
     panels = figure.subplots(len(found), 1, sharex=True, sharey=True)
     for axes, (balancer, nodes) in zip(panels, found.items(), strict=True):
         for (node, of_node), colour in zip(nodes.items(), COLOURS, strict=True):
             times = [STEP_S * (step + 0.5) for step in range(len(of_node))]
             axes.plot(times, of_node, color=colour, label=node)
-        axes.axvspan(SLOW_S, WELL_S, color="#dddddd", lw=0)
-        axes.axvspan(DEAD_S, BACK_S, color="#f3c6bf", lw=0)
+        axes.axvspan(SLOW_S, RECOVERED_S, color="#dddddd", lw=0)
+        axes.axvspan(KILLED_S, RESTARTED_S, color="#f3c6bf", lw=0)
         axes.set_ylabel(balancer)
         axes.set(ylim=(0, 0.75), xlim=(0, END_S))
         axes.yaxis.set_major_formatter(lambda share, _: f"{share:.0%}")
         axes.grid(alpha=0.3)
-    panels[0].text((SLOW_S + WELL_S) / 2, 0.66, "one node has a tenth of its speed", ha="center", fontsize=8)
-    panels[0].text((DEAD_S + BACK_S) / 2, 0.66, "it is dead", ha="center", fontsize=8)
+    panels[0].text((SLOW_S + RECOVERED_S) / 2, 0.66, "one node is throttled to 10%", ha="center", fontsize=8)
+    panels[0].text((KILLED_S + RESTARTED_S) / 2, 0.66, "the node is down", ha="center", fontsize=8)
     panels[0].legend(loc="upper right", fontsize=8)
     panels[-1].set_xlabel("seconds")
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -104,17 +102,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         prog="python -m bench.balance_plot", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("path", type=Path, help="of the picture: .svg or .png")
+    parser.add_argument("path", type=Path, help="the image file to write: .svg or .png")
     path = parser.parse_args().path
     found = dict[Name, Mapping[str, list[float]]]()
-    with (
-        tempfile.TemporaryDirectory(prefix="ostraka-balance-") as directory,
-        asyncio.Runner() as runner,
-        clusters.running(clusters.ostraka(), Path(directory) / "ostraka") as cluster,
-    ):
+    with asyncio.Runner() as runner, clusters.temporary() as cluster:
         for balancer in BALANCERS:
             print(f"{balancer}: {END_S} s", flush=True)
-            found[balancer] = runner.run(shares(cluster.endpoints, balancer, Path(directory) / "ostraka" / "data"))
+            found[balancer] = runner.run(shares(cluster, balancer))
     draw(found, path)
 
 

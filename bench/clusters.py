@@ -1,4 +1,4 @@
-"""Clusters of three nodes as child processes, etcd's and Ostraka's, started and put under load in the same way."""
+"""Starts three-node clusters of Ostraka or etcd as child processes, and runs loads against them in the same way."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -19,35 +20,37 @@ from bench.trial import Trial
 
 ROOT = Path(__file__).parent.parent
 NODES = 3
-PORT_OFFSETS = (0, 100, 2000)  # of clients, of the other nodes, of HTTP: as `ostraka dev --base-port` lays them
+PORT_OFFSETS = (0, 100, 2000)  # The client, replica and HTTP ports of `ostraka dev --base-port`.
 START_SECONDS_MAX = 60
 STOP_SECONDS_MAX = 20
 
 
 class NotStarted(Exception):
-    """A cluster could not be started; says why."""
+    """A cluster failed to start. The message gives the reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class System:
-    """How to start a cluster and its load process."""
+    """The commands that start a cluster and its load generator."""
 
     name: str
-    serve: Callable[[Path, int], list[str]]  # data directory, base port: node i serves clients on base + i
+    serve: Callable[[Path, int], list[str]]
+    """Returns the cluster's command for a data directory and a base port. Node i serves clients on base + i."""
     load: list[str]
+    """The command of the load generator."""
     root: Path = ROOT
-    """The checkout whose programs these are."""
+    """The checkout that contains these programs."""
 
 
 def etcd() -> System:
-    """Sets etcd up first where it is missing: see bench/etcd/prepare."""
+    """Return etcd, after installing it with bench/etcd/prepare if it is missing."""
     scripts = ROOT / "bench" / "etcd"
     prepared = subprocess.run([scripts / "prepare"], stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
     return System("etcd", lambda data, port: [str(scripts / "start"), str(data), str(port)], [f"{prepared}/load"])
 
 
 def ostraka(root: Path = ROOT) -> System:
-    """Of this checkout, or of another one that has a .venv."""
+    """Return the Ostraka of this checkout, or of another checkout that has a .venv."""
     programs = Path(sys.executable).parent if root == ROOT else root / ".venv" / "bin"
     command = str(programs / "ostraka")
     return System(
@@ -59,12 +62,12 @@ def ostraka(root: Path = ROOT) -> System:
 
 
 def echo(load: list[str]) -> System:
-    """grpcio alone, under this load."""
+    """Return a grpcio server that does no work, with the given load generator."""
     return System("echo", lambda data, port: [sys.executable, "-m", "bench.echo", str(port)], load)
 
 
 def with_tls(system: System, directory: Path) -> System:
-    """Ostraka, with certificates of its own in the directory that it will run in."""
+    """Return Ostraka with TLS. `directory` is where it will run and create its certificates."""
 
     def serve(data: Path, port: int) -> list[str]:
         return [*system.serve(data, port), "--tls"]
@@ -78,20 +81,31 @@ class Cluster:
 
     system: System
     endpoints: str
+    data: Path
+    """The directory that contains the data of all nodes."""
 
-    def run(self, trial: Trial) -> Figures:
-        """Put it under load. subprocess.CalledProcessError where no operation succeeded."""
-        command = [*self.system.load, f"--endpoints={self.endpoints}", *trial.options()]
-        answer = subprocess.run(command, cwd=self.system.root, stdout=subprocess.PIPE, text=True, check=True)
-        return Figures(**json.loads(answer.stdout)["all"])
+    @property
+    def pids(self) -> list[int]:
+        """The process ID of each node of an Ostraka cluster, in the order of `endpoints`."""
+        return [node["pid"] for node in json.loads((self.data / "cluster.json").read_text())["nodes"]]
+
+    def load_command(self, *options: str) -> list[str]:
+        """Return the command line of a load generator for this cluster."""
+        return [*self.system.load, f"--endpoints={self.endpoints}", *options]
+
+    def run(self, trial: Trial, *options: str) -> Figures:
+        """Run a load, with extra `options` for the generator. Raises CalledProcessError if no request succeeded."""
+        command = self.load_command(*trial.options(), *options)
+        done = subprocess.run(command, cwd=self.system.root, stdout=subprocess.PIPE, text=True, check=True)
+        return Figures(**json.loads(done.stdout)["all"])
 
 
 @contextlib.contextmanager
 def running(system: System, directory: Path) -> Iterator[Cluster]:
-    """A cluster that answers, with its data and its output in `directory`, which may have those of an earlier one;
-    stopped at the end.
+    """Start a cluster, yield it once it serves requests, and stop it afterwards.
 
-    NotStarted, with the last of its output, where it ends by itself or does not answer within a minute.
+    Its data and output are in `directory`, which may contain the data of an earlier run. Raises NotStarted, with the
+    end of the output, if the cluster exits or is not ready within a minute.
     """
     directory.mkdir(exist_ok=True)
     base_port = _free_base_port()
@@ -103,16 +117,28 @@ def running(system: System, directory: Path) -> Iterator[Cluster]:
             stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
         )  # fmt: skip
     try:
-        cluster = Cluster(system, endpoints)
-        _await_answer(cluster, process, log_path)
+        cluster = Cluster(system, endpoints, directory / "data")
+        _wait_until_ready(cluster, process, log_path)
         yield cluster
     finally:
         _stop(process)
 
 
-def _await_answer(cluster: Cluster, process: subprocess.Popen[bytes], log_path: Path) -> None:
+@contextlib.contextmanager
+def temporary(system: System | None = None, parent: Path | None = None) -> Iterator[Cluster]:
+    """Like `running`, in a temporary directory below `parent`. The default system is this checkout's Ostraka."""
+    if parent is not None:
+        parent.mkdir(parents=True, exist_ok=True)
+    with (
+        tempfile.TemporaryDirectory(dir=parent, prefix="ostraka-bench-") as directory,
+        running(system or ostraka(), Path(directory)) as cluster,
+    ):
+        yield cluster
+
+
+def _wait_until_ready(cluster: Cluster, process: subprocess.Popen[bytes], log_path: Path) -> None:
     probe = Trial(callers=1, seconds=0.2, warm_up_seconds=0)
-    command = [*cluster.system.load, f"--endpoints={cluster.endpoints}", *probe.options()]
+    command = cluster.load_command(*probe.options())
     deadline = perf_counter() + START_SECONDS_MAX
     while process.poll() is None and perf_counter() < deadline:
         if subprocess.run(command, cwd=cluster.system.root, capture_output=True).returncode == 0:
@@ -126,12 +152,12 @@ def _stop(process: subprocess.Popen[bytes]) -> None:
     with contextlib.suppress(subprocess.TimeoutExpired):
         process.wait(STOP_SECONDS_MAX)
     with contextlib.suppress(ProcessLookupError):
-        os.killpg(process.pid, signal.SIGKILL)  # whoever of its session is left
+        os.killpg(process.pid, signal.SIGKILL)  # Kill any process that is left in its session.
     process.wait()
 
 
 def _free_base_port() -> int:
-    """Below the ephemeral range, so that no outgoing connection takes a port between this look and its use."""
+    """Find free ports below the ephemeral range, so that no outgoing connection can take one before it is used."""
     for base in range(17400, 30000, NODES + 1):
         if all(_is_free(base + offset + node) for offset in PORT_OFFSETS for node in range(1, NODES + 1)):
             return base

@@ -1,12 +1,10 @@
-"""Callers that put a target under load: the measuring loop of one process.
+"""The measuring loop of one load generator process.
 
-Rules:
-1. The latency of a call counts from when it was due, not from when a caller was free to make it. So a target that
-   stalls shows in every call that fell due meanwhile, and not only in those few that were in flight ("coordinated
-   omission").
-2. What fell due within the measured time counts, whenever it is answered; nothing else does.
-3. What is due waits for a free caller for as long as a call may take, its timeout. Then it is not made at all and
-   counts as an error, NOT_STARTED: so a backlog is bounded, and nothing of it is hidden.
+1. Latency is counted from a request's scheduled start, not from when a caller became free. A stall therefore shows in
+   every request that was scheduled during it, not only in those that were in flight. This avoids coordinated omission.
+2. Exactly the requests that are scheduled within the measured time count, however late they complete.
+3. A request waits for a free caller for at most its timeout. It is then dropped and counted as a NOT_STARTED error, so
+   the backlog is bounded and none of it is hidden.
 """
 
 from __future__ import annotations
@@ -26,12 +24,12 @@ INTERVAL_S = 1.0
 
 
 class Driver:
-    """One run; begins when made."""
+    """One run of a workload. Its schedule starts when it is constructed."""
 
     def __init__(
         self, target: Target, workload: Workload, requests: Iterator[Request], random: Random, clock: Clock
     ) -> None:
-        """`random` is for the arrivals."""
+        """Prepare the run. `random` is used for the arrival times."""
         self._target = target
         self._callers = workload.callers
         self._timeout_s = workload.timeout_s
@@ -41,11 +39,11 @@ class Driver:
         begin = clock.now()
         self._start = begin + workload.warm_up_seconds
         self._end = self._start + workload.seconds
-        self._dues = _dues(workload, begin, random, clock)
+        self._schedule = _schedule(workload, begin, random, clock)
         self._interval = Interval()
 
     async def run(self, emit: Callable[[Interval], object]) -> None:
-        """Until the last answer. `emit` gets every second of the measured time once it is over, then the rest."""
+        """Run until the last response. `emit` receives each measured second, and finally the late responses."""
         async with asyncio.TaskGroup() as tasks:
             reporting = tasks.create_task(self._report(emit))
             async with asyncio.TaskGroup() as callers:
@@ -55,8 +53,8 @@ class Driver:
         emit(self._interval)
 
     async def _call(self) -> None:
-        """One caller. All take what is due from the same sequence, and each waits until then."""
-        for due in self._dues:
+        """Run one caller. All callers take their next start time from the same schedule."""
+        for due in self._schedule:
             if due >= self._end:
                 return
             if self._open_loop and due > (now := self._clock.now()):
@@ -83,16 +81,16 @@ class Driver:
             self._interval.lateness.record(began - due)
 
     async def _report(self, emit: Callable[[Interval], object]) -> None:
-        over = self._start
+        interval_end = self._start
         while True:
-            over += INTERVAL_S
-            await self._clock.sleep(over - self._clock.now())
+            interval_end += INTERVAL_S
+            await self._clock.sleep(interval_end - self._clock.now())
             interval, self._interval = self._interval, Interval()
             emit(interval)
 
 
-def _dues(workload: Workload, begin: float, random: Random, clock: Clock) -> Iterator[float]:
+def _schedule(workload: Workload, begin: float, random: Random, clock: Clock) -> Iterator[float]:
     if workload.rate_per_s == 0:
         return arrivals.back_to_back(clock)
-    schedule = arrivals.poisson if workload.arrivals == "poisson" else arrivals.fixed
-    return schedule(workload.rate_per_s, begin, random)
+    generate = arrivals.poisson if workload.arrivals == "poisson" else arrivals.fixed
+    return generate(workload.rate_per_s, begin, random)

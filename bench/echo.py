@@ -1,6 +1,6 @@
-"""Three processes of grpcio that answer `KV.Put` and `KV.Get` with the request: no node can take more unary calls.
+"""Three grpcio processes that echo `KV.Put` and `KV.Get`. Their rate is an upper bound for a node's unary RPCs.
 
-python -m bench.echo BASE_PORT
+Usage: python -m bench.echo BASE_PORT
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What came of a load, in the figures that every report shows."""
+"""The figures that summarize a load in every report."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from bench.histogram import Histogram
 
 @dataclass(frozen=True, slots=True)
 class Figures:
-    """Throughput and latencies of the calls that succeeded; where there are none, all of these are 0."""
+    """The error count, and the throughput and latencies of successful requests, which are 0 if there are none."""
 
     operations_per_s: float
     errors: int
@@ -26,7 +26,7 @@ class Figures:
         return cls(latencies.count / seconds, errors, at(0.5), at(0.99), at(0.999), at(1.0))
 
     def cells(self) -> str:
-        """As a row below HEADER."""
+        """Format the figures as a row that aligns with HEADER."""
         latencies_ms = (self.p50_ms, self.p99_ms, self.p999_ms, self.max_ms)
         times = "".join(f"{ms:10.2f}" if self.operations_per_s else f"{'-':>10}" for ms in latencies_ms)
         return f"{self.operations_per_s:10,.0f}{times}{self.errors:9,}"

@@ -1,4 +1,4 @@
-"""Latencies in bounded memory: buckets that grow geometrically, as in HdrHistogram and DDSketch."""
+"""A latency histogram of bounded size, with geometrically growing buckets as in HdrHistogram and DDSketch."""
 
 from __future__ import annotations
 
@@ -8,22 +8,22 @@ from typing import Final
 
 SMALLEST_S: Final = 1e-6
 GROWTH: Final = 1.02
-"""Of each bucket over the one before. From SMALLEST_S to a thousand seconds it takes 1,047 of them."""
+"""The ratio between consecutive buckets. 1,047 buckets cover the range from SMALLEST_S to 1,000 seconds."""
 ERROR: Final = math.sqrt(GROWTH) - 1
-"""How far, relative to it, a value that is read may be off: just under 1 %."""
+"""The maximum relative error of a quantile, just under 1%."""
 
 _PER_E: Final = 1 / math.log(GROWTH)
 
 
 class Histogram:
-    """Seconds. A value is kept as the geometric middle of its bucket; one below SMALLEST_S counts as SMALLEST_S."""
+    """Counts durations in seconds. Each is rounded to the geometric middle of its bucket, and up to SMALLEST_S."""
 
     __slots__ = ("_buckets", "count", "longest_s")
 
     def __init__(self) -> None:
         self._buckets: Counter[int] = Counter()
         self.count = 0
-        self.longest_s = 0.0  # exact
+        self.longest_s = 0.0  # This value is exact.
 
     def record(self, seconds: float, times: int = 1) -> None:
         ratio = seconds / SMALLEST_S
@@ -33,16 +33,18 @@ class Histogram:
             self.longest_s = seconds
 
     def add(self, other: Histogram) -> None:
-        """As if everything that `other` recorded had been recorded here."""
+        """Merge the values of `other` into this histogram."""
         self._buckets.update(other._buckets)
         self.count += other.count
         self.longest_s = max(self.longest_s, other.longest_s)
 
     def at(self, share: float) -> float:
-        """The seconds within which this share of the values lies (0.5: the median), with a relative error of at
-        most ERROR; exact for 1. ValueError where nothing was recorded, or for a share outside of 0 to 1."""
+        """Return a quantile in seconds, such as the median for 0.5. The relative error is at most ERROR, and 0 for 1.
+
+        Raises ValueError if the histogram is empty or `share` is not between 0 and 1.
+        """
         if not self.count or not 0 <= share <= 1:
-            raise ValueError(f"no share {share} of {self.count} values")
+            raise ValueError(f"cannot compute quantile {share} of {self.count} values")
         rank = max(1, math.ceil(share * self.count))
         if rank == self.count:
             return self.longest_s

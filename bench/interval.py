@@ -1,4 +1,4 @@
-"""What one second of load brought."""
+"""The measurements of one second of load."""
 
 from __future__ import annotations
 
@@ -8,26 +8,26 @@ from bench.histogram import Histogram
 from bench.workload import Operation
 
 NOT_STARTED = "NotStarted"
-"""The class of an error: a call of an open loop for which no caller was free in time."""
+"""The error class of a request in an open loop for which no caller became free in time."""
 
 
 class Interval:
-    """Of the calls that ended within it: latencies from when they were due, and errors."""
+    """The latencies and errors of the requests that completed within an interval."""
 
     def __init__(self) -> None:
-        self.latencies: defaultdict[Operation, Histogram] = defaultdict(Histogram)  # of those that succeeded
-        self.errors: Counter[tuple[Operation, str]] = Counter()  # by operation and class
-        self.lateness = Histogram()  # of an open loop: from when a call was due to its start
+        self.latencies: defaultdict[Operation, Histogram] = defaultdict(Histogram)  # Successful requests only.
+        self.errors: Counter[tuple[Operation, str]] = Counter()  # Counted by operation and error class.
+        self.lateness = Histogram()  # In an open loop, the delay between a request's scheduled and actual start.
 
     def add(self, other: Interval) -> None:
-        """Join what another process, or another second, brought."""
+        """Merge the measurements of another process or another interval into this one."""
         for operation, latencies in other.latencies.items():
             self.latencies[operation].add(latencies)
         self.errors.update(other.errors)
         self.lateness.add(other.lateness)
 
     def all_latencies(self) -> Histogram:
-        together = Histogram()
+        merged = Histogram()
         for latencies in self.latencies.values():
-            together.add(latencies)
-        return together
+            merged.add(latencies)
+        return merged

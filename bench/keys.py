@@ -1,4 +1,4 @@
-"""Which keys a load asks for: all equally often, or a few of them most of the time."""
+"""The key distributions of a load: uniform or Zipfian."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ GOLDEN = (math.sqrt(5) - 1) / 2
 
 
 def key_numbers(keys: int, theta: float, random: Random) -> Iterator[int]:
-    """Numbers from 0 to `keys` - 1, for ever: zipfian with exponent `theta`, for 0 uniform."""
+    """Yield numbers from 0 to `keys` - 1 endlessly: Zipfian with exponent `theta`, or uniform if it is 0."""
     return zipfian(keys, theta, random) if theta else uniform(keys, random)
 
 
@@ -22,10 +22,10 @@ def uniform(keys: int, random: Random) -> Iterator[int]:
 
 
 def zipfian(keys: int, theta: float, random: Random) -> Iterator[int]:
-    """The key of popularity rank r (1, 2, ...) is drawn with a probability proportional to r ** -theta.
+    """Draw the key of popularity rank r (1, 2, ...) with a probability proportional to r ** -theta.
 
-    Exact and for any theta, by bisection in a table of 8 bytes a key. Ranks are spread over the numbers, so that
-    popular keys are not neighbours, which would put them all into one shard.
+    The distribution is exact for any theta, because it bisects a table of 8 bytes per key. Ranks are scattered over the
+    key numbers, so that the popular keys do not all fall into one shard.
     """
     cumulative = array("d", accumulate(rank**-theta for rank in range(1, keys + 1)))
     total = cumulative[-1]

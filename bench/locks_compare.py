@@ -1,15 +1,12 @@
-"""Ostraka's locks beside redis-py's on one Redis that syncs every write, on one machine.
+"""Compares Ostraka's locks on three replicating nodes with redis-py's locks on one Redis that syncs every write.
 
-    .venv/bin/python -m bench.locks_compare --rounds 3
-
-Three nodes of Ostraka, which replicate, against one Redis, which does not. Three loads, each first on Redis: 100
-callers with a lock of their own, 500 with theirs, and 20 who want the same lock. A pair is an acquire and its release.
-The last load is followed by puts of one caller: a lock cannot be handed over faster than that.
+There are three loads, and each runs first on Redis: 100 callers with a lock each, 500 callers with a lock each, and 20
+callers that contend for one lock. A pair is an acquire and its release. The last load is followed by puts from one
+caller, because a lock cannot change hands faster than that.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import importlib
@@ -24,29 +21,29 @@ from pathlib import Path
 from time import perf_counter
 from typing import Any
 
-from bench import clusters
+from bench import clusters, comparison
 from ostraka.aio import Client
 
 LOADS = {"100 names": (100, 100), "500 names": (500, 500), "one name": (20, 1)}
-"""Callers, and names among them."""
+"""The number of callers and of lock names in each load."""
 
 Figures = dict[str, float]
 Rounds = dict[str, list[tuple[Figures, Figures]]]
-"""Of each load, Redis's figures and Ostraka's."""
+"""For each load, the figures of Redis and of Ostraka in each round."""
 
 
 async def load(lock: Callable[[str], Any], callers: int, names: int, seconds: float) -> Figures:
-    """Pairs a second, and the longest time that one in a hundred waited for its lock."""
+    """Return the pairs per second and the p99 time to acquire a lock."""
     waits: list[float] = []
     start = perf_counter()
     end = start + seconds
 
     async def call(number: int) -> None:
-        mine = lock(f"bench {number % names}")
+        own_lock = lock(f"bench {number % names}")
         while (began := perf_counter()) < end:
-            await mine.acquire()
+            await own_lock.acquire()
             waits.append(perf_counter() - began)
-            await mine.release()
+            await own_lock.release()
 
     await asyncio.gather(*map(call, range(callers)))
     return {
@@ -56,7 +53,7 @@ async def load(lock: Callable[[str], Any], callers: int, names: int, seconds: fl
 
 
 async def put_rate(client: Client, seconds: float) -> Figures:
-    """Puts a second of one caller."""
+    """Return the puts per second of one caller."""
     count, start = 0, perf_counter()
     while perf_counter() < start + seconds:
         await client.put("bench", bytes(100))
@@ -66,12 +63,12 @@ async def put_rate(client: Client, seconds: float) -> Figures:
 
 @contextlib.contextmanager
 def redis(directory: Path) -> Iterator[Callable[[str], Any]]:
-    """A server of its own, and its locks."""
-    client = importlib.import_module("redis.asyncio")  # not among the project's dependencies
+    """Start a Redis server, and yield a function that creates a lock on it."""
+    client = importlib.import_module("redis.asyncio")  # It is not a dependency of the project.
     socket = directory / "redis.sock"
     command = ["redis-server", "--port", "0", "--unixsocket", str(socket), "--dir", str(directory), "--save", ""]
     server = subprocess.Popen([*command, "--appendonly", "yes", "--appendfsync", "always"], stdout=subprocess.DEVNULL)
-    pools: dict[object, Any] = {}  # one for each event loop
+    pools: dict[object, Any] = {}  # One pool for each event loop.
 
     def lock(name: str) -> Any:
         loop = asyncio.get_running_loop()
@@ -89,7 +86,7 @@ def redis(directory: Path) -> Iterator[Callable[[str], Any]]:
 
 
 def compare(directory: Path, rounds: int, seconds: float) -> Rounds:
-    """Put both under every load, in turn."""
+    """Run every load on both systems."""
     found: Rounds = {name: [] for name in LOADS}
     with redis(directory) as theirs, clusters.running(clusters.ostraka(), directory / "ostraka") as cluster:
 
@@ -118,9 +115,7 @@ def figures_of(found: Rounds) -> dict[str, float]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=3, help="default: %(default)s")
-    parser.add_argument("--seconds", type=float, default=5.0, help="of each load; default: %(default)s")
+    parser = comparison.parser("locks_compare", __doc__, rounds=3, seconds=5.0)
     parser.add_argument("--json", action="store_true", help="end with a line of JSON")
     options = parser.parse_args()
     if shutil.which("redis-server") is None:
@@ -128,7 +123,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="ostraka-locks-") as directory:
         figures = figures_of(compare(Path(directory), options.rounds, options.seconds))
     if options.json:
-        print(json.dumps({"passed": True, "figures": figures}))
+        print(json.dumps(figures))
     else:
         print("Ostraka's figures, as multiples of Redis's:", *(f"{n}: {each}" for n, each in figures.items()), sep="\n")
 

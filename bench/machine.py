@@ -1,4 +1,4 @@
-"""The shape of this machine: no figure means anything without it."""
+"""Describes the machine, which must accompany every published figure."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 
 def describe() -> str:
-    """Cores, processor, memory, kernel and Python, on one line."""
+    """Return the cores, CPU model, memory, kernel and Python version on one line."""
     memory_gib = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
     return (
         f"{os.cpu_count()} cores of {_processor()}, {memory_gib:.0f} GiB, "
@@ -18,7 +18,7 @@ def describe() -> str:
 
 
 def file_system(path: Path) -> str:
-    """The type of file system that holds `path`: on a tmpfs a sync costs nothing and measures nothing."""
+    """Return the type of the file system that contains `path`. On a tmpfs, syncs are free and distort results."""
     answer = subprocess.run(["stat", "--file-system", "--format=%T", path], capture_output=True, text=True, check=True)
     return answer.stdout.strip()
 

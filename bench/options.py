@@ -16,7 +16,7 @@ BALANCERS = ("round_robin", "random", "weighted", "least_loaded", "leader")
 
 EXAMPLES = """\
 examples:
-  python -m bench.load                     puts, as fast as 100 callers can, to a cluster of its own
+  python -m bench.load                     puts from 100 callers on a temporary cluster
   python -m bench.load --mix put=50,get=40,delete=5,range=5 --zipfian 0.99
   python -m bench.load --endpoints 127.0.0.1:7401 --mix get --callers 500
   python -m bench.load --rate 2000 --callers 1000 --seconds 60 --plot build/load.png
@@ -25,7 +25,7 @@ examples:
 
 
 def parse(description: str | None, arguments: Sequence[str] | None = None) -> tuple[Workload, argparse.Namespace]:
-    """The load, and what to do besides. Ends the process, with usage, where the arguments make no sense."""
+    """Return the workload and all parsed arguments. Exits with a usage message if they are invalid."""
     parser = argparse.ArgumentParser(
         prog="python -m bench.load",
         description=description,
@@ -34,7 +34,7 @@ def parse(description: str | None, arguments: Sequence[str] | None = None) -> tu
     )
     _add_load(parser.add_argument_group("load"))
     _add_keys(parser.add_argument_group("keys and values"))
-    _add_surroundings(parser.add_argument_group("cluster and output"))
+    _add_cluster(parser.add_argument_group("cluster and output"))
     parser.set_defaults(mix={"put": 1.0})
     parser.set_defaults(**{each.name: each.default for each in fields(Workload) if each.default is not MISSING})
     parsed = parser.parse_args(arguments)
@@ -45,47 +45,46 @@ def parse(description: str | None, arguments: Sequence[str] | None = None) -> tu
 
 def _add_load(group: argparse._ArgumentGroup) -> None:
     mix = group.add_mutually_exclusive_group()
-    mix.add_argument("--mix", type=mix_of, metavar="OP[=WEIGHT],...", help=f"of {', '.join(OPERATIONS)}; default: put")
-    mix.add_argument("--operation", dest="mix", type=mix_of, metavar="OP", help="the same, for a single one")
+    mix.add_argument("--mix", type=mix_of, metavar="OP[=WEIGHT],...", help=f"{', '.join(OPERATIONS)}; default: put")
+    mix.add_argument("--operation", dest="mix", type=mix_of, metavar="OP", help="like --mix, for a single operation")
     add = group.add_argument
-    add("--callers", type=count, metavar="N", help="calls in flight at most; default: %(default)s")
-    add("--processes", type=count, metavar="N", help="that the callers are divided among; default: %(default)s")
-    add("--rate", dest="rate_per_s", type=amount, metavar="CALLS/S", help="open loop; default: closed loop")
-    add("--arrivals", choices=("poisson", "fixed"), help="of the open loop; default: %(default)s")
+    add("--callers", type=count, metavar="N", help="maximum requests in flight; default: %(default)s")
+    add("--processes", type=count, metavar="N", help="processes that share the callers; default: %(default)s")
+    add("--rate", dest="rate_per_s", type=amount, metavar="REQUESTS/S", help="run an open loop; default: closed loop")
+    add("--arrivals", choices=("poisson", "fixed"), help="schedule of the open loop; default: %(default)s")
     add("--seconds", type=seconds, metavar="S", help="measured time; default: %(default)g")
-    add("--warm-up-seconds", type=seconds_or_0, metavar="S", help="load before that; default: %(default)g")
-    add("--timeout", dest="timeout_s", type=seconds, metavar="S", help="of a call; default: %(default)g")
-    add("--balancer", choices=BALANCERS, help="which nodes are read; default: %(default)s")
-    add("--seed", type=int, metavar="N", help="same seed: same calls in the same order; default: %(default)s")
+    add("--warm-up-seconds", type=seconds_or_0, metavar="S", help="unmeasured warm-up; default: %(default)g")
+    add("--timeout", dest="timeout_s", type=seconds, metavar="S", help="request timeout; default: %(default)g")
+    add("--balancer", choices=BALANCERS, help="how reads choose a node; default: %(default)s")
+    add("--seed", type=int, metavar="N", help="seed of the request sequence; default: %(default)s")
 
 
 def _add_keys(group: argparse._ArgumentGroup) -> None:
     add = group.add_argument
-    add("--keys", type=count, metavar="N", help="how many there are; default: %(default)s")
-    add("--zipfian", type=amount_or_0, metavar="THETA", help="skew of their popularity; default: 0, uniform")
-    add("--value-bytes", type=sizes, metavar="N[-N]", help="of a put, or uniform between two; default: 128")
-    add("--range-keys", type=count, metavar="N", help="that a range reads; default: %(default)s")
-    add("--no-fill", action="store_true", help="do not put every key first where the mix reads")
+    add("--keys", type=count, metavar="N", help="number of keys; default: %(default)s")
+    add("--zipfian", type=amount_or_0, metavar="THETA", help="skew of key popularity; default: 0, uniform")
+    add("--value-bytes", type=sizes, metavar="N[-N]", help="value size, or a uniform range of sizes; default: 128")
+    add("--range-keys", type=count, metavar="N", help="keys per range read; default: %(default)s")
+    add("--no-fill", action="store_true", help="do not put every key before a load that reads")
 
 
-def _add_surroundings(group: argparse._ArgumentGroup) -> None:
+def _add_cluster(group: argparse._ArgumentGroup) -> None:
     add = group.add_argument
-    own = "default: three nodes started for this run"
-    add("--endpoints", type=addresses, metavar="HOST:PORT,...", help=own)
-    add("--ca", metavar="FILE", help="connect with TLS: the authority of the nodes' certificates")
-    add("--directory", type=Path, default=Path("build"), help="for the data of these nodes; default: %(default)s")
+    add("--endpoints", type=addresses, metavar="HOST:PORT,...", help="default: a temporary three-node cluster")
+    add("--ca", metavar="FILE", help="connect with TLS: the CA certificate of the nodes")
+    add("--directory", type=Path, default=Path("build"), help="parent of the temporary cluster; default: %(default)s")
     add("--json", action="store_true", help="print one line of JSON instead of a table")
-    add("--plot", type=Path, metavar="FILE.png", help="also draw throughput and latencies")
+    add("--plot", type=Path, metavar="FILE.png", help="also plot throughput and latencies")
 
 
 def mix_of(text: str) -> dict[Operation, float]:
-    """`put` or `put=90,get=10`. ArgumentTypeError for anything else."""
+    """Parse a mix such as `put` or `put=90,get=10`."""
     weights: dict[Operation, float] = {}
     for part in text.split(","):
         name, _, weight = part.partition("=")
         operation = next((each for each in OPERATIONS if each == name), None)
         if operation is None:
-            raise argparse.ArgumentTypeError(f"{name!r} is none of {', '.join(OPERATIONS)}")
+            raise argparse.ArgumentTypeError(f"unknown operation {name!r}; choose from {', '.join(OPERATIONS)}")
         if operation in weights:
             raise argparse.ArgumentTypeError(f"{name} is given twice")
         weights[operation] = amount(weight or "1")
@@ -93,7 +92,7 @@ def mix_of(text: str) -> dict[Operation, float]:
 
 
 def addresses(text: str) -> list[str]:
-    """`db1:7401,db2:7401`. ArgumentTypeError for anything else."""
+    """Parse a list of endpoints such as `db1:7401,db2:7401`."""
     try:
         return endpoints_of(text, None, None)
     except ValueError as error:
@@ -101,19 +100,19 @@ def addresses(text: str) -> list[str]:
 
 
 def sizes(text: str) -> tuple[int, int]:
-    """`128` or `64-4096`. ArgumentTypeError for anything else."""
-    least, _, most = text.partition("-")
-    both = count_or_0(least), count_or_0(most or least)
+    """Parse a size such as `128`, or a range of sizes such as `64-4096`."""
+    low, _, high = text.partition("-")
+    both = count_or_0(low), count_or_0(high or low)
     if both[0] > both[1]:
-        raise argparse.ArgumentTypeError(f"{text!r}: the smaller size comes first")
+        raise argparse.ArgumentTypeError(f"{text!r}: the smaller size must come first")
     return both
 
 
 def count(text: str) -> int:
-    """1 or more."""
+    """Parse a positive integer."""
     number = count_or_0(text)
     if not number:
-        raise argparse.ArgumentTypeError(f"{text!r} is not above 0")
+        raise argparse.ArgumentTypeError(f"{text!r} is not greater than 0")
     return number
 
 
@@ -124,10 +123,10 @@ def count_or_0(text: str) -> int:
 
 
 def seconds(text: str) -> float:
-    """`60`, `60s` or `1 min`: above 0."""
+    """Parse a positive duration such as `60`, `60s` or `1 min`."""
     number = seconds_or_0(text)
     if not number:
-        raise argparse.ArgumentTypeError(f"{text!r} is not above 0")
+        raise argparse.ArgumentTypeError(f"{text!r} is not greater than 0")
     return number
 
 
@@ -139,10 +138,10 @@ def seconds_or_0(text: str) -> float:
 
 
 def amount(text: str) -> float:
-    """Above 0 and finite."""
+    """Parse a positive, finite number."""
     number = amount_or_0(text)
     if not number:
-        raise argparse.ArgumentTypeError(f"{text!r} is not above 0")
+        raise argparse.ArgumentTypeError(f"{text!r} is not greater than 0")
     return number
 
 

@@ -1,6 +1,7 @@
-"""A load by several processes: this one starts them, lets them begin together and joins what they measure.
+"""Runs a load in several worker processes, starts them simultaneously, and merges their measurements.
 
-Each process first says that it is ready, or why not; is told to begin; then sends an Interval a second.
+Each worker first sends None if it is ready, or else an error message. It then waits for the start signal, sends one
+Interval per second, and ends with None.
 """
 
 from __future__ import annotations
@@ -24,16 +25,19 @@ from ostraka.aio import Client
 from ostraka.clock import BootClock
 from ostraka.errors import OstrakaError
 
-_SPAWN = multiprocessing.get_context("spawn")  # gRPC does not survive a fork
+_SPAWN = multiprocessing.get_context("spawn")  # gRPC does not work after a fork.
 
 
 class LoadFailed(Exception):
-    """The load could not be put on the cluster; says why."""
+    """The load could not run. The message gives the reason."""
 
 
 def run(endpoints: list[str], workload: Workload, *, filling: bool) -> Iterator[Interval]:
-    """Put the cluster under load, after every key was put once if `filling`; give each second as it is over, then
-    what was answered later. LoadFailed where the cluster does not answer before the load, or a process dies."""
+    """Run the workload and yield each second's measurements, followed by those of the late responses.
+
+    If `filling` is set, every key is put first. Raises LoadFailed if the cluster does not respond before the load
+    starts, or if a worker dies.
+    """
     with ExitStack() as stack:
         pipes = [
             stack.enter_context(_process(endpoints, workload, number, filling)) for number in range(workload.processes)
@@ -46,10 +50,10 @@ def run(endpoints: list[str], workload: Workload, *, filling: bool) -> Iterator[
             pipe.send(None)
         while intervals := {pipe: interval for pipe in pipes if (interval := _receive(pipe)) is not None}:
             pipes = list(intervals)
-            together = Interval()
+            merged = Interval()
             for interval in intervals.values():
-                together.add(interval)
-            yield together
+                merged.add(interval)
+            yield merged
 
 
 def _receive(pipe: Connection) -> Any:
@@ -61,11 +65,11 @@ def _receive(pipe: Connection) -> Any:
 
 @contextmanager
 def _process(endpoints: list[str], workload: Workload, number: int, filling: bool) -> Iterator[Connection]:
-    """Its end of a pipe. The process is waited for, or killed where something goes wrong."""
+    """Start a worker and yield the pipe to it. Afterwards wait for the worker, or kill it if an exception occurred."""
     ours, theirs = _SPAWN.Pipe()
     process = _SPAWN.Process(target=_work, args=(theirs, endpoints, workload, number, filling), daemon=True)
     process.start()
-    theirs.close()  # else its death would not end the pipe
+    theirs.close()  # Otherwise the worker's death would not close the pipe.
     try:
         yield ours
     except BaseException:
@@ -76,22 +80,26 @@ def _process(endpoints: list[str], workload: Workload, number: int, filling: boo
 
 
 def _work(pipe: Connection, *arguments: Any) -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the parent, which ends us
-    _spare_the_collector()
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent handles Ctrl-C and stops the workers.
+    _tune_gc()
     with asyncio.Runner(loop_factory=_loop) as runner:
         runner.run(_load(pipe, *arguments))
 
 
-def _spare_the_collector() -> None:
-    """What is imported stays for good: with hundreds of calls in flight Python would look through all of it for garbage
-    many times a second, at a tenth of the client's processor time. The README tells users of the SDK to do the same."""
+def _tune_gc() -> None:
+    """Exclude the imported modules from garbage collection, as docs/performance.md advises users of the SDK to do.
+
+    With hundreds of requests in flight, Python would scan them many times per second, using 10% of the CPU time.
+    """
     gc.freeze()
     gc.set_threshold(50_000, 20, 100)
 
 
 def _loop() -> asyncio.AbstractEventLoop:
-    """With timers that are not rounded up to a millisecond as with epoll, which would show in every latency of an
-    open loop. What select is bad at, many files, the client does not have."""
+    """Create an event loop that uses select, which is efficient enough for the client's few file descriptors.
+
+    epoll rounds timers up to a millisecond, which would show in every latency of an open loop.
+    """
     return asyncio.SelectorEventLoop(selectors.SelectSelector())
 
 
@@ -115,7 +123,7 @@ async def _load(pipe: Connection, endpoints: list[str], workload: Workload, numb
 
 
 async def _balancer(endpoints: list[str], workload: Workload) -> Any:
-    """What the client takes for the one that is named."""
+    """Return the client's `balancer` argument for the balancer that the workload names."""
     if workload.balancer != "leader":
         return workload.balancer
     async with Client(endpoints, ca=workload.ca or None) as client:
@@ -124,7 +132,7 @@ async def _balancer(endpoints: list[str], workload: Workload) -> Any:
 
 async def _perform_all(client: Client, requests: Iterator[Request], callers: int) -> None:
     async def call() -> None:
-        for request in requests:  # shared by all callers
+        for request in requests:  # All callers share this iterator.
             await request.perform(client)
 
     await asyncio.gather(*(call() for _ in range(callers)))

@@ -1,4 +1,4 @@
-"""The report of a load: gathered second by second, then for people or as JSON."""
+"""The report of a load, collected second by second and rendered as text or JSON."""
 
 from __future__ import annotations
 
@@ -10,16 +10,18 @@ from bench.workload import Workload
 
 
 class Report:
+    """The measurements of one workload."""
+
     def __init__(self, workload: Workload, machine: str) -> None:
-        """`machine`: the shape of the one that the load runs on."""
+        """Start an empty report. `machine` describes the machine that runs the load."""
         self.workload = workload
         self.machine = machine
         self.total = Interval()
         self.timeline: list[Figures] = []
-        """Of every second of the measured time; what was answered after it is in `total` only."""
+        """The figures of each measured second. Later responses are only in `total`."""
 
     def add(self, interval: Interval) -> None:
-        """The next second, or what was answered after the last one."""
+        """Add the next second, or the responses that arrived after the last second."""
         self.total.add(interval)
         left_s = self.workload.seconds - len(self.timeline)
         if left_s > 0:
@@ -31,7 +33,7 @@ class Report:
 
     @property
     def operations(self) -> dict[str, Figures]:
-        """By operation, in the order of the mix."""
+        """The figures of each operation, in the order of the mix."""
         return {
             operation: Figures.of(
                 self.total.latencies[operation],
@@ -43,18 +45,18 @@ class Report:
 
     @property
     def errors(self) -> dict[str, int]:
-        """By class, the most frequent first."""
+        """The number of errors of each class, the most frequent first."""
         classes = sorted({error for _, error in self.total.errors})
         counts = {name: sum(n for (_, of), n in self.total.errors.items() if of == name) for name in classes}
         return dict(sorted(counts.items(), key=lambda item: -item[1]))
 
     @property
     def lateness(self) -> Figures:
-        """How late calls were begun: of an open loop, whose callers were busy or whose process was slow."""
+        """In an open loop, how late requests started because the callers were busy or the process was slow."""
         return Figures.of(self.total.lateness, 0, self.workload.seconds)
 
     def as_json(self) -> dict[str, object]:
-        """Times in milliseconds; `timeline` has a row for each second; `lateness` is of an open loop only."""
+        """Return JSON data with times in milliseconds. `lateness` is null for a closed loop."""
         return {
             "workload": dataclasses.asdict(self.workload),
             "machine": self.machine,
@@ -70,14 +72,14 @@ class Report:
         rows = {"all": self.all, **self.operations} if len(self.workload.mix) > 1 else self.operations
         lines += [f"{name:10}{figures.cells()}" for name, figures in rows.items()]
         if self.workload.rate_per_s:
-            lines.append(f"{'begun late':10}{self.lateness.cells()}")
+            lines.append(f"{'late start':10}{self.lateness.cells()}")
         if self.errors:
             lines += ["", "errors: " + ", ".join(f"{count:,} {name}" for name, count in self.errors.items())]
         return "\n".join(lines)
 
 
 def progress(second: int, figures: Figures) -> str:
-    """The line that a second of load leaves on a terminal."""
+    """Format the progress line for one second of load."""
     p99_ms = f"{figures.p99_ms:.2f}" if figures.operations_per_s else "-"
     return f"{second:5d} s {figures.operations_per_s:10,.0f}/s   p99 {p99_ms:>8} ms   errors {figures.errors:,}"
 

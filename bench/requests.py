@@ -1,4 +1,4 @@
-"""The calls of a load, drawn at random: with the same seed the same calls in the same order."""
+"""Generates the random requests of a load. The same seed yields the same requests in the same order."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from bench.workload import Operation, Workload
 
 
 class Target(Protocol):
-    """What is put under load: as much of `ostraka.aio.Client` as the operations take."""
+    """The methods of `ostraka.aio.Client` that a load uses."""
 
     async def put(self, key: str, value: bytes, /) -> object: ...
 
@@ -26,8 +26,8 @@ class Target(Protocol):
 class Request(NamedTuple):
     operation: Operation
     key: str
-    value: bytes  # of a put
-    limit: int  # of a range
+    value: bytes  # Used by puts.
+    limit: int  # Used by ranges.
 
     def perform(self, target: Target) -> Awaitable[object]:
         match self.operation:
@@ -46,7 +46,7 @@ class Request(NamedTuple):
 
 
 def requests(workload: Workload, random: Random) -> Iterator[Request]:
-    """The load, without end."""
+    """Return an endless sequence of the workload's requests."""
     operations = _operations(workload.mix, random)
     numbers = key_numbers(workload.keys, workload.zipfian, random)
     values = _values(workload.value_bytes, random)
@@ -57,7 +57,7 @@ def requests(workload: Workload, random: Random) -> Iterator[Request]:
 
 
 def fill(workload: Workload, random: Random, process: int) -> Iterator[Request]:
-    """Puts of this process's part of the keys, each once."""
+    """Yield one put for each key in this process's share of the keys."""
     numbers = range(process, workload.keys, workload.processes)
     for number, value in zip(numbers, _values(workload.value_bytes, random), strict=False):
         yield Request("put", key_name(number), value, 0)
@@ -70,7 +70,7 @@ def key_name(number: int) -> str:
 def _operations(mix: dict[Operation, float], random: Random) -> Iterator[Operation]:
     operations, cumulative = tuple(mix), tuple(accumulate(mix.values()))
     if len(operations) == 1:
-        return repeat(operations[0])  # a drawing costs as much as all else about a request
+        return repeat(operations[0])  # A random choice would double the cost of generating a request.
     return (random.choices(operations, cum_weights=cumulative)[0] for _ in repeat(None))
 
 

@@ -1,4 +1,4 @@
-"""Ways to make one node slow: a proxy that delays what passes, and a process that is given a tenth of its time."""
+"""Two ways to slow down a node: a proxy that delays its traffic, and throttling its process."""
 
 from __future__ import annotations
 
@@ -13,54 +13,54 @@ from time import sleep
 from ostraka.clock import BootClock
 from ostraka.transport.grpc import GrpcStream, GrpcTransport
 
-RUNS_S, STOPS_S = 0.002, 0.018
+RUN_S, STOP_S = 0.002, 0.018
 
 
 @contextlib.contextmanager
 def throttled(pid: int) -> Iterator[None]:
-    """Within it the process runs for a tenth of the time, in slices of two milliseconds."""
-    over = threading.Event()
+    """Let a process run for only 10% of the time, in slices of 2 ms, until the block ends."""
+    done = threading.Event()
 
     def throttle() -> None:
-        while not over.is_set():
+        while not done.is_set():
             os.kill(pid, signal.SIGSTOP)
-            sleep(STOPS_S)
+            sleep(STOP_S)
             os.kill(pid, signal.SIGCONT)
-            sleep(RUNS_S)
+            sleep(RUN_S)
 
     thread = threading.Thread(target=throttle)
     thread.start()
     try:
         yield
     finally:
-        over.set()
+        done.set()
         thread.join()
 
 
-class Detour(GrpcTransport):
-    """A way to the nodes on which some are reached by another address."""
+class RedirectingTransport(GrpcTransport):
+    """A transport that connects to some nodes through another address."""
 
-    def __init__(self, instead: dict[str, str]) -> None:
+    def __init__(self, redirects: dict[str, str]) -> None:
         super().__init__()
-        self._instead = instead
+        self._redirects = redirects
 
     async def open(self, address: str) -> GrpcStream:
-        return await super().open(self._instead.get(address, address))
+        return await super().open(self._redirects.get(address, address))
 
     async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
-        return await super().unary(self._instead.get(address, address), method, request, timeout)
+        return await super().unary(self._redirects.get(address, address), method, request, timeout)
 
 
 @contextlib.asynccontextmanager
 async def delaying(address: str, seconds: float) -> AsyncIterator[str]:
-    """The address of a proxy that hands on each piece of data so much later, in either direction half of it."""
+    """Yield the address of a proxy that adds `seconds` to each round trip, half in each direction."""
     host, _, port = address.rpartition(":")
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        there, back = await asyncio.open_connection(host, int(port))
+        upstream_reader, upstream_writer = await asyncio.open_connection(host, int(port))
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(_pass_on(reader, back, seconds / 2))
-            tasks.create_task(_pass_on(there, writer, seconds / 2))
+            tasks.create_task(_forward(reader, upstream_writer, seconds / 2))
+            tasks.create_task(_forward(upstream_reader, writer, seconds / 2))
 
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
     try:
@@ -69,7 +69,7 @@ async def delaying(address: str, seconds: float) -> AsyncIterator[str]:
         server.close()
 
 
-async def _pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, seconds: float) -> None:
+async def _forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, seconds: float) -> None:
     clock = BootClock()
 
     def write(data: bytes) -> None:

@@ -1,15 +1,12 @@
-"""How long writes stand still while a large shard is split.
+"""Measures how long writes pause while a large shard is split.
 
-    .venv/bin/python -m bench.split_pause --keys 1000000
-
-One caller puts without a pause, by turns into what stays and into what is split off. Counted is the longest time
-between two of its puts that succeeded, over a split and over as long a time without one. Each round begins with the
-same files, and splits the shard in its middle.
+One caller puts continuously, alternating between the two halves of the shard. The benchmark reports the longest time
+between two successful puts, during a split and during an equally long period without one. Each round starts from the
+same files and splits the shard in the middle.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import json
 import shutil
@@ -21,19 +18,18 @@ from collections.abc import Coroutine
 from itertools import cycle, pairwise
 from pathlib import Path
 
-from bench import clusters, machine
+from bench import clusters, comparison, machine
 from bench.clusters import Cluster
 from bench.requests import key_name
 from ostraka.aio import Client
 from ostraka.clock import BootClock
 
-PAUSE_MS_MAX = 200.0
 BEFORE_S, AFTER_S = 1.0, 6.0
-"""The caller puts so long before a split begins, and after it has ended: then the nodes copy the store."""
+"""How long the caller puts before a split begins, and after it ends, while the nodes copy the store."""
 
 
 async def measure(cluster: Cluster, keys: int) -> tuple[float, float, float]:
-    """In milliseconds: the longest pause without a split, the longest with one, and how long the split took."""
+    """Return the longest pause without a split, the longest with one, and the split's duration, in milliseconds."""
     middle = keys // 2
 
     async def split() -> None:
@@ -47,7 +43,7 @@ async def measure(cluster: Cluster, keys: int) -> tuple[float, float, float]:
 
 
 class SteadyCaller:
-    """Puts one after the other, of each key in turn."""
+    """Sends one put at a time, cycling through its keys."""
 
     def __init__(self, client: Client, keys: tuple[str, ...]) -> None:
         self._now = BootClock().now
@@ -55,14 +51,14 @@ class SteadyCaller:
         self._keys = cycle(keys)
 
     async def pause_over(self, event: Coroutine[object, object, None]) -> tuple[float, float]:
-        """The longest time between two answers, from before the event until after it; and how long that took."""
-        await self._put()  # which registers the client
+        """Return the longest time between two responses around `event`, and the duration of the event."""
+        await self._put()  # The first put registers the client's session.
         ends = asyncio.create_task(self._time(event))
-        answered = [self._now()]
+        completed = [self._now()]
         while not ends.done():
             await self._put()
-            answered.append(self._now())
-        return max(later - earlier for earlier, later in pairwise(answered)), await ends
+            completed.append(self._now())
+        return max(later - earlier for earlier, later in pairwise(completed)), await ends
 
     async def _put(self) -> None:
         await self._client.put(next(self._keys), b"value")
@@ -77,11 +73,8 @@ class SteadyCaller:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        prog="python -m bench.split_pause", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--keys", type=int, default=1_000_000, help="in the shard; default: %(default)s")
-    parser.add_argument("--rounds", type=int, default=10, help="default: %(default)s")
+    parser = comparison.parser("split_pause", __doc__, rounds=10)
+    parser.add_argument("--keys", type=int, default=1_000_000, help="number of keys (default: %(default)s)")
     options = parser.parse_args()
     print(machine.describe(), file=sys.stderr)
     rounds = []
@@ -104,15 +97,13 @@ def main() -> None:
         "without ms": without,
         "splits took ms": took,
     }
-    print(json.dumps({"passed": median < PAUSE_MS_MAX, "figures": figures}))
-    sys.exit(median >= PAUSE_MS_MAX)
+    print(json.dumps(figures))
 
 
 def _fill(cluster: Cluster, keys: int) -> None:
     """Put each key once."""
     load = ("--mix=get", f"--keys={keys}", "--callers=500", "--processes=2", "--seconds=0.1", "--json")
-    command = [*cluster.system.load, f"--endpoints={cluster.endpoints}", *load]
-    subprocess.run(command, cwd=cluster.system.root, stdout=subprocess.DEVNULL, check=True)
+    subprocess.run(cluster.load_command(*load), cwd=cluster.system.root, stdout=subprocess.DEVNULL, check=True)
 
 
 if __name__ == "__main__":

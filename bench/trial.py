@@ -1,4 +1,4 @@
-"""What a comparison asks of the load process of either system."""
+"""The options that the load generators of Ostraka and of etcd have in common."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """Closed loop: so many callers, each of which waits for its answer before it asks again."""
+    """A closed-loop load: each caller waits for a response before it sends its next request."""
 
-    operation: str = "put"  # or "get", linearizable; every key is put first then
+    operation: str = "put"  # Or "get" for linearizable gets, before which every key is put.
     callers: int = 100
-    seconds: float = 10.0  # measured time; what falls due before or after it does not count
+    seconds: float = 10.0  # The measured time. Requests that start outside it do not count.
     warm_up_seconds: float = 1.0
     value_bytes: int = 128
-    keys: int = 10_000  # chosen uniformly
+    keys: int = 10_000  # Keys are chosen uniformly.
 
     def options(self) -> Iterator[str]:
-        """As the command line of a load process; `of` reads it back."""
+        """Yield the command-line options of a load generator. `add_options` and `of` parse them."""
         for name, value in dataclasses.asdict(self).items():
             yield f"--{name.replace('_', '-')}={value}"
 

@@ -1,38 +1,33 @@
-"""Transactions over two shards, beside the same within one: what it costs to be atomic over both.
+"""Compares cross-shard transactions with single-shard transactions.
 
-    .venv/bin/python -m bench.txns_compare
-
-A cluster of three nodes has two shards. Each transaction puts two keys that nobody else touches; those of one kind have
-both in one shard, those of the other one in each. The kinds take turns, and each round gives one ratio. At last many
-callers change the same few keys, and the longest that one of them has waited counts.
+A three-node cluster has two shards. Each transaction puts two keys that no other transaction uses, either in one shard
+or one in each. The two kinds alternate, and each round yields one ratio. Finally, many callers contend for a few hot
+keys, and the benchmark reports their rate and their longest latency.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import json
 import statistics
 import sys
-import tempfile
 from collections.abc import Awaitable, Callable
 from itertools import count
-from pathlib import Path
 
-from bench import clusters, machine
+from bench import clusters, comparison, machine
 from ostraka.aio import Client
 from ostraka.clock import BootClock
 from ostraka.txn import Put
 
 WAIT_S_MAX = 2.0
-"""A transaction on hot keys that takes longer than this was starved, and the run fails."""
+"""A transaction on hot keys that takes longer than this was starved, which is a bug."""
 CALLERS, HOT_KEYS = 100, 10
 LOWER, UPPER = "a", "z"
 now = BootClock().now
 
 
 async def timed(call: Callable[[], Awaitable[object]], callers: int, seconds: float) -> list[float]:
-    """How long each call took, of so many callers at once."""
+    """Repeat `call` from concurrent callers for `seconds`, and return the latency of each call."""
     end, took = now() + seconds, list[float]()
 
     async def caller() -> None:
@@ -45,7 +40,7 @@ async def timed(call: Callable[[], Awaitable[object]], callers: int, seconds: fl
 
 
 async def measure(client: Client, rounds: int, seconds: float) -> dict[str, object]:
-    """All figures."""
+    """Run all loads, and return their figures."""
     numbers = count()
 
     async def put_two(other: str) -> None:
@@ -54,11 +49,11 @@ async def measure(client: Client, rounds: int, seconds: float) -> dict[str, obje
 
     found: dict[int, list[tuple[float, float]]] = {1: [], CALLERS: []}
     for callers, pairs in found.items():
-        for turn in range(rounds):
-            order = (LOWER, UPPER) if turn % 2 else (UPPER, LOWER)
+        for number in range(rounds):
+            order = (LOWER, UPPER) if number % 2 else (UPPER, LOWER)
             took = {other: await timed(lambda other=other: put_two(other), callers, seconds) for other in order}  # type: ignore[misc]
-            of = statistics.median if callers == 1 else len
-            pairs.append((of(took[LOWER]), of(took[UPPER])))
+            summary = statistics.median if callers == 1 else len
+            pairs.append((summary(took[LOWER]), summary(took[UPPER])))
             print(f"{callers} callers: {pairs[-1]}", file=sys.stderr, flush=True)
 
     async def put_hot() -> None:
@@ -66,6 +61,7 @@ async def measure(client: Client, rounds: int, seconds: float) -> dict[str, obje
         await client.txn(then=[Put(key, b"v" * 128) for key in keys])
 
     hot = await timed(put_hot, CALLERS, 5 * seconds)
+    assert max(hot) <= WAIT_S_MAX, f"a transaction on hot keys was starved for {max(hot):.1f} s"
     latency = statistics.median(two / one for one, two in found[1])
     rate = statistics.median(two / one for one, two in found[CALLERS])
     return {
@@ -75,35 +71,21 @@ async def measure(client: Client, rounds: int, seconds: float) -> dict[str, obje
         "rate /s": [round(statistics.median(each) / seconds) for each in zip(*found[CALLERS], strict=True)],
         "hot keys /s": round(len(hot) / (5 * seconds)),
         "hot keys, longest wait s": round(max(hot), 2),
-        "passed": max(hot) <= WAIT_S_MAX,
     }
 
 
 async def run(endpoints: str, rounds: int, seconds: float) -> dict[str, object]:
-    """On a cluster that has one shard yet."""
+    """Split a cluster that has one shard, and measure it."""
     async with Client(endpoints, timeout=30.0) as client:
         await client.split("m")
         return await measure(client, rounds, seconds)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        prog="python -m bench.txns_compare",
-        description=__doc__,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-    parser.add_argument("--rounds", type=int, default=10, help="pairs of each kind (default: %(default)s)")
-    parser.add_argument("--seconds", type=float, default=2.0, help="of each load (default: %(default)s)")
-    options = parser.parse_args()
+    options = comparison.parser("txns_compare", __doc__, rounds=10, seconds=2.0).parse_args()
     print(machine.describe(), file=sys.stderr)
-    with (
-        tempfile.TemporaryDirectory(prefix="ostraka-txns-") as directory,
-        clusters.running(clusters.ostraka(), Path(directory)) as cluster,
-    ):
-        figures = asyncio.run(run(cluster.endpoints, options.rounds, options.seconds))
-    passed = figures.pop("passed")
-    print(json.dumps({"passed": passed, "figures": figures}))
-    sys.exit(not passed)
+    with clusters.temporary() as cluster:
+        print(json.dumps(asyncio.run(run(cluster.endpoints, options.rounds, options.seconds))))
 
 
 if __name__ == "__main__":

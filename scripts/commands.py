@@ -10,7 +10,7 @@ import click
 
 from ostraka.cli.app import COMMANDS
 from ostraka.cli.app import ostraka as group
-from scripts.tables import table
+from scripts.documents import table
 
 SETTINGS = "serve"
 """The command whose options are the node settings. They are documented in separate tables."""
@@ -19,25 +19,25 @@ SETTINGS = "serve"
 def commands() -> str:
     """Return the reference as Markdown, with one section for each command."""
     # Pass the group's settings, because click caches the help option that it creates for a command's first context.
-    above = click.Context(group, info_name="ostraka", **group.context_settings)
-    of_all: set[str | None] = {parameter.name for parameter in group.params}
-    sections = [f"## Options of every command\n\n{_options(above, set())}"]
+    root = click.Context(group, info_name="ostraka", **group.context_settings)
+    global_options: set[str | None] = {parameter.name for parameter in group.params}
+    sections = [f"## Options of every command\n\n{_options(root, set())}"]
     for name in COMMANDS:
-        command = group.get_command(above, name)
+        command = group.get_command(root, name)
         assert command is not None
-        sections += _sections(click.Context(command, info_name=name, parent=above), of_all)
+        sections += _sections(click.Context(command, info_name=name, parent=root), global_options)
     return "\n\n".join(sections)
 
 
-def _sections(context: click.Context, of_all: set[str | None]) -> Iterator[str]:
+def _sections(context: click.Context, global_options: set[str | None]) -> Iterator[str]:
     """Yield the section of the context's command, followed by those of its subcommands."""
     command, title = context.command, context.command_path.removeprefix("ostraka ")
     usage = " ".join([context.command_path, *command.collect_usage_pieces(context)])
-    options = "" if title == SETTINGS else _options(context, of_all)
+    options = "" if title == SETTINGS else _options(context, global_options)
     parts = (f"{'#' * (2 + title.count(' '))} {title}", f"`{usage}`", *_paragraphs(command.help or ""), options)
     yield "\n\n".join(filter(None, parts))
-    for name, below in command.commands.items() if isinstance(command, click.Group) else ():
-        yield from _sections(click.Context(below, info_name=name, parent=context), of_all)
+    for name, subcommand in command.commands.items() if isinstance(command, click.Group) else ():
+        yield from _sections(click.Context(subcommand, info_name=name, parent=context), global_options)
 
 
 def _paragraphs(help_text: str) -> Iterator[str]:
@@ -52,10 +52,10 @@ def _paragraphs(help_text: str) -> Iterator[str]:
         yield f"{title.strip()}\n\n```text\n" + "\n".join(line[indent:] for line in block) + "\n```"
 
 
-def _options(context: click.Context, but: set[str | None]) -> str:
+def _options(context: click.Context, excluded: set[str | None]) -> str:
     rows = []
     for option in context.command.params:
-        if not isinstance(option, click.Option) or option.hidden or option.name in but or option.name == "version":
+        if not isinstance(option, click.Option) or option.hidden or option.name in excluded or option.name == "version":
             continue
         value = "" if option.is_flag else f" {option.make_metavar(context)}"
         default = f" Default: {option.default}." if option.show_default and option.default is not None else ""

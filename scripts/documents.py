@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -31,3 +31,11 @@ class Block:
         if not found:
             raise ValueError(f"{self.document} has no block {self.name}: add the markers {begin} and {end}")
         return f"{before}{begin}\n{self.render()}\n{end}{after}"
+
+
+def table(head: Sequence[str], rows: Iterable[Iterable[str]]) -> str:
+    """Render a Markdown table. A heading that ends in a colon marks a right-aligned column."""
+    rules = "|".join("---:" if name.endswith(":") else "---" for name in head)
+    lines = [[name.removesuffix(":") for name in head], *([cell.replace("|", "/") for cell in row] for row in rows)]
+    first, *others = (f"| {' | '.join(line)} |" for line in lines)
+    return "\n".join((first, f"|{rules}|", *others))

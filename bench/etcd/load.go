@@ -1,6 +1,5 @@
-// Puts or linearizable gets to a cluster of etcd, or with -system=ostraka of Ostraka, each a gRPC call of its own, as fast as a
-// number of callers can that each wait for their answer.
-// Takes the options of bench/trial.py, and measures and prints what bench/load.py does for Ostraka: see there.
+// A closed-loop load generator for etcd or, with -system=ostraka, for Ostraka. It sends puts or linearizable gets, one RPC per request.
+// It accepts the options of bench/trial.py, and measures and prints the same figures as bench/load.py.
 package main
 
 import (
@@ -33,13 +32,13 @@ var (
 	keys        = flag.Int("keys", 10000, "chosen uniformly")
 )
 
-// What one caller saw of the measured time.
+// One caller's measurements.
 type tally struct {
 	latenciesMs []float64
 	errors      int
 }
 
-// What is needed of a client of either system.
+// The operations that a client of either system must provide.
 type caller interface {
 	get(ctx context.Context, key string) error
 	put(ctx context.Context, key, value string) error
@@ -72,14 +71,14 @@ func (c ostraka) invoke(ctx context.Context, method string, request []byte) erro
 	return c.connection.Invoke(ctx, method, &request, &response)
 }
 
-// A field of protobuf's wire format, so that nothing has to be generated.
+// Encodes a field in protobuf's wire format, so that no generated code is needed.
 func field(number byte, data string) []byte {
 	length := make([]byte, binary.MaxVarintLen64)
 	tag := append([]byte{number<<3 | 2}, length[:binary.PutUvarint(length, uint64(len(data)))]...)
 	return append(tag, data...)
 }
 
-// Passes messages on as they are.
+// A gRPC codec that passes messages through unchanged.
 type asBytes struct{}
 
 func (asBytes) Marshal(message interface{}) ([]byte, error) { return *message.(*[]byte), nil }
@@ -138,7 +137,7 @@ func connect() (clients []caller) {
 	return
 }
 
-// Runs one goroutine per caller, to the end of all.
+// Runs one goroutine per caller, and waits for all of them.
 func concurrently(do func(caller int)) {
 	var running sync.WaitGroup
 	for i := 0; i < *callers; i++ {

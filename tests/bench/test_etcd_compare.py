@@ -14,10 +14,7 @@ def test_the_ratio_is_taken_within_a_round() -> None:
 
 def test_the_report_takes_the_median_of_the_ratios_not_the_ratio_of_the_medians() -> None:
     rounds = [_round(1000, 5000), _round(4000, 8000), _round(5000, 6000)]
-    answer = report(rounds, passed=True)
-    assert answer["passed"] is True
-    figures = answer["figures"]
-    assert isinstance(figures, dict)
+    figures = report(rounds)
     assert figures["median ratio"] == 2.0
     assert figures["ratios"] == [5.0, 2.0, 1.2]
     assert figures["etcd/s"] == 4000

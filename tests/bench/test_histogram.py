@@ -56,7 +56,7 @@ def test_the_longest_is_exact_and_nothing_is_longer() -> None:
 
 @pytest.mark.parametrize("share", [-0.1, 1.1])
 def test_there_is_no_such_share(share: float) -> None:
-    with pytest.raises(ValueError, match="no share"):
+    with pytest.raises(ValueError, match="cannot compute quantile"):
         _of([1.0]).at(share)
 
 

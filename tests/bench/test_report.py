@@ -66,8 +66,8 @@ def test_json() -> None:
 def test_lateness_is_of_an_open_loop() -> None:
     lateness = json.loads(json.dumps(_report(rate_per_s=100).as_json()))["lateness"]
     assert lateness["p50_ms"] == pytest.approx(0.5, rel=ERROR + 1e-9)
-    assert "begun late" in _report(rate_per_s=100).as_text()
-    assert "begun late" not in _report().as_text()
+    assert "late start" in _report(rate_per_s=100).as_text()
+    assert "late start" not in _report().as_text()
 
 
 def test_text() -> None:

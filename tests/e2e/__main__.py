@@ -1,6 +1,6 @@
-"""What a real cluster must hold, at full size: `python -m tests.e2e PART`. These are parts of scripts/soak.py.
+"""Runs one end-to-end scenario at full size, as a part of `make soak`: `python -m tests.e2e PART [NAME=NUMBER...]`.
 
-The last line printed is a JSON object of `passed` and `figures`. What a part that fails leaves behind is kept.
+A scenario that passes prints its figures as JSON on the last line. One that fails keeps its directory.
 """
 
 from __future__ import annotations
@@ -8,14 +8,13 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import random
 import shutil
 import sys
 import tempfile
-import traceback
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
+from functools import partial
 from pathlib import Path
-
-import pytest
 
 from tests.e2e.away import comes_back
 from tests.e2e.clean_clone import clean_clone
@@ -26,73 +25,58 @@ from tests.e2e.many_keys import holds_many_keys
 from tests.e2e.overload import bear_overload
 from tests.e2e.power_loss import survives_power_losses
 from tests.e2e.real_data import load_kill_dump
+from tests.e2e.splits import splits_and_kills
 from tests.e2e.stop import stops_and_transfers
 from tests.e2e.traced import traced_writes
+from tests.e2e.txns import die_between_steps
 from tests.e2e.upgrade import rolls
 from tests.upgrade import releases
 
-Figures = dict[str, object]
+SEED = random.getrandbits(32)
 
-
-class Tally:
-    """A plugin of pytest: how many tests came to what."""
-
-    def __init__(self) -> None:
-        self.figures: dict[str, int] = {"passed": 0, "failed": 0, "skipped": 0}
-
-    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        if report.when == "call" or report.outcome != "passed":
-            self.figures[report.outcome] += 1
-
-
-def _tests(directory: Path) -> Figures:
-    """The end-to-end tests. AssertionError where one fails or is left out."""
-    tally = Tally()
-    status = pytest.main(["-q", "-m", "e2e", f"--basetemp={directory}", str(Path(__file__).parent)], plugins=[tally])
-    assert status == pytest.ExitCode.OK
-    assert not tally.figures["skipped"], f"{tally.figures['skipped']} tests were left out"
-    return {"tests": tally.figures["passed"]}
-
-
-PARTS: dict[str, Callable[[Path], Figures | Coroutine[object, object, Figures]]] = {
-    "kill-leader": lambda directory: kill_rounds(directory, Victims.LEADER, rounds=20),
-    "kill-random": lambda directory: kill_rounds(directory, Victims.RANDOM, rounds=20),
-    "kill-all": lambda directory: kill_rounds(directory, Victims.ALL, rounds=20),
-    "durability": lambda directory: traced_writes(directory, writes=5000),
-    "power-loss": lambda directory: survives_power_losses(directory, of_a_kind=500),
-    "real-data": load_kill_dump,
-    "idle": lambda directory: idle(directory, settle_seconds=60, window_seconds=30),
-    "stop": lambda directory: stops_and_transfers(directory, rounds=10),
-    "away": lambda directory: comes_back(directory, writes=100_000),
-    "many-keys": lambda directory: holds_many_keys(directory, keys=1_000_000),
-    "compaction": lambda directory: compacts_under_load(directory, revisions=1_000_000),
-    "overload": lambda directory: bear_overload(directory, seconds=60),
-    "upgrade": lambda directory: rolls(directory, releases.RELEASED[-1], rounds=3, callers=100),
-    "clean-clone": clean_clone,
-    "tests": _tests,
+PARTS = {
+    "kill-leader": partial(kill_rounds, victims=Victims.LEADER, rounds=20),
+    "kill-random": partial(kill_rounds, victims=Victims.RANDOM, rounds=20),
+    "kill-all": partial(kill_rounds, victims=Victims.ALL, rounds=20),
+    "durability": partial(traced_writes, writes=5000),
+    "power-loss": partial(survives_power_losses, of_a_kind=500),
+    "real-data": partial(load_kill_dump),
+    "idle": partial(idle, settle_seconds=60, window_seconds=30),
+    "stop": partial(stops_and_transfers, rounds=10),
+    "away": partial(comes_back, writes=100_000),
+    "many-keys": partial(holds_many_keys, keys=1_000_000),
+    "compaction": partial(compacts_under_load, revisions=1_000_000),
+    "overload": partial(bear_overload, seconds=60),
+    "upgrade": partial(rolls, old_level=releases.RELEASED[-1], rounds=3, callers=100),
+    "splits": partial(splits_and_kills, callers=100, seconds=240, seed=SEED),
+    "txns": partial(die_between_steps, callers=30, deaths=80, seed=SEED),
+    "clean-clone": partial(clean_clone),
 }
+"""Each scenario with its arguments, except for the directory in which it runs."""
 
 
-def main() -> int:
+def override(text: str) -> tuple[str, int]:
+    name, _, number = text.partition("=")
+    return name, int(number)
+
+
+def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.e2e", description=__doc__)
     parser.add_argument("part", choices=PARTS)
-    part = parser.parse_args().part
-    parent = Path(tempfile.mkdtemp(prefix=f"ostraka-{part}-"))
+    parser.add_argument("overrides", nargs="*", type=override, metavar="NAME=NUMBER", help="such as rounds=2 or seed=7")
+    options = parser.parse_args()
+    scenario = partial(PARTS[options.part], **dict(options.overrides))
+    sys.stderr.write(" ".join([options.part, *(f"{name}={value}" for name, value in scenario.keywords.items())]) + "\n")
+    parent = Path(tempfile.mkdtemp(prefix=f"ostraka-{options.part}-"))
     try:
-        running = PARTS[part](parent / "run")
-        figures = asyncio.run(running) if isinstance(running, Coroutine) else running
+        result = scenario(parent / "run")
+        figures = asyncio.run(result) if isinstance(result, Coroutine) else result
     except Exception as error:
-        traceback.print_exc()
-        sys.stderr.write(f"what it left behind is kept in {parent}\n")
-        return _tell(False, {"failure": str(error).partition("\n")[0]})
+        error.add_note(f"The logs and data directories are kept in {parent}")
+        raise
     shutil.rmtree(parent)
-    return _tell(True, figures)
-
-
-def _tell(passed: bool, figures: Figures) -> int:
-    sys.stdout.write(json.dumps({"passed": passed, "figures": figures}) + "\n")
-    return 0 if passed else 1
+    sys.stdout.write(json.dumps(figures) + "\n")
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

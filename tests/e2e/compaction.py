@@ -1,4 +1,4 @@
-"""A million revisions given up under load: nobody is held up by it, and their space is had again."""
+"""A million revisions compacted under load: nobody is held up by it, and their space is had again."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ async def _compact(cluster: Cluster, client: Client, revisions: int) -> dict[str
 
     meanwhile, seconds = await asyncio.gather(load(cluster, *AT_EASE, f"--seconds={MEANWHILE_SECONDS}"), reclaim())
     found.figures = {
-        "revisions given up": compacted,
+        "revisions compacted": compacted,
         "MiB of all stores, before and after": [round(each / 2**20) for each in (full, _store_bytes(cluster))],
         "reclaimed after s": round(seconds),
         "p99 ms of puts, alone and meanwhile": [round(each.p99_ms, 1) for each in (alone, meanwhile)],

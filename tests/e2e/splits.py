@@ -1,20 +1,13 @@
-"""Shards are split while callers use them, then nodes die: nothing is lost, and what was loaded stays as it was.
+"""Splits shards under load and then kills nodes. No write may be lost, and the loaded records must stay unchanged.
 
-The callers' keys lie among the records, so that the shards have both. At full size this is a part of `make soak`:
-`python -m tests.e2e.splits`.
+The callers' keys lie between the records, so that each shard has both. `python -m tests.e2e splits` runs the full size.
 """
 
 from __future__ import annotations
 
-import argparse
-import asyncio
 import json
 import random
-import shutil
 import signal
-import sys
-import tempfile
-import traceback
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -160,31 +153,3 @@ def _hold_records(cluster: Cluster, loaded: Path) -> None:
 
 def _endpoints(cluster: Cluster) -> str:
     return f"--endpoints={','.join(cluster.endpoints)}"
-
-
-def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.e2e.splits", description=__doc__)
-    parser.add_argument("--callers", type=int, default=100, help="default: %(default)s")
-    parser.add_argument("--seconds", type=float, default=240.0, help="in which nodes die; default: %(default)s")
-    parser.add_argument("--seed", type=int, default=random.randrange(2**32), help="of who dies when; default: any")
-    options = parser.parse_args()
-    sys.stdout.write(f"seed {options.seed}\n")
-    sys.stdout.flush()
-    parent = Path(tempfile.mkdtemp(prefix="ostraka-splits-"))
-    try:
-        figures = asyncio.run(splits_and_kills(parent / "run", **vars(options)))
-    except Exception as error:
-        traceback.print_exc()
-        sys.stderr.write(f"what it left behind is kept in {parent}\n")
-        return _tell(False, {"failure": str(error).partition("\n")[0], "seed": options.seed})
-    shutil.rmtree(parent)
-    return _tell(True, figures)
-
-
-def _tell(passed: bool, figures: dict[str, object]) -> int:
-    sys.stdout.write(json.dumps({"passed": passed, "figures": figures}) + "\n")
-    return 0 if passed else 1
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,18 +1,15 @@
-"""Money moves between shards while nodes die, each by its own hand between two steps of a transaction: no sum is ever
-wrong, what was acknowledged is there, what failed is not, and no key stays claimed.
+"""Transfers money between shards while nodes kill themselves between the steps of a transaction.
 
-At full size this is a part of `make soak`: `python -m tests.e2e.txns`.
+The total must never change, acknowledged transfers must be present, failed ones absent, and no key may stay claimed.
+`python -m tests.e2e txns` runs the full size.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import json
 import random
 import sys
-import tempfile
-import traceback
 from collections import Counter
 from itertools import count
 from pathlib import Path
@@ -130,24 +127,3 @@ async def _until_ended(cluster: Cluster) -> float:
 
     await until(ended, "nothing is left of any transaction", 30.0)
     return round(perf_counter() - began, 1)
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m tests.e2e.txns", description=__doc__)
-    parser.add_argument("--deaths", type=int, default=80, help="(default: %(default)s)")
-    parser.add_argument("--callers", type=int, default=30, help="(default: %(default)s)")
-    options, seed = parser.parse_args(), random.SystemRandom().getrandbits(32)
-    with tempfile.TemporaryDirectory(prefix="ostraka-txns-") as name:
-        run = die_between_steps(Path(name), callers=options.callers, deaths=options.deaths, seed=seed)
-        passed, figures = False, dict[str, object](seed=seed)
-        try:
-            figures |= asyncio.run(run)
-            passed = True
-        except AssertionError:
-            traceback.print_exc()
-    sys.stdout.write(json.dumps({"passed": passed, "figures": figures}) + "\n")
-    sys.exit(not passed)
-
-
-if __name__ == "__main__":
-    main()

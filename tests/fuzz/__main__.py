@@ -4,7 +4,7 @@
     python -m tests.fuzz again 'replica message' 0a0b    one case once more
     python -m tests.fuzz life 1 44 3 17                  one life of a seed, with these of its hostile messages only
 
-The last line is for `scripts/soak.py`.
+The last line of the output is a summary in JSON.
 """
 
 from __future__ import annotations

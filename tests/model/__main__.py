@@ -3,7 +3,7 @@
 python -m tests.model --operations=2000000
 python -m tests.model --seed=17 --steps=3,8,21
 
-The last line is for `scripts/soak.py`.
+The last line of the output is a summary in JSON.
 """
 
 from __future__ import annotations

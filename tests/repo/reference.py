@@ -8,8 +8,7 @@ from ostraka.cli.exits import MEANINGS
 from ostraka_server.config import Config
 from ostraka_server.config.settings import Setting
 from scripts.commands import commands
-from scripts.documents import Block
-from scripts.tables import table
+from scripts.documents import Block, table
 
 UNITS = {"ms": {"h": 3_600_000, "min": 60_000, "s": 1000, "ms": 1}, "bytes": {"MiB": 1 << 20, "KiB": 1 << 10}}
 

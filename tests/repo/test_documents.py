@@ -10,7 +10,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from ostraka.cli.app import COMMANDS
-from scripts import soak
+from scripts import report, soak
 from tests.repo import sources
 
 DOCUMENTS = {
@@ -48,9 +48,10 @@ def test_the_modules_that_the_documents_run_exist() -> None:
     assert {module for module in modules if find_spec(module) is None} == set()
 
 
-def test_the_soak_parts_in_the_documents_exist() -> None:
-    parts = {part for names in mentioned(r"PARTS=\"?([a-z -]+)") for part in names.split()}
-    assert parts - {each.name for each in soak.PARTS} == set()
+def test_the_parts_in_the_documents_exist() -> None:
+    for target, parts in (("soak", soak.PARTS), ("report", report.PARTS)):
+        named = " ".join(mentioned(rf'(?:make {target} PARTS="?|scripts\.{target} )(\w[\w -]+)')).split()
+        assert set(named) - {part.name for part in parts} == set()
 
 
 def test_make_help_lists_every_target() -> None:

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from scripts import soak
+from scripts import report, soak
 from scripts.documents import ROOT, Block
-from tests.mutation import score
 from tests.repo import reference
 
-BLOCKS = (*reference.BLOCKS, *soak.BLOCKS, *score.BLOCKS)
+BLOCKS = (*reference.BLOCKS, *soak.BLOCKS, *report.BLOCKS)
 
 
 @pytest.mark.parametrize("block", BLOCKS, ids=lambda block: block.name)

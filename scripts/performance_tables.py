@@ -1,0 +1,199 @@
+"""The tables of docs/performance.md and the README. `results.Measurements` explains the templates."""
+
+from __future__ import annotations
+
+from scripts.results import Measurements, Results, Row
+
+OPERATIONS = ("put", "get")
+CALLERS = (100, 500)
+
+
+def _etcd(operation: str, callers: int) -> Row:
+    rates = ("{ostraka/s}", "{ostraka p99 ms}", "{etcd/s}", "{etcd p99 ms}")
+    ratio = "{median ratio:.2f} ({ratios:range})"
+    return (f"etcd-{operation}-{callers}", f"{operation.title()}s, {callers} callers", *rates, ratio)
+
+
+def _cells(prefix: str, *names: str) -> tuple[str, ...]:
+    """Return the templates for figures whose names share a prefix."""
+    return tuple(f"{{{prefix}{name}}}" for name in names)
+
+
+def _by_value_size(*names: str) -> list[Row]:
+    return [("overload", f"{size:,}", *_cells(f"{size} bytes, ", *names)) for size in (128, 65_536, 1_000_000)]
+
+
+TABLES = {
+    "etcd": Measurements(
+        ("Load", "Ostraka, requests/s:", "p99 (ms):", "etcd, requests/s:", "p99 (ms):", "Ratio (range):"),
+        [_etcd(operation, callers) for operation in OPERATIONS for callers in CALLERS],
+    ),
+    "single-calls": Measurements(
+        ("p50 latency in ms", "etcd, Go client:", "Ostraka, Go client:", "Ostraka, SDK:", "Echo, Go client:"),
+        [
+            ("single-calls", name.title(), *_cells(f"{name}, 1 caller, p50 ms", "[0]", "[1]", "[2]", "[3]"))
+            for name in OPERATIONS
+        ],
+    ),
+    "unary": Measurements(
+        ("Requests/s", "Ostraka, Go client:", "Echo, Go client:"),
+        [
+            ("single-calls", f"{name.title()}s", *_cells(f"{name}, 100 callers, requests/s", "[1]", "[3]"))
+            for name in OPERATIONS
+        ],
+    ),
+    "sizes": Measurements(
+        ("Situation", "Measurement", "Value:"),
+        [
+            ("idle", "Idle, 10,000 keys", "CPU use of all three nodes, as a share of one core", "{share of a core}"),
+            ("idle", "Idle, 10,000 keys", "Resident memory of each node", "{resident MiB} MiB"),
+            ("many-keys", "1,000,000 keys", "Peak memory of each node while loading", "{peak MiB, filling} MiB"),
+            ("many-keys", "1,000,000 keys", "Peak memory of each node afterwards", "{peak MiB, all the rest} MiB"),
+            ("many-keys", "1,000,000 keys", "Time until ready after all nodes are killed", "{ready after s} s"),
+            ("many-keys", "1,000,000 keys", "Scan rate", "{scanned keys/s} keys/s"),
+            (
+                "many-keys",
+                "1,000,000 keys",
+                "p99 latency of other requests, without / with a scan",
+                "{p99 ms of others, alone and meanwhile} ms",
+            ),
+            (
+                "many-keys",
+                "1,000,000 keys",
+                "Put rate relative to 10,000 keys, over all rounds",
+                "{puts, share of the rate on few keys:range}",
+            ),
+            ("compaction", "Compaction", "Revisions compacted under load", "{revisions compacted}"),
+            (
+                "compaction",
+                "Compaction",
+                "Size of all stores, before / after",
+                "{MiB of all stores, before and after} MiB",
+            ),
+            ("compaction", "Compaction", "Time until the space is reclaimed", "{reclaimed after s} s"),
+            (
+                "compaction",
+                "Compaction",
+                "p99 put latency, without / with compaction",
+                "{p99 ms of puts, alone and meanwhile} ms",
+            ),
+        ],
+    ),
+    "shards": Measurements(
+        ("Rate on four shards, relative to one", "100 callers:", "500 callers:"),
+        [
+            ("shards", f"{name.title()}s", *(f"{{{name}s, {callers} callers, share:.2f}}" for callers in CALLERS))
+            for name in OPERATIONS
+        ],
+    ),
+    "splits": Measurements(
+        ("Splitting a shard of 1,000,000 keys", "Time (ms):"),
+        [
+            ("split-pause", "Duration of the split", "{splits took ms:range}"),
+            ("split-pause", "Longest pause between two puts, during a split", "{ms:range} (median {median ms})"),
+            ("split-pause", "Longest pause between two puts, without a split", "{without ms:range}"),
+        ],
+    ),
+    "transactions": Measurements(
+        ("Measurement", "One shard:", "Two shards:"),
+        [
+            ("txns-speed", "Median latency, 1 caller", "{latency ms[0]} ms", "{latency ms[1]} ms"),
+            ("txns-speed", "Transactions/s, 100 callers", "{rate /s[0]}", "{rate /s[1]}"),
+            ("txns-speed", "Transactions/s, 100 callers on 20 hot keys", "", "{hot keys /s}"),
+            ("txns-speed", "Longest latency, 100 callers on 20 hot keys", "", "{hot keys, longest wait s} s"),
+        ],
+    ),
+    "locks": Measurements(
+        ("Load", "Pairs/s, relative to Redis:", "p99 wait, relative to Redis:"),
+        [
+            ("locks", "100 callers, each with its own lock", *_cells("100 names, ", "pairs/s:.2f", "p99 wait ms:.2f")),
+            ("locks", "500 callers, each with its own lock", *_cells("500 names, ", "pairs/s:.2f", "p99 wait ms:.2f")),
+            ("locks", "20 callers contending for one lock", *_cells("one name, ", "pairs/s:.2f", "p99 wait ms:.2f")),
+        ],
+    ),
+    "leases": Measurements(
+        ("With 100,000 leases", "Value:"),
+        [
+            ("leases", "Leases granted per second", "{granted/s}"),
+            ("leases", "Additional memory per node", "{MiB a node:.0f} MiB"),
+            ("leases", "Leases lost", "{lost:.0f}"),
+            *(
+                (
+                    "leases",
+                    f"p50 / p99 put latency with {label}, relative to no leases",
+                    f"{{p50 of a put, {callers} callers:.2f}} / {{p99 of a put, {callers} callers:.2f}}",
+                )
+                for callers, label in ((1, "1 caller"), (100, "100 callers"))
+            ),
+        ],
+    ),
+    "balance": Measurements(
+        ("Slow follower", "`round_robin`, p99 (ms):", "`weighted`, relative:", "`least_loaded`, relative:"),
+        [
+            ("balance", label, *_cells(prefix, "round_robin p99 ms", "weighted", "least_loaded"))
+            for label, prefix in (
+                ("Behind a proxy that adds delay", "proxy, "),
+                ("Limited to 10% of its CPU time", "throttled, "),
+            )
+        ],
+    ),
+    "reads": Measurements(
+        ("All replicas, relative to the leader alone", "Gets/s:", "Leader's CPU time per get:"),
+        [
+            ("reads", f"{callers} callers", *_cells(f"{callers} callers, ", "rate", "leader's CPU time"))
+            for callers in CALLERS
+        ],
+    ),
+    "tls": Measurements(
+        ("100 callers", "Rate with TLS, relative to without:"),
+        [("tls", f"{name.title()}s", f"{{{name}s, share:.2f}}") for name in OPERATIONS],
+    ),
+    "failures": Measurements(
+        ("Event", "Repetitions:", "Longest pause (s):"),
+        [
+            ("stop", "The leader is stopped with SIGTERM", "{rounds}", "{longest gap s, stop}"),
+            ("stop", "Leadership is transferred", "{rounds}", "{longest gap s, transfer}"),
+            ("kill-leader", "The leader is killed with `kill -9`", "{rounds}", "{longest gap s}"),
+            ("kill-random", "A random node is killed with `kill -9`", "{rounds}", "{longest gap s}"),
+            ("kill-all", "All nodes are killed with `kill -9` and restarted", "{rounds}", "{longest gap s}"),
+        ],
+    ),
+    "catch-up": Measurements(
+        ("Writes missed:", "Time to catch up (s):", "p99 before (ms):", "p99 while catching up (ms):"),
+        [("away", "{writes missed}", "{back after s}", "{p99 alone ms}", "{p99 meanwhile ms}")],
+    ),
+    "overload": Measurements(
+        ("Value bytes:", "Sustainable:", "Offered:", "Held back:", "Rejected:", "Completed:", "Afterwards:"),
+        _by_value_size("sustainable/s", "offered/s", "held back/s", "refused/s", "done/s", "after/s"),
+    ),
+    "overload-latency": Measurements(
+        ("Value bytes:", "Sustainable load:", "Overload:", "Afterwards:", "Peak memory of each node (MiB):"),
+        _by_value_size("sustainable p50/p99 ms", "overload p50/p99 ms", "after p50/p99 ms", "peak MiB"),
+    ),
+    "cost": Measurements(
+        ("CPU time per request (µs)", "Client:", "Busiest node:", "Second node:", "Third node:"),
+        [("cost", name.title(), *_cells(f"{name} us", "[0]", "[1]", "[2]", "[3]")) for name in (*OPERATIONS, "delete")],
+    ),
+}
+"""The tables of docs/performance.md, by the name of their block."""
+
+
+def headlines(results: Results) -> str:
+    """Render the README's figures, and say what they compare."""
+    throughput = Measurements(
+        ("500 callers, 128-byte values", "Ostraka, Python SDK (batched):", "etcd 3.5, Go client (unbatched):"),
+        [
+            ("etcd-get-500", "Linearizable gets/s", "{ostraka/s}", "{etcd/s}"),
+            ("etcd-put-500", "Puts/s", "{ostraka/s}", "{etcd/s}"),
+        ],
+    )
+    unary, killed = results["single-calls"], results["kill-leader"]
+    cells = (unary.fill(f"{{{operation}, 100 callers, requests/s[1]}}") for operation in ("get", "put"))
+    gets, puts = (float(cell.partition("(")[2].rstrip(")")) for cell in cells)
+    comparison = (
+        "This compares a batching client with an unbatched one: Ostraka's SDK combines concurrent calls into one "
+        "message, while etcd's client sends one RPC per call. With one RPC per call and 100 callers, Ostraka reaches "
+        f"{gets:.0%} of etcd's get rate and {puts:.0%} of its put rate ({unary.date})."
+    )
+    pause = "When the leader was killed {rounds} times under load, writes paused for at most {longest gap s} s"
+    return f"{throughput.render(results)}\n\n{comparison}\n\n{killed.fill(pause)} ({killed.date})."
