@@ -33,7 +33,6 @@ from ostraka_server.gateway.spread_gets import SpreadGets
 from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import Limits, reach, validate
 from ostraka_server.shard.group import Group
-from ostraka_server.shard.reads.quorum_reads import QuorumReads
 
 PLACED_BY_KEY = frozenset(("grant", "renew", "revoke"))
 """Requests whose key says in which shard a lease is, and may be left out where there is one."""
@@ -78,7 +77,6 @@ class Gateway:
         self._clock = clock
         self._router: Router | None = None
         self._transactions: Transactions | None = None
-        self._quorum_reads: QuorumReads | None = None
         self._write_refusal: Callable[[], Reply | None] = _no_refusal
         self.refusal: Reply | None = refusals.not_ready("the other nodes")
         """The answer to everything, while this node takes nothing."""
@@ -135,14 +133,12 @@ class Gateway:
         router: Router,
         write_refusal: Callable[[], Reply | None],
         transactions: Transactions,
-        quorum_reads: QuorumReads | None = None,
     ) -> None:
         """The groups are there. `write_refusal`: the answer to writes that would be carried out here, while there is no
         room for them."""
         self._router = router
         self._forwarder.stay_in(router.groups[SYSTEM_GROUP].cluster)
         self._transactions = transactions
-        self._quorum_reads = quorum_reads
         self._write_refusal = write_refusal
         self.refusal = None
         for group in list(router.groups.values()):
@@ -288,9 +284,7 @@ class Gateway:
         elif call.kind in BETWEEN_NODES:
             call.answer(refusals.wrong_shard("a shard was split during the request: try again"))
         elif call.kind == "gets" and call.request.any_shards:
-            assert self._router is not None
-            gets = SpreadGets(call, shards, self._limits.range_response_bytes_max, self._clock)
-            gets.begin(self._router.groups, self.begin, self._quorum_reads)
+            SpreadGets(call, shards, self._limits.range_response_bytes_max, self._clock).begin(self.begin)
         elif call.kind in GATHERED:
             self._gathering.begin(call, shards)
         else:

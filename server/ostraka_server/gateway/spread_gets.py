@@ -1,7 +1,6 @@
 """Gets of keys in several shards, as one command: a client's batch stays whole, however many shards there are.
 
-Rule 1. Each shard's keys are read at a read point of their own, as if they had been asked for by themselves. Shards
-at rest get theirs together (`shard/reads/quorum_reads.py`).
+Rule 1. Each shard's keys are read at a read point of their own, as if they had been asked for by themselves.
 Rule 2. No key waits long for another shard. Where a part fails, finds no room in the answer or comes long after the
 first, the whole is refused, and its caller asks each shard by itself.
 """
@@ -9,7 +8,7 @@ first, the whole is refused, and its caller asks each shard by itself.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
@@ -18,8 +17,6 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls import refusals
 from ostraka_server.calls.call import Call
 from ostraka_server.gateway.layout import Shard
-from ostraka_server.shard.group import Group
-from ostraka_server.shard.reads.quorum_reads import QuorumReads
 
 PATIENCE_S: Final = 0.1
 PATIENCE_SHARE: Final = 0.25
@@ -45,24 +42,11 @@ class SpreadGets:
             if own := keys[bisect_left(keys, shard.start) : bisect_left(keys, shard.end) if shard.end else None]:
                 self._add(shard.group, own)
 
-    def begin(self, groups: Mapping[int, Group], route: Route, quorum_reads: QuorumReads | None) -> None:
-        """`groups`: those of this node. `route` has a part carried out as a call of its own."""
-        asked: Collection[int] = ()
-        if quorum_reads is not None:
-            asked = quorum_reads.ask(self._parts, lambda current: self._go_on(asked, groups, route, current))
-        self._go_on([number for number in self._parts if number not in asked], groups, route, current=())
-
-    def _go_on(
-        self, numbers: Collection[int], groups: Mapping[int, Group], route: Route, current: Collection[int]
-    ) -> None:
-        """Read the parts of groups that are `current`: they have applied their read points. Of the others those come
-        first that are led here: their turn sends the questions to other leaders along."""
-        for number in sorted(numbers, key=lambda number: number not in groups or not groups[number].leads):
-            if (part := self._parts.get(number)) is None:
-                continue
-            part.expire(self._clock.now())
+    def begin(self, route: Route) -> None:
+        """Send every part through `route`."""
+        for part in list(self._parts.values()):
             if not part.is_answered:
-                (groups[number].read_locally if number in current else route)(part)
+                route(part)
 
     def _add(self, group: int, keys: Sequence[bytes]) -> None:
         command, call = Command(), self._call

@@ -138,7 +138,7 @@ class Replicas:
         self.transactions = Coordinator(asking, self.router, self._clock)
         quorum_reads = QuorumReads(self.groups, self.driver.tell, first_nonce, self._clock)
         self.driver.on_quorum_read = quorum_reads.hear
-        self._gateway.open(self.router, lambda: self.reserve.refusal, self.transactions, quorum_reads)
+        self._gateway.open(self.router, lambda: self.reserve.refusal, self.transactions)
         self.driver.follow(_log_leaders)
         log.info("serving", extra=fields(cluster=f"{self.cluster:016x}", groups=len(self.groups)))
 
