@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, cast
+from typing import Any, Protocol, cast
 
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import LINEARIZABLE
@@ -37,6 +37,13 @@ Part = tuple[str | None, Any]
 """A request with its kind."""
 
 
+class Queue(Protocol):
+    """Holds a call while it waits (`deadlines.py`)."""
+
+    def drop(self, call: Call) -> None:
+        """Remove the call from the queue."""
+
+
 class Call:
     """One request inside a node. It gets exactly one reply: the result, a timeout or a cancellation.
 
@@ -64,6 +71,7 @@ class Call:
         "kind",
         "parsed",
         "parts",
+        "queue",
         "request",
         "taken_at",
         "waits",
@@ -109,6 +117,8 @@ class Call:
         """Whether the request spans shards, according to this node's layout."""
         self.is_answered = False
         """Whether the caller has received its reply or has cancelled the call."""
+        self.queue: Queue | None = None
+        """The deadline queue in which the call currently waits."""
         self._answer = answer
         self._ended = ended
 
@@ -173,6 +183,8 @@ class Call:
         if self.is_answered:
             return
         self.is_answered = True
+        if self.queue is not None:
+            self.queue.drop(self)
         if self._ended is not None:
             self._ended(self, reply)
         self._answer(reply)

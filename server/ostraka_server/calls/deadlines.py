@@ -1,0 +1,113 @@
+"""The deadline queue, which holds calls while they wait and times them out.
+
+Rule 1. A call is in at most one queue. Adding it to another queue moves it, so only the owner that currently holds the
+call chooses its timeout reply. A proposed write is therefore never reported as "definitely not applied".
+Rule 2. A call leaves its queue as soon as it has a reply, whoever sent that reply. A queue holds no finished calls.
+Rule 3. A call never times out early, and at most `RESOLUTION_S` late.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from math import inf
+from typing import Generic, TypeVar
+
+from ostraka.clock import Clock, Timer
+from ostraka_server.calls.call import Call
+
+RESOLUTION_S = 0.025
+"""The minimum time between two scans of one queue."""
+
+V = TypeVar("V")
+
+
+class DeadlineQueue(Generic[V]):
+    """The calls that wait for one owner, in the order in which they were added, each with a value of the owner's.
+
+    The owner decides only when a call can continue, and then removes it. Nearly all calls finish long before their
+    deadline, so the queue keeps no sorted structure: it sets one timer for the earliest timeout, and scans its calls
+    when that timer fires. Adding a call costs one dictionary entry and one comparison.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        on_timeout: Callable[[Call], object] | None = None,
+        on_drop: Callable[[Call, V], object] | None = None,
+    ) -> None:
+        """Create an empty queue.
+
+        `on_timeout` receives a call that has timed out and has left the queue. It must reply or pass the call on. The
+        default is `Call.expire`, which replies that the call was definitely not applied.
+
+        `on_drop` is called if a call leaves without its owner removing it: the call timed out, was cancelled, got its
+        reply elsewhere or moved to another queue. Owners that index their calls use it to update the index.
+        """
+        self._clock = clock
+        self._on_timeout = on_timeout or (lambda call: call.expire(clock.now()))
+        self._on_drop = on_drop
+        self._calls: dict[Call, tuple[float, V]] = {}
+        self._timer: Timer | None = None
+        self._earliest = inf
+        self._next_scan_from = -inf
+
+    def __len__(self) -> int:
+        return len(self._calls)
+
+    def __iter__(self) -> Iterator[Call]:
+        return iter(self._calls)
+
+    def items(self) -> list[tuple[Call, V]]:
+        """Return the calls with their values, oldest first. The queue may be changed while the list is in use."""
+        return [(call, value) for call, (_, value) in self._calls.items()]
+
+    def add(self, call: Call, value: V, until: float | None = None) -> None:
+        """Hold a call until it is removed or the time `until` has passed, which defaults to the call's deadline.
+
+        A call that already has its reply is ignored.
+        """
+        if call.is_answered:
+            return
+        if call.queue is not None:
+            call.queue.drop(call)
+        if until is None:
+            until = call.deadline
+        call.queue = self
+        self._calls[call] = until, value
+        if until < self._earliest:
+            self._set_timer(until)
+
+    def remove(self, call: Call) -> V:
+        """Remove a call that is in this queue, and return its value."""
+        call.queue = None
+        return self._calls.pop(call)[1]
+
+    def take(self, matches: Callable[[Call], bool] | None = None) -> list[Call]:
+        """Remove and return the calls that match, by default all of them, oldest first."""
+        calls = list(filter(matches, self._calls))
+        for call in calls:
+            self.remove(call)
+        return calls
+
+    def drop(self, call: Call) -> None:
+        """Remove a call that is in this queue, and notify the owner. `Call.answer` calls this."""
+        value = self.remove(call)
+        if self._on_drop is not None:
+            self._on_drop(call, value)
+
+    def _set_timer(self, earliest: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._earliest = earliest
+        self._timer = self._clock.call_at(max(earliest, self._next_scan_from), self._scan)
+
+    def _scan(self) -> None:
+        now = self._clock.now()
+        self._timer, self._earliest, self._next_scan_from = None, inf, now + RESOLUTION_S
+        for call, entry in list(self._calls.items()):
+            if entry[0] <= now and self._calls.get(call) is entry:  # An earlier timeout may have moved this call.
+                self.drop(call)
+                self._on_timeout(call)
+        earliest = min((until for until, _ in self._calls.values()), default=inf)
+        if earliest < self._earliest:
+            self._set_timer(earliest)
