@@ -49,7 +49,7 @@ static: $(DEV) ## Check formatting, lint rules, types and import contracts
 	$(BIN)/ruff check .
 	$(BIN)/mypy
 	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin -p ostraka -p ostraka_server
-	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 -p ostraka --exclude 'cli/(dev|serve)'
+	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 -p ostraka --exclude 'cli/(dev/|commands/(dev|serve))'
 	$(BIN)/lint-imports --no-logo
 
 unit: tools $(DEV) ## Run all tests except the simulation, fuzz and end-to-end tests

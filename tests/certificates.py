@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from ostraka.cli.authority import Authority
-from ostraka.cli.certs import Wanted, make
+from ostraka.cli.certificate_authority import Authority
+from ostraka.cli.commands.certs import Wanted, make
 
 EXPIRED = -1 / 48
 """Days that a certificate holds which has expired half an hour ago."""

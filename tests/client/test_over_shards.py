@@ -9,8 +9,8 @@ import pytest
 
 from ostraka.aio import Client
 from ostraka.cli.app import run as ostraka
-from ostraka.cli.dev import environment
-from ostraka.cli.dev_plan import plan
+from ostraka.cli.commands.dev import environment
+from ostraka.cli.dev.plan import plan
 from ostraka.cli.session import Session
 from ostraka.clock import BootClock
 from ostraka.errors import Fenced, TooLarge

@@ -10,7 +10,7 @@ from typing import Any
 
 import yaml
 
-from ostraka.cli.authority import Authority
+from ostraka.cli.certificate_authority import Authority
 from tests.deploy.container import Container, Mount
 from tests.deploy.hosts import Host
 from tests.deploy.image import Image

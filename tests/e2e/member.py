@@ -12,7 +12,7 @@ import urllib.request
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from ostraka.cli.dev_plan import HOST, Node
+from ostraka.cli.dev.plan import HOST, Node
 
 STOP_SECONDS_MAX = 20.0
 LOG_LINES = 15

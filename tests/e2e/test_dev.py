@@ -50,7 +50,7 @@ def _nodes(directory: Path) -> list[dict[str, Any]]:
 
 @pytest.mark.e2e
 def test_a_dead_node_is_restarted_and_all_nodes_exit_with_the_command(tmp_path: Path) -> None:
-    """The restart delay of at most one second is checked on virtual time, in tests/cli/test_dev_supervisor.py."""
+    """The restart delay of at most one second is checked on virtual time, in tests/cli/dev/test_supervisor.py."""
     directory = tmp_path / "data"
 
     async def run() -> None:

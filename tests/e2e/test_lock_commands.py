@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from ostraka.cli.signals import SUSPENDING
+from ostraka.cli.process.signals import SUSPENDING
 from tests.e2e.commands import OSTRAKA
 from tests.e2e.harness import Cluster, until
 from tests.e2e.member import DIES_WITH_US, environment

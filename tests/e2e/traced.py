@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ostraka.aio import Client
-from ostraka.cli.dev_plan import Node
+from ostraka.cli.dev.plan import Node
 from tests.e2e import strace
 from tests.e2e.durability import NodeTrace, too_early_accepts, too_early_replies
 from tests.e2e.harness import Cluster, running, tool

@@ -11,9 +11,9 @@ from random import Random
 from ostraka import checking
 from ostraka.checking import dump_operations
 from ostraka.checking.jsonl import load_operations
-from ostraka.cli.dev_plan import Node, node_toml, nodes_in, write_cluster_json
-from ostraka.cli.formats import read_records
-from ostraka.cli.records import BadFile, BadRecord, decode_record, encode_record
+from ostraka.cli.dev.plan import Node, node_toml, nodes_in, write_cluster_json
+from ostraka.cli.formats.reader import read_records
+from ostraka.cli.formats.records import BadFile, BadRecord, decode_record, encode_record
 from ostraka.position import Position
 from ostraka.v1.common_pb2 import INVALID
 from ostraka_server.config import Config, ConfigError
@@ -109,16 +109,20 @@ def decoders(directory: Path) -> list[Decoder]:
         Decoder("position as text", ("ostraka.position:Position.parse",), _position, _POSITIONS, (ValueError,)),
         Decoder("settings as text", (), _settings, _SETTINGS, (ConfigError,), share=2),
         Decoder(
-            "record to load", ("ostraka.cli.records:bytes_of", "ostraka.cli.records:decode_record"), _cli_record,
+            "record to load",
+            ("ostraka.cli.formats.records:bytes_of", "ostraka.cli.formats.records:decode_record"), _cli_record,
             [encode_record(b"k", b"v"), encode_record(b"\xff", b"\xfe" * 9)], (BadRecord,),
         ),
-        Decoder("file to load", ("ostraka.cli.json_reader:JsonReader.value",), _cli_file, _FILES_TO_LOAD, (BadFile,)),
+        Decoder(
+            "file to load", ("ostraka.cli.formats.json_reader:JsonReader.value",), _cli_file, _FILES_TO_LOAD,
+            (BadFile,),
+        ),
         Decoder(
             "history", ("ostraka.checking.jsonl:load_operations",),
             lambda data: load_operations(data.decode("utf-8", "replace").splitlines()), _history(), (ValueError,),
         ),
         Decoder(
-            "cluster.json", ("ostraka.cli.dev_plan:nodes_in",), _in_file(cluster, nodes_in), [cluster.read_bytes()],
+            "cluster.json", ("ostraka.cli.dev.plan:nodes_in",), _in_file(cluster, nodes_in), [cluster.read_bytes()],
             (ValueError,), share=2,
         ),
     ]  # fmt: skip

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from ostraka.cli import app
-from ostraka.cli.output_file import replacing
+from ostraka.cli.output.files import replacing
 from ostraka.clock import BootClock
 from ostraka_server import file_system
 from ostraka_server.disk.log.files import PosixDirectory
@@ -124,7 +124,7 @@ def test_einval_from_a_pipe_is_a_broken_pipe_on_windows(monkeypatch, pipe, platf
     def write(_: bytes) -> None:
         raise OSError(errno.EINVAL, "Invalid argument", filename)
 
-    monkeypatch.setattr("ostraka.cli.about.write", write)
+    monkeypatch.setattr("ostraka.cli.commands.about.write", write)
     with monkeypatch.context() as patched:
         patched.setattr(sys, "stdout", pipe)
         patched.setattr(app, "sys", type("Sys", (), vars(sys) | {"platform": platform}))

@@ -1,0 +1,154 @@
+"""A minimal certificate authority (CA) for clusters that have no CA of their own."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Final
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import (
+    Encoding,
+    NoEncryption,
+    PrivateFormat,
+    load_pem_private_key,
+)
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from ostraka.cli.output.files import replacing
+from ostraka.tls import Tls
+
+AUTHORITY_DAYS: Final = 3650
+CLOCKS_APART: Final = timedelta(hours=1)
+"""Certificates are backdated by this much, so that machines whose clocks are behind accept them."""
+
+
+@dataclass(frozen=True, slots=True)
+class Authority:
+    """A CA certificate and its private key, used to sign other certificates."""
+
+    certificate: x509.Certificate
+    key: ec.EllipticCurvePrivateKey
+
+    @classmethod
+    def in_files(cls, crt: Path, key: Path, name: str) -> Authority:
+        """Load the CA from `crt` and `key`. If neither file exists, create a CA and write it to them.
+
+        Raises OSError if a file cannot be read or written, and ValueError if the files do not contain a usable CA.
+        """
+        if not crt.exists() and not key.exists():
+            made = cls._made(name)
+            _write_pair(crt, key, made.certificate, made.key)
+            return made
+        try:
+            private = load_pem_private_key(key.read_bytes(), None)
+            certificate = x509.load_pem_x509_certificate(crt.read_bytes())
+        except (ValueError, TypeError) as error:
+            raise ValueError(
+                f"{crt} and {key} are not a CA created by `ostraka certs` ({error}); use another directory"
+            ) from error
+        if private.public_key() != certificate.public_key():
+            raise ValueError(
+                f"{key} does not match the certificate {crt}; restore the matching key or use another directory"
+            )
+        if not isinstance(private, ec.EllipticCurvePrivateKey):
+            raise ValueError(
+                f"{crt} and {key} are not a CA created by `ostraka certs`, which supports only ECDSA keys; use "
+                "another directory"
+            )
+        Tls(ca=crt).read()  # This rejects a curve that gRPC does not support.
+        return cls(certificate, private)
+
+    @classmethod
+    def _made(cls, name: str) -> Authority:
+        key = ec.generate_private_key(ec.SECP256R1())
+        subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+        builder = _builder(subject, subject, key, AUTHORITY_DAYS, datetime.max.replace(tzinfo=UTC))
+        builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        builder = builder.add_extension(_usage(signs=True), critical=True)
+        return cls(builder.sign(key, hashes.SHA256()), key)
+
+    def check_own(self, crt: Path, key: Path) -> None:
+        """Raise ValueError if the files exist and the certificate was not signed by this CA."""
+        if not crt.exists() and not key.exists():
+            return
+        try:
+            x509.load_pem_x509_certificate(crt.read_bytes()).verify_directly_issued_by(self.certificate)
+        except (OSError, ValueError, TypeError, InvalidSignature) as error:
+            raise ValueError(
+                f"{crt} and {key} were not issued by the CA in this directory; move them or choose another name"
+            ) from error
+
+    def sign(self, crt: Path, key_file: Path, name: str, hosts: Sequence[str], days: float) -> datetime:
+        """Write a new private key and a certificate for it, and return the certificate's expiry time.
+
+        The certificate is for a node if `hosts` is not empty, and for a client otherwise. Raises OSError if a file
+        cannot be written.
+        """
+        key = ec.generate_private_key(ec.SECP256R1())
+        subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+        builder = _builder(subject, self.certificate.subject, key, days, self.certificate.not_valid_after_utc)
+        builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+        builder = builder.add_extension(_usage(signs=False), critical=True)
+        purposes = [ExtendedKeyUsageOID.CLIENT_AUTH, *[ExtendedKeyUsageOID.SERVER_AUTH] * bool(hosts)]
+        builder = builder.add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
+        builder = builder.add_extension(
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()), critical=False
+        )
+        names = dict.fromkeys([name, *hosts])
+        builder = builder.add_extension(x509.SubjectAlternativeName([_name(each) for each in names]), critical=False)
+        certificate = builder.sign(self.key, hashes.SHA256())
+        _write_pair(crt, key_file, certificate, key)
+        return certificate.not_valid_after_utc
+
+
+def _builder(
+    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, days: float, until: datetime
+) -> x509.CertificateBuilder:
+    """Start a certificate that is valid for `days`, but not beyond `until`, the expiry time of its issuer."""
+    now = datetime.now(UTC)
+    return (
+        x509.CertificateBuilder()
+        .subject_name(subject)
+        .issuer_name(issuer)
+        .public_key(key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(now - CLOCKS_APART)
+        .not_valid_after(min(until, now + timedelta(days=days)))
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+    )
+
+
+def _usage(*, signs: bool) -> x509.KeyUsage:
+    return x509.KeyUsage(
+        digital_signature=True,
+        key_cert_sign=signs,
+        crl_sign=signs,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        encipher_only=False,
+        decipher_only=False,
+    )
+
+
+def _name(host: str) -> x509.GeneralName:
+    try:
+        return x509.IPAddress(ip_address(host))
+    except ValueError:
+        return x509.DNSName(host)
+
+
+def _write_pair(crt: Path, key_file: Path, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> None:
+    """Replace each file atomically. Running nodes keep using the old pair until both new files are in place."""
+    with replacing(key_file, mode=0o600) as out:
+        out.write(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+    with replacing(crt, mode=0o644) as out:
+        out.write(certificate.public_bytes(Encoding.PEM))

@@ -1,0 +1,123 @@
+"""The `balance` command, which shows how the client-side load balancer distributes reads."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import sys
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+import click
+
+from ostraka.cli.output.console import write_json, write_table
+from ostraka.cli.session import Session, global_options
+from ostraka.cli.times import Seconds
+from ostraka.clock import BootClock
+from ostraka.errors import OstrakaError
+
+if TYPE_CHECKING:
+    from ostraka.aio import Client
+    from ostraka.balancing import EndpointState
+
+POLICIES = ("round_robin", "random", "weighted", "least_loaded")
+HEADS = ("ENDPOINT", "NODE", "STATE", "READS/S", "SHARE", "LATENCY", "LOAD", "EJECTED", "WHY")
+KEY = b"\0"
+"""The key that the command reads. It does not need to exist."""
+SHOWN_EVERY_S = 1.0
+
+
+@click.command()
+@click.option(
+    "--balancer", type=click.Choice(POLICIES), default="weighted", show_default=True, help="Load-balancing policy."
+)
+@click.option("--rate", type=click.IntRange(1, 10_000), default=50, show_default=True, help="Reads to send per second.")
+@click.option(
+    "--seconds",
+    type=Seconds(min=0, min_open=True),
+    metavar="SECONDS",
+    help="Stop after this duration. [default: run until interrupted on a terminal; 3 seconds otherwise or with --json]",
+)
+@click.option(
+    "--zone", default="", help="Zone of this client. Among otherwise equal nodes, those in this zone are preferred."
+)
+@global_options
+@click.pass_obj
+def balance(session: Session, balancer: str, rate: int, seconds: float | None, zone: str) -> None:
+    """Show how reads are balanced across the nodes.
+
+    The command sends small reads, as an application with the chosen policy would, and shows which nodes served them.
+    For each node it shows the latency, the load that the node reports (100 % is full capacity), and whether and why the
+    balancer ejected it. On a terminal, the table is refreshed every second.
+
+    \b
+    Examples:
+      ostraka balance
+      ostraka balance --balancer round_robin --seconds 10
+      ostraka balance --json
+    """
+    is_live = sys.stdout.isatty() and not session.json
+    lasts = seconds if seconds is not None else math.inf if is_live else 3.0
+
+    async def work(client: Client) -> None:
+        await client.get(KEY)  # Fail early, with the cause, if the cluster is unreachable.
+        reading = asyncio.create_task(_read(client, rate))
+        clock, began, counted = BootClock(), BootClock().now(), _picks(client)
+        try:
+            while (left := began + lasts - clock.now()) > 0:
+                before, since = _picks(client), clock.now()
+                await clock.sleep(min(left, SHOWN_EVERY_S if is_live else left))
+                if is_live:
+                    click.clear()
+                    _show(client.balancer.snapshot(), before, clock.now() - since)
+        finally:
+            reading.cancel()
+        if session.json:
+            write_json({"endpoints": [each._asdict() for each in client.balancer.snapshot()]})
+        elif not is_live:
+            _show(client.balancer.snapshot(), counted, clock.now() - began)
+
+    session.run(work, balancer=balancer, zone=zone)
+
+
+async def _read(client: Client, rate: int) -> None:
+    """Start `rate` reads per second, regardless of whether earlier reads have finished or failed."""
+    clock, reads = BootClock(), set[asyncio.Task[None]]()
+
+    async def read() -> None:
+        with contextlib.suppress(OstrakaError):
+            await client.get(KEY)
+
+    due = clock.now()
+    while True:
+        reads = {each for each in reads if not each.done()} | {asyncio.create_task(read())}
+        due += 1 / rate
+        await clock.sleep(due - clock.now())
+
+
+def _picks(client: Client) -> Mapping[str, int]:
+    return {each.address: each.picks for each in client.balancer.snapshot()}
+
+
+def _show(endpoints: Sequence[EndpointState], before: Mapping[str, int], seconds: float) -> None:
+    reads = {each.address: each.picks - before.get(each.address, 0) for each in endpoints}
+    rows = [
+        _row(each, reads[each.address] / seconds, reads[each.address] / max(1, sum(reads.values())))
+        for each in endpoints
+    ]
+    write_table(HEADS, rows, breakable=("WHY",))
+
+
+def _row(each: EndpointState, rate: float, share: float) -> tuple[object, ...]:
+    return (
+        each.address,
+        each.node,
+        each.state,
+        round(rate),
+        f"{share:.0%}",
+        "" if each.latency is None else f"{1000 * each.latency:.1f} ms",
+        "" if each.utilization is None else f"{each.utilization:.0%}",
+        each.ejections,
+        each.why,
+    )

@@ -1,0 +1,167 @@
+"""The `certs` command, which creates TLS certificates for a cluster that has no CA of its own."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from datetime import datetime
+from ipaddress import ip_address
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+import click
+
+from ostraka.cli.exits import Exit
+from ostraka.cli.extras import FOR_NODES, missing
+from ostraka.cli.output.console import write_json, write_table
+from ostraka.cli.session import Failure
+from ostraka.parsing.addresses import several
+
+LOCAL = ("localhost", "127.0.0.1", "::1")
+"""Loopback names, which are included in every node certificate."""
+
+DAYS = 365
+
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+
+
+class Wanted(NamedTuple):
+    """The subject of a requested certificate: its name and, for a node, its host names and IP addresses."""
+
+    name: str
+    hosts: tuple[str, ...] = ()
+
+
+if TYPE_CHECKING:
+    _HostsType = click.ParamType[Wanted]
+else:  # ParamType is generic only from click 8.4 on.
+    _HostsType = click.ParamType
+
+
+class NamedHosts(_HostsType):
+    """Parses a name with optional hosts, such as `n1=db1.example,10.0.0.1`."""
+
+    name = "name"
+
+    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> Wanted:
+        if isinstance(value, Wanted):
+            return value
+        name, _, hosts = str(value).partition("=")
+        if not _NAME.fullmatch(name.strip()):
+            self.fail(
+                (
+                    f"{name!r} is not a valid name: use 1 to 63 characters from A-Z a-z 0-9 . _ -, starting with a "
+                    "letter or digit"
+                ),
+                param,
+                ctx,
+            )
+        for host in several(hosts):
+            if not _is_host(host):
+                self.fail(f"{host!r} is neither a host name nor an IP address", param, ctx)
+        return Wanted(name.strip(), tuple(several(hosts)))
+
+
+def _is_host(text: str) -> bool:
+    try:
+        ip_address(text)
+    except ValueError:
+        return re.fullmatch(r"[\w.*-]*[a-z_*-][\w.*-]*", text, re.ASCII | re.IGNORECASE) is not None
+    return True
+
+
+@click.command()
+@click.argument("directory", type=click.Path(path_type=Path, file_okay=False))
+@click.option(
+    "--node",
+    "nodes",
+    type=NamedHosts(),
+    metavar="NAME=HOST,...",
+    multiple=True,
+    help=(
+        "Create a certificate for node NAME, valid for the host names or IP addresses that clients connect to. "
+        "May be repeated."
+    ),
+)
+@click.option(
+    "--client",
+    "clients",
+    type=NamedHosts(),
+    metavar="NAME",
+    multiple=True,
+    help="Create a certificate for client NAME. May be repeated.",
+)
+@click.option(
+    "--days",
+    metavar="DAYS",
+    type=click.IntRange(1, 3650),
+    default=DAYS,
+    show_default=True,
+    help="Validity period of the certificates, in days.",
+)
+@click.option("--json", is_flag=True, help="Print the result as JSON.")
+def certs(directory: Path, nodes: tuple[Wanted, ...], clients: tuple[Wanted, ...], days: int, json: bool) -> None:
+    """Create TLS certificates and their CAs in DIRECTORY.
+
+    Use this command for development, or if you do not operate a certificate authority (CA). The CA in ca.crt signs node
+    certificates, and the CA in client-ca.crt signs client certificates. Each CA is created when it is first needed.
+    Anyone who has ca.key or client-ca.key can issue certificates, so do not copy these files to the nodes.
+
+    To renew certificates, run the command again with the same arguments before they expire. Nodes and clients reload
+    the certificates without a restart once the new files are in place.
+
+    \b
+    Examples:
+      ostraka certs certs --node n1=db1 --node n2=db2 --node n3=db3
+      ostraka certs certs --client shop
+    \b
+    Then add this to the configuration of node n1:
+      [tls]
+      ca = "ca.crt"
+      cert = "n1.crt"
+      key = "n1.key"
+      client_ca = "client-ca.crt"  # only to require client certificates
+    """
+    if problem := missing(FOR_NODES):
+        raise Failure(problem, Exit.NOT_INSTALLED)
+    if not nodes and not clients:
+        raise click.UsageError("specify at least one --node or --client")
+    try:
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        made = make(directory, nodes, clients, days)
+    except ValueError as error:
+        raise Failure(str(error), Exit.REFUSED) from error
+    if json:
+        write_json([{"cert": str(crt), "name": name, "expires": expires.isoformat()} for crt, name, expires in made])
+    else:
+        write_table(
+            ("CERTIFICATE", "NAME", "EXPIRES"), [(crt, name, f"{expires:%Y-%m-%d}") for crt, name, expires in made]
+        )
+
+
+def make(
+    directory: Path, nodes: Sequence[Wanted], clients: Sequence[Wanted] = (), days: float = DAYS
+) -> list[tuple[Path, str, datetime]]:
+    """Create the certificates, and return the file, subject name and expiry time of each.
+
+    Raises OSError if a file cannot be written. Raises ValueError if a name is repeated or reserved, or if the directory
+    contains unrelated files with the same names.
+    """
+    names = [name for name, _ in (*nodes, *clients)]
+    if twice := [name for name in names if names.count(name) > 1]:
+        raise ValueError(f"{twice[0]} is specified twice; each node and client needs a unique name")
+    made = []
+    from ostraka.cli.certificate_authority import Authority
+
+    for authority, subject, wanted in (("ca", "Ostraka nodes", nodes), ("client-ca", "Ostraka clients", clients)):
+        if not wanted:
+            continue
+        signing = Authority.in_files(directory / f"{authority}.crt", directory / f"{authority}.key", subject)
+        for name, hosts in wanted:
+            if name in ("ca", "client-ca"):
+                raise ValueError(f"the name {name} is reserved for a CA; choose another name")
+            crt, key = directory / f"{name}.crt", directory / f"{name}.key"
+            signing.check_own(crt, key)
+            local = LOCAL if wanted is nodes else ()
+            made.append((crt, name, signing.sign(crt, key, name, (*hosts, *local), days)))
+    return made

@@ -1,0 +1,90 @@
+"""The `dump` command, which exports keys and values in the format that `load` reads."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO
+
+import click
+
+from ostraka.cli import paths
+from ostraka.cli.formats import token_floor
+from ostraka.cli.formats.records import encode_record, records_told
+from ostraka.cli.output.console import harmless_json
+from ostraka.cli.output.files import is_stream, opened
+from ostraka.cli.output.progress import progress
+from ostraka.cli.session import Session, global_options
+
+if TYPE_CHECKING:
+    from ostraka.aio import Client
+
+
+@click.command()
+@click.argument("file", type=paths.Path(dir_okay=False, path_type=Path, allow_dash=True), default="-")
+@click.option("--prefix", help="Export only the keys with this prefix.")
+@global_options
+@click.pass_obj
+def dump(session: Session, file: Path, prefix: str | None) -> None:
+    """Export keys and values to FILE.
+
+    Records are written in key order, to standard output if FILE is omitted. Each line is a JSON object such as
+    {"key":"k","value":"v"}. Data that is not valid UTF-8 is written as key_base64 or value_base64 instead. Use `ostraka
+    load` to import the file. Dumping the same keys and values again produces an identical file.
+
+    The dump is a consistent snapshot of one point in time, even if other clients write while it runs. If it takes
+    longer than the nodes retain history, it fails with exit code 4.
+
+    A regular file is replaced only when the dump is complete, and keeps its permissions. Symbolic links are followed. A
+    pipe or device is written to directly.
+
+    Leases and locks are not exported. A key with a TTL or a lease is exported like any other key, and does not expire
+    after it is loaded.
+
+    The token floor is written to FILE.token-floor. Keep that file with the dump: `ostraka load` uses it to keep fencing
+    tokens increasing. If the dump goes to a pipe, the floor is printed on standard error instead.
+
+    \b
+    Examples:
+      ostraka dump backup.jsonl
+      ostraka dump | gzip > backup.jsonl.gz
+      ostraka dump --prefix user/ users.jsonl
+    """
+    wanted = os.fsencode(prefix) if prefix is not None else None
+
+    async def dumping(client: Client, out: BinaryIO) -> tuple[int, int]:
+        # Counting the keys takes time and is needed only for the progress bar.
+        total = await client.count(prefix=wanted) if sys.stderr.isatty() else None
+        line_of = _shown_record if out.isatty() else encode_record
+        records = 0
+        with progress("dump", total, "records") as advance:
+            async for kv in client.range(prefix=wanted, revision=await client.position()):
+                out.write(line_of(kv.key, kv.value))
+                records += 1
+                advance(1)
+        return records, await token_floor.of_cluster(client)
+
+    with opened(file) as out:
+        records, floor = session.run(lambda client: dumping(client, out))
+        # The floor is replaced before the dump. After a crash in between, it is higher than necessary, which is safe.
+        is_stored = not is_stream(file) and _store(floor, token_floor.file_of(file))
+    if floor and not is_stored:
+        click.echo(f"To keep fencing tokens increasing, load this dump with --token-floor {floor}", err=True)
+    click.echo(records_told(records), err=True)
+
+
+def _store(floor: int, file: Path) -> bool:
+    """Write the token floor and return True. A failure is only a warning, because the dump itself is usable."""
+    try:
+        with opened(file) as out:
+            out.write(b"%d\n" % floor)
+    except click.ClickException:
+        click.echo(f"warning: cannot write {file}", err=True)
+        return False
+    return True
+
+
+def _shown_record(key: bytes, value: bytes) -> bytes:
+    """Encode a record for a terminal, with control characters escaped."""
+    return harmless_json(encode_record(key, value))

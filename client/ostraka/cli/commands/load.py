@@ -1,0 +1,253 @@
+"""The `load` command, which imports the records of a file with many concurrent puts."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import zlib
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import Future
+from dataclasses import dataclass
+from pathlib import Path
+from threading import Thread
+from typing import TYPE_CHECKING, BinaryIO, TypeVar, get_args
+
+import click
+
+from ostraka.cli.formats import token_floor
+from ostraka.cli.formats.reader import Format, Record, read_records
+from ostraka.cli.formats.records import BadFile, records_told
+from ostraka.cli.output.console import write, write_json
+from ostraka.cli.output.progress import progress
+from ostraka.cli.paths import File
+from ostraka.cli.session import Session, global_options
+from ostraka.clock import BootClock, Clock
+from ostraka.errors import OstrakaError, OutcomeUnknown, Retryable
+
+if TYPE_CHECKING:
+    from ostraka.aio import Client
+
+T = TypeVar("T")
+
+BATCH_RECORDS, BATCH_BYTES = 1000, 1 << 20  # Limits on one batch of the reader thread.
+QUEUED_RECORDS = 16  # The queue length of each worker.
+BYTES_AHEAD_MAX = 4 << 20
+"""Limits the bytes of keys and values that are queued or in flight.
+
+A node rejects a larger burst, and processes less than this in one iteration of its event loop.
+"""
+TRIES = 10  # Attempts per put. Each attempt can take up to the timeout.
+PAUSE_S = 0.2  # The delay before retry n is n times this value.
+
+
+@dataclass(frozen=True, slots=True)
+class Loaded:
+    """The result of a load."""
+
+    records: int
+    repeated: int
+    seconds: float
+    problem: str | None = None
+    """The location and description of the first malformed record, if any. The records before it were loaded."""
+    is_native: bool = False
+    """Whether the input had records in the format of `ostraka dump`."""
+
+
+@click.command()
+@click.argument("file", type=File("rb"), default="-")
+@click.option(
+    "--callers",
+    type=click.IntRange(1, 10_000),
+    default=256,
+    show_default=True,
+    help="Maximum number of concurrent puts.",
+)
+@click.option(
+    "--format",
+    type=click.Choice(get_args(Format), case_sensitive=False),
+    help="Format of FILE. [default: detected automatically]",
+)
+@click.option(
+    "--token-floor",
+    "floor",
+    type=token_floor.from_option,
+    metavar="FLOOR",
+    help="Make future fencing tokens greater than this number. Use `legacy` for a dump written by a release of feature "
+    "level 9, or 0 to leave tokens unchanged. [default: the contents of FILE.token-floor]",
+)
+@global_options
+@click.pass_obj
+def load(session: Session, file: BinaryIO, callers: int, format: Format | None, floor: int | None) -> None:
+    """Import keys and values from FILE.
+
+    FILE is the output of `ostraka dump`, or has one of the other formats below. If FILE is omitted, standard input is
+    read. If a key occurs more than once, its last value is kept.
+
+    \b
+    Formats:
+      json    {"key":"k","value":"v"} objects, in sequence or in an array. Use
+              key_base64 or value_base64 for data that is not valid UTF-8.
+              The output of `ostraka range --json` is also accepted.
+      csv     A header row must name the columns key (or key_base64) and value
+              (or value_base64).
+      etcd    The output of `etcdctl get --prefix "" -w json`. Leases are ignored.
+      consul  The output of `consul kv export`. Flags are ignored.
+
+    A put is retried after a temporary error, even if its outcome is unknown. A retried put may therefore increase the
+    key's version twice, and may overwrite a concurrent write to the same key. A load is not atomic: if it stops early,
+    some records are already stored. Run it again from the beginning.
+
+    \b
+    Examples:
+      ostraka load backup.jsonl
+      zcat backup.jsonl.gz | ostraka load --callers 1000
+      ostraka load prices.csv
+      etcdctl get --prefix "" -w json | ostraka load
+      consul kv export | ostraka load --format consul
+    """
+
+    is_explicit = floor is not None
+    if floor is None and isinstance(file.name, str) and os.path.isfile(file.name):
+        floor = token_floor.read(Path(file.name))
+
+    async def loading(client: Client) -> Loaded:
+        if floor:
+            await token_floor.apply(client, floor, required=is_explicit)
+        with progress("load", os.fstat(file.fileno()).st_size if file.seekable() else None, "bytes") as advance:
+            return await load_records(client, file, callers, BootClock(), advance, format)
+
+    done = session.run(loading)
+    if floor is None and done.is_native:
+        _tell(token_floor.UNKNOWN)
+    rate = round(done.records / done.seconds) if done.seconds else 0
+    if session.json:
+        summary = {"records": done.records, "repeated": done.repeated, "seconds": round(done.seconds, 3)}
+        write_json(summary | {"records_per_second": rate})
+    else:
+        repeated = f", {done.repeated} repeated" if done.repeated else ""
+        write(f"{records_told(done.records)} in {done.seconds:.1f} s ({rate:,} per second){repeated}\n".encode())
+    if done.problem is not None:
+        raise click.ClickException(f"{done.problem}; the preceding records were loaded")
+
+
+def _tell(sentence: str) -> None:
+    click.echo(sentence, err=True)
+
+
+class _Putter:
+    """Writes records with many concurrent workers.
+
+    All records of one key go to the same worker, in file order. The last value therefore wins, and a retried put never
+    overtakes a later put of the same key.
+    """
+
+    def __init__(self, client: Client, callers: int, clock: Clock, advance: Callable[[int], None]) -> None:
+        self._client = client
+        self._clock = clock
+        self._advance = advance
+        self._queues: list[asyncio.Queue[Record | None]] = [asyncio.Queue(QUEUED_RECORDS) for _ in range(callers)]
+        self._bytes_ahead = 0
+        self._fewer_ahead = asyncio.Event()
+        self._told = 0  # Bytes of the file already reported as progress.
+        self.records = 0
+        self.repeated = 0
+
+    async def put_all(self, records: AsyncIterator[Record]) -> None:
+        async with asyncio.TaskGroup() as callers:
+            for queue in self._queues:
+                callers.create_task(self._call(queue))
+            async for record in records:
+                while self._bytes_ahead and self._bytes_ahead + record.size > BYTES_AHEAD_MAX:
+                    self._fewer_ahead.clear()
+                    await self._fewer_ahead.wait()
+                self._bytes_ahead += record.size
+                await self._queues[zlib.crc32(record.key) % len(self._queues)].put(record)
+            for queue in self._queues:
+                await queue.put(None)
+
+    async def _call(self, queue: asyncio.Queue[Record | None]) -> None:
+        while (record := await queue.get()) is not None:
+            await self._put(record)
+            self.records += 1
+            self._bytes_ahead -= record.size
+            self._fewer_ahead.set()
+            if record.end > self._told:
+                self._advance(record.end - self._told)
+                self._told = record.end
+
+    async def _put(self, record: Record) -> None:
+        for tried in range(1, TRIES + 1):
+            try:
+                await self._client.put(record.key, record.value)
+                return
+            except (Retryable, OutcomeUnknown) as error:
+                if tried == TRIES:
+                    error.add_note(f"line {record.line}")
+                    raise
+            except OstrakaError as error:
+                error.add_note(f"line {record.line}")
+                raise
+            self.repeated += 1
+            await self._clock.sleep(PAUSE_S * tried)
+
+
+class _Reader:
+    """Reads records in a thread, so that a slow pipe does not delay the responses to puts in flight."""
+
+    def __init__(self, records: Iterator[Record]) -> None:
+        self._records = records
+        self.problem: str | None = None
+        self.is_native = False
+
+    async def records(self) -> AsyncIterator[Record]:
+        """Yield records until the end of the file or the first malformed record, which sets `problem`."""
+        while batch := await _in_thread(self._batch):
+            for record in batch:
+                yield record
+
+    def _batch(self) -> list[Record]:
+        batch: list[Record] = []
+        size = 0
+        try:
+            for record in self._records:
+                batch.append(record)
+                size += record.size
+                self.is_native |= record.is_native
+                if len(batch) == BATCH_RECORDS or size >= BATCH_BYTES:
+                    break
+        except BadFile as error:
+            self.problem = str(error)
+        return batch
+
+
+async def _in_thread(work: Callable[[], T]) -> T:
+    """Run `work` in a daemon thread, so that the process can exit even if `work` is blocked on an open pipe."""
+    done: Future[T] = Future()
+    done.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            done.set_result(work())
+        except BaseException as error:
+            done.set_exception(error)
+
+    Thread(target=run, daemon=True).start()
+    return await asyncio.wrap_future(done)
+
+
+async def load_records(
+    client: Client,
+    file: BinaryIO,
+    callers: int,
+    clock: Clock,
+    advance: Callable[[int], None],
+    format: Format | None = None,
+) -> Loaded:
+    """Write the records of `file`. Raises the first error that retries did not resolve, with its line number."""
+    began = clock.now()
+    reader, putter = _Reader(read_records(file, format, _tell)), _Putter(client, callers, clock, advance)
+    try:
+        await putter.put_all(reader.records())
+    except ExceptionGroup as group:
+        raise group.exceptions[0] from None
+    return Loaded(putter.records, putter.repeated, clock.now() - began, reader.problem, reader.is_native)

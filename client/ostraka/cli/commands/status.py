@@ -1,0 +1,209 @@
+"""The `status` and `health` commands, which report whether the cluster is healthy."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import click
+
+from ostraka.cli.commands.cluster import as_json, ask_each
+from ostraka.cli.exits import Exit
+from ostraka.cli.health import SYSTEM_GROUP, Health, Survey, Verdict, numbers
+from ostraka.cli.output.console import printable, write_json, write_table, write_text
+from ostraka.cli.session import Session, global_options
+from ostraka.cli.times import Seconds
+from ostraka.clock import BootClock, Clock
+from ostraka.errors import OstrakaError, Retryable
+
+if TYPE_CHECKING:
+    from ostraka.aio import Client
+    from ostraka.v1.cluster_pb2 import MembersResponse, StatusResponse
+
+NODE_COLUMNS = ("NODE", "ADDRESS", "STATE", "LEADS SHARDS", "VERSION", "UPTIME")
+REPLICA_COLUMNS = (
+    *("NODE", "ADDRESS", "STATE", "GROUP", "ROLE", "LEADER", "BALLOT"),
+    *("DECIDED", "APPLIED", "CHECKPOINT", "REVISION", "VERSION", "LEVEL"),
+)
+EXITS = {Health.HEALTHY: Exit.OK, Health.DEGRADED: Exit.DEGRADED, Health.UNAVAILABLE: Exit.UNAVAILABLE}
+
+POLL_S = 0.5
+"""The pause between two checks of `health --wait`."""
+LAST_REQUEST_S = 1.0
+"""Near the end of a wait, requests get at least this long, so that a working node is not reported as down."""
+
+
+@click.command()
+@click.option("--replicas", is_flag=True, help="Show the replication state of every replica, for troubleshooting.")
+@global_options
+@click.pass_obj
+def status(session: Session, replicas: bool) -> None:
+    """Show the health of the cluster and its nodes.
+
+    The first line says whether the cluster is healthy, degraded or unavailable, as `ostraka health` does. Any problems
+    follow, and then a table of the nodes. The exit code is 0 if any node responds, so use `ostraka health` in scripts.
+
+    \b
+    Examples:
+      ostraka status
+      ostraka status --replicas
+      ostraka --endpoints db1:7401 status --json
+    """
+    found = session.run(lambda client: survey(client, lambda: session.timeout))
+    if session.json:
+        write_json(_verdict_json(found.verdict()) | {"nodes": [_node_json(*answer) for answer in found.answers]})
+        return
+    write_text(_verdict_text(found.verdict()) + "\n")
+    if replicas:
+        write_table(REPLICA_COLUMNS, _replica_rows(found), breakable=())
+    else:
+        write_table(NODE_COLUMNS, _node_rows(found), breakable=("LEADS SHARDS",))
+    for node, _, response in found.answers:
+        if not isinstance(response, OstrakaError) and response.declines_shards:
+            click.echo(f"{node} takes no shards: its disk is full, or its shards were transferred manually", err=True)
+
+
+@click.command()
+@click.option(
+    "--wait",
+    type=Seconds(min=0),
+    default=0.0,
+    metavar="SECONDS",
+    help="Keep checking until the cluster is healthy, for at most this duration, such as 90 or 5min.",
+)
+@global_options
+@click.pass_obj
+def health(session: Session, wait: float) -> Exit:
+    """Check that the cluster is healthy, or wait until it is.
+
+    The cluster is healthy if every node responds and is ready, every shard has a leader, and no replica has diverged.
+    It is then safe to stop one node of a cluster that has three or more. The command prints a verdict and any problems.
+
+    \b
+    Exit codes:
+      0  healthy
+      7  degraded: there is a problem, but every shard has a leader
+      3  unavailable: a shard has no leader, or no node responds
+
+    \b
+    Examples:
+      ostraka health
+      ostraka health --json
+      ssh db1 systemctl restart ostraka && ostraka health --wait 5min
+    """
+
+    def waiting(verdict: Verdict) -> None:
+        if sys.stderr.isatty():
+            click.echo(f"Waiting; the cluster is {verdict.health}: {verdict.summary}.", err=True)
+
+    # The hint about unreachable nodes states the session's timeout, so that timeout must be the length of the wait.
+    overall = replace(session, timeout=wait or session.timeout)
+    verdict = overall.run(lambda client: check(client, BootClock(), wait, session.timeout, waiting))
+    write_json(_verdict_json(verdict)) if session.json else write_text(_verdict_text(verdict))
+    return EXITS[verdict.health]
+
+
+async def survey(client: Client, timeout: Callable[[], float], known: MembersResponse | None = None) -> Survey:
+    """Request the member list and each member's status. `timeout` returns the timeout of the next request.
+
+    The request for the list can time out at a frozen node although other nodes would respond. The list `known`, from an
+    earlier survey, is then used instead.
+    """
+    try:
+        members = await client.members(timeout=timeout())
+    except Retryable:
+        if known is None:
+            raise
+        members = known
+    return Survey(members, await ask_each(client, members.members, timeout()))
+
+
+async def check(
+    client: Client, clock: Clock, wait: float, timeout: float, waiting: Callable[[Verdict], None]
+) -> Verdict:
+    """Check the cluster until it is healthy or `wait` seconds have passed, and return the last verdict.
+
+    `waiting` is called before a pause if the summary has changed. Errors that a retry cannot fix are raised.
+    """
+    deadline, reported = clock.now() + wait, ""
+    known: MembersResponse | None = None
+
+    def request_timeout() -> float:
+        return min(timeout, max(deadline - clock.now(), LAST_REQUEST_S)) if wait else timeout
+
+    while True:
+        try:
+            found = await survey(client, request_timeout, known)
+            verdict, known = found.verdict(), found.members
+        except Retryable as error:
+            verdict = Verdict(
+                Health.UNAVAILABLE, "no node responded in time", [f"{error.what.capitalize()}: {error.why}."]
+            )
+        if verdict.health is Health.HEALTHY or clock.now() >= deadline:
+            return verdict
+        if verdict.summary != reported:
+            reported = verdict.summary
+            waiting(verdict)
+        await clock.sleep(min(POLL_S, deadline - clock.now()))
+
+
+def _verdict_text(verdict: Verdict) -> str:
+    problems = (f"  - {printable(problem.encode(errors='replace'))}\n" for problem in verdict.problems)
+    return f"{verdict.health}: {verdict.summary}\n{''.join(problems)}"
+
+
+def _verdict_json(verdict: Verdict) -> dict[str, object]:
+    return {"health": verdict.health.value, "problems": list(verdict.problems)}
+
+
+def _node_json(node: str, address: str, response: StatusResponse | OstrakaError) -> dict[str, object]:
+    if isinstance(response, OstrakaError):
+        return {"node": node, "client_address": address, "up": False, "error": str(response)}
+    return {"node": node, "client_address": address, "up": True} | as_json(response)
+
+
+def _node_rows(found: Survey) -> Iterator[tuple[object, ...]]:
+    states, leaders = found.states(), found.leaders()
+    diverged = {node for _, node, outvoted in found.mismatches() if outvoted}
+    for node, address, response in found.answers:
+        if isinstance(response, OstrakaError):
+            yield node, address, states[node], "", "", ""
+            continue
+        led = sorted(shard for shard, leader in leaders.items() if leader == node and shard != SYSTEM_GROUP)
+        state = "diverged" if node in diverged else states[node]
+        yield node, address, state, numbers(led) or "none", response.version, _uptime(response.uptime_ms // 1000)
+
+
+def _replica_rows(found: Survey) -> Iterator[tuple[object, ...]]:
+    states, mismatches = found.states(), found.mismatches()
+    for node, address, response in found.answers:
+        if isinstance(response, OstrakaError) or not response.replicas:
+            version = "" if isinstance(response, OstrakaError) else response.version
+            yield node, address, states[node], *[""] * (len(REPLICA_COLUMNS) - 5), version, ""
+            continue
+        for replica in response.replicas:
+            yield (
+                node,
+                address,
+                "diverged" if (replica.group, node, True) in mismatches else states[node],
+                replica.group,
+                replica.role,
+                replica.leader_node or "none",
+                replica.ballot_round,
+                replica.decided_through,
+                replica.applied_slot,
+                replica.checkpoint_slot,
+                replica.revision,
+                response.version,
+                replica.feature_level or "",
+            )
+
+
+def _uptime(seconds: int) -> str:
+    """Format a duration in the largest unit of which it has at least two."""
+    for unit, length in (("d", 86_400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * length:
+            return f"{seconds // length} {unit}"
+    return f"{seconds} s"

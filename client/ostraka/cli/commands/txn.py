@@ -1,0 +1,153 @@
+"""The `txn` command, which reads a conditional transaction from text and runs it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, BinaryIO
+
+import click
+
+from ostraka.cli.exits import Exit
+from ostraka.cli.output.console import printable, write, write_json, write_table
+from ostraka.cli.output.documents import document
+from ostraka.cli.paths import File
+from ostraka.cli.session import Failure, Session, global_options
+from ostraka.cli.txn_syntax.parser import PARAGRAPHS, Draft
+from ostraka.cli.txn_syntax.tokens import BadLine, as_bytes, as_text
+from ostraka.parsing.text import as_utf8
+from ostraka.txn import Count, Operation, RangeResult, TxnResult
+from ostraka.values import DeleteResult, KeyValue, PutResult
+
+if TYPE_CHECKING:
+    from ostraka.values import Result
+
+
+@click.command()
+@click.argument("file", type=File("rb"), default="-")
+@global_options
+@click.pass_obj
+def txn(session: Session, file: BinaryIO) -> None:
+    """Run a conditional transaction atomically.
+
+    The transaction is read from FILE or standard input. It has three sections, each ended by an empty line: the
+    compares, the operations to run if all compares are true, and the operations to run otherwise. Trailing sections may
+    be omitted. On a terminal, the command prompts for each section. The operations are applied atomically, under one
+    revision. A list of operations must not modify the same key twice.
+
+    You can label a list with a line `then:` or `otherwise:`. Any number of empty lines may then precede the list. The
+    label is required if only the `otherwise` list has operations.
+
+    \b
+    Compares (the operators are =, !=, > and <):
+      value("a") = "1"       version("a") = 2       create("a") < 40
+      mod("a") > 41          absent("a")            exists("a")
+      lease("a") = 0
+      version("a", "b") > 0      must be true for every key in the range
+      version(prefix="a/") > 0   must be true for every key with the prefix
+    \b
+    Operations work like the commands of the same name, and see earlier writes:
+      put KEY VALUE [--prev]
+      get KEY [--revision N]
+      del KEY [--range-end END] [--prev]    del --prefix PREFIX [--prev]
+      range [START [END]]          range --prefix PREFIX [--limit N] [--keys-only] [--count]
+      range also accepts --sort-by FIELD, --descending and --revision N
+
+    Quote a key or value that contains spaces or starts with a dash. Inside double quotes, you can use the escapes \\n,
+    \\", \\\\ and \\xff. A line that starts with # is a comment.
+
+    The command prints whether the compares succeeded, the revision, and the result of each operation. The exit code is
+    0 whichever of the two lists was run.
+
+    \b
+    Examples:
+      ostraka txn
+      ostraka txn order.txn --json | jq .succeeded
+      printf 'absent("door")\\n\\nput door open\\n\\nget door\\n' | ostraka txn
+    """
+    by_hand = file.isatty()
+    draft = _typed(file) if by_hand else _read(file)
+    if draft.otherwise and not draft.compares:
+        click.echo("Note: the transaction has no compares, so the `otherwise` operations will never run", err=True)
+    result = session.run(lambda client: client.txn(draft.compares, then=draft.then, otherwise=draft.otherwise))
+    done = draft.then if result.succeeded else draft.otherwise
+    if session.json:
+        answers = [_document(operation, result[operation]) for operation in done]
+        write_json({"succeeded": result.succeeded, "revision": result.revision, "results": answers})
+    else:
+        _show(result, [(draft.lines[operation], operation) for operation in done])
+
+
+def _read(file: BinaryIO) -> Draft:
+    draft = Draft()
+    try:
+        lines = as_utf8(file.read()).split(b"\n")
+    except ValueError as error:
+        raise Failure(f"{file.name} is not a valid text file: {error}; save it in UTF-8", Exit.USAGE) from None
+    for number, line in enumerate(lines[:-1] if lines[-1] == b"" else lines, 1):
+        try:
+            draft.add(as_text(line))
+        except BadLine as problem:
+            raise Failure(f"line {number}: {problem}\n  {as_text(line).strip()}", Exit.USAGE) from None
+    return draft
+
+
+def _typed(terminal: BinaryIO) -> Draft:
+    """Prompt for each section on a terminal. An invalid line is reported and can be typed again."""
+    draft, asked, refused = Draft(), -1, False
+    while draft.paragraph < len(PARAGRAPHS):
+        if draft.paragraph != asked:
+            asked = draft.paragraph
+            click.echo(f"Enter the {PARAGRAPHS[asked]} (finish with an empty line):", err=True)
+        line = terminal.readline()
+        if not line:
+            break
+        try:
+            draft.add(as_text(line))
+        except BadLine as problem:
+            refused = True
+            click.echo(f"  {problem}", err=True)
+    if refused:  # If the text was pasted, the invalid lines have not been corrected.
+        click.echo("Some lines were invalid. Run the transaction without them? [y/N]", err=True)
+        if terminal.readline().strip().lower() not in (b"y", b"yes"):
+            raise Failure("the transaction was cancelled; nothing was changed", Exit.USAGE)
+    return draft
+
+
+def _document(operation: Operation[object], result: Result) -> dict[str, object]:
+    if isinstance(result, PutResult):
+        return {"put": {"revision": result.revision, "prev": document(result.prev) if result.prev else None}}
+    if isinstance(result, RangeResult):
+        return {"range": {"keys": list(map(document, result.kvs)), "more": result.more, "count": result.count}}
+    if isinstance(result, DeleteResult):
+        return {"deleted": result.deleted, "prev": list(map(document, result.prev))}
+    if isinstance(operation, Count):
+        return {"count": result}
+    return {"get": document(result) if isinstance(result, KeyValue) else None}
+
+
+def _show(result: TxnResult, done: list[tuple[str, Operation[object]]]) -> None:
+    outcome = b"succeeded" if result.succeeded else b"failed: not all compares held"
+    write(b"%b, revision %d\n" % (outcome, result.revision))
+    rows = [row for line, operation in done for row in _rows(line, operation, result[operation])]
+    if rows:
+        write_table(("OPERATION", "RESULT"), rows)
+
+
+def _rows(line: str, operation: Operation[object], result: object) -> list[tuple[str, str]]:
+    """Return the table row of an operation, followed by an indented row for each key that it returned."""
+    shown = printable(as_bytes(line))
+    if isinstance(result, PutResult):
+        before = f", before: {printable(result.prev.value)}" if result.prev else ""
+        return [(shown, f"revision {result.revision}{before}")]
+    if isinstance(result, RangeResult):
+        count = f"{len(result.kvs)} of {result.count} keys"
+        return [(shown, count), *map(_row, result.kvs)]
+    if isinstance(result, DeleteResult):
+        return [(shown, f"{result.deleted} deleted"), *map(_row, result.prev)]
+    if isinstance(operation, Count):
+        return [(shown, f"{result} keys")]
+    return [(shown, printable(result.value) if isinstance(result, KeyValue) else "absent")]
+
+
+def _row(kv: KeyValue) -> tuple[str, str]:
+    """Return the indented table row of a key that an operation returned."""
+    return f"  {printable(kv.key)}", printable(kv.value)

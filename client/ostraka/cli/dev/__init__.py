@@ -1,0 +1,1 @@
+"""The local cluster of `ostraka dev`: its ports and files, and the supervision of its nodes."""

@@ -1,0 +1,80 @@
+"""Checks that the ports of a development cluster are free, and finds the processes that use them."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from threading import Event
+
+from ostraka.cli.dev.plan import HOST, Node
+
+_LOOKS, _BETWEEN_S = 10, 0.1
+"""The number of checks and their interval. Nodes that were just killed release their ports within this time."""
+
+
+def taken(nodes: Sequence[Node]) -> list[int]:
+    """Return the ports of `nodes` that are already in use."""
+    ports = [port for node in nodes for port in (node.client_port, node.replica_port, node.http_port)]
+    for _ in range(_LOOKS):
+        if not (busy := [port for port in ports if not _is_free(port)]):
+            break
+        Event().wait(_BETWEEN_S)
+    return busy
+
+
+def refusal(ports: Sequence[int], data_dir: Path) -> str:
+    """Return an error message that names the busy ports, the processes that use them, and a remedy."""
+    programs = listeners(ports)
+    by = "".join(f"\n  {program}" for program in programs) or " another program"
+    return (
+        f"cannot start a cluster in {data_dir}: {'ports' if len(ports) > 1 else 'port'} "
+        f"{', '.join(map(str, sorted(ports)))} of {HOST} {'are' if len(ports) > 1 else 'is'} in use by{by}\n"
+        f"Free the ports, or choose others with --base-port 8400, or use --base-port 0 to pick free ports"
+    )
+
+
+def listeners(ports: Iterable[int], proc: Path = Path("/proc")) -> list[str]:
+    """Describe the visible processes that listen on `ports`, each in the form "process 12: python -m ..."."""
+    sockets = {f"socket:[{inode}]" for inode in _inodes(set(ports), proc)}
+    found = []
+    for process in sorted((each for each in proc.glob("[0-9]*")), key=lambda each: int(each.name)):
+        if sockets & _open_files(process):
+            try:
+                command = (process / "cmdline").read_bytes().decode(errors="replace").strip("\0").replace("\0", " ")
+            except OSError:  # The process has exited.
+                continue
+            found.append(f"process {process.name}: {command}")
+    return found
+
+
+def _is_free(port: int) -> bool:
+    try:
+        with socket.create_server((HOST, port)):
+            return True
+    except OSError:
+        return False
+
+
+def _inodes(ports: set[int], proc: Path) -> list[str]:
+    """Return the inodes of the sockets that listen (state 0A) on `ports`, according to /proc/net."""
+    lines: list[str] = []
+    for table in ("tcp", "tcp6"):
+        try:
+            lines += (proc / "net" / table).read_text("ascii").splitlines()[1:]
+        except OSError:  # The system is not Linux, or IPv6 is disabled.
+            continue
+    rows = (re.split(r"\s+", line.strip()) for line in lines)
+    return [row[9] for row in rows if row[3] == "0A" and int(row[1].rpartition(":")[2], 16) in ports]
+
+
+def _open_files(process: Path) -> set[str]:
+    found = set()
+    with suppress(OSError):  # The process belongs to another user, or has exited.
+        for file in os.listdir(process / "fd"):
+            with suppress(OSError):  # The file was closed in the meantime.
+                found.add(os.readlink(process / "fd" / file))
+    return found

@@ -1,0 +1,178 @@
+"""Starts, signals and reaps the processes of a development cluster, as directed by `dev_supervisor`.
+
+The signals SIGCHLD, SIGTERM, SIGINT and SIGHUP are written to a pipe, and one loop waits on that pipe. This needs no
+polling, and no signal can be lost between a check and the next wait. The module uses only calls that both Linux and
+macOS have.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+
+from ostraka.cli.dev.plan import Node
+from ostraka.cli.dev.supervisor import Action, Probe, Ready, Say, Send, Start, Supervisor
+from ostraka.clock import Clock
+
+_SIGNALS = (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+_LOG_TAIL_BYTES = 2000
+_LOG_TAIL_LINES = 8
+
+# The watchdog ignores SIGHUP, which the kernel sends to an orphaned process group that contains a stopped process.
+_WATCHDOG = """
+import os, signal
+signal.signal(signal.SIGHUP, signal.SIG_IGN)
+os.read(0, 1)
+os.killpg(os.getpid(), signal.SIGKILL)
+"""
+
+
+class Watchdog:
+    """A process that kills its own process group when the supervisor exits, even if the supervisor gets SIGKILL.
+
+    The nodes join that group, so no orphaned node keeps its ports and directory. The watchdog reads from a pipe whose
+    only writer is the supervisor. It sends SIGKILL because a node cannot ignore that signal and loses no data.
+    """
+
+    def __init__(self) -> None:
+        self._processes: list[subprocess.Popen[bytes]] = []
+
+    def group(self) -> int:
+        """Return the ID of the process group to join. A watchdog is started if none is running."""
+        if not self._processes or self._processes[-1].poll() is not None:
+            command = [sys.executable, "-I", "-S", "-c", _WATCHDOG]
+            self._processes.append(
+                subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, process_group=0)
+            )
+        return self._processes[-1].pid
+
+    def close(self) -> None:
+        """Stop the watchdog. Call this once the nodes have exited."""
+        for process in self._processes:
+            process.kill()
+            process.communicate()
+
+
+class Processes:
+    """Runs one child process for each node until a signal requests a stop.
+
+    `command` returns a node's argument list, and `environment` is the environment of every node. `probe` tests whether
+    a node is ready. `say` prints a message for the user. `changed` is called whenever a process starts or exits, with
+    the process ID of each node or None if it is not running. `ready` is called once, when all nodes are first ready.
+    """
+
+    def __init__(
+        self,
+        nodes: Sequence[Node],
+        command: Callable[[Node], Sequence[str]],
+        environment: Mapping[str, str],
+        *,
+        probe: Callable[[Node], bool],
+        say: Callable[[str], None],
+        changed: Callable[[Mapping[str, int | None]], None],
+        ready: Callable[[], None],
+        clock: Clock,
+    ) -> None:
+        self._nodes = {node.name: node for node in nodes}
+        self._command = command
+        self._environment = environment
+        self._probe = probe
+        self._say = say
+        self._changed = changed
+        self._ready = ready
+        self._clock = clock
+        self._supervisor = Supervisor(self._nodes)
+        self._children: dict[str, subprocess.Popen[bytes]] = {}
+        self._watchdog = Watchdog()
+
+    def run(self) -> int:
+        """Run until all children have exited, and return the exit code. Must be called in the main thread."""
+        with _signal_pipe() as signals, closing(self._watchdog):
+            try:
+                while True:
+                    for action in self._supervisor.actions(self._clock.now()):
+                        self._do(action)
+                    if (code := self._supervisor.exit_code) is not None:  # Checked after the last exits are reported.
+                        return code
+                    self._wait(signals)
+            finally:
+                self._kill_all()
+
+    def _do(self, action: Action) -> None:
+        match action:
+            case Start(node):
+                self._start(self._nodes[node])
+            case Send(node, number):
+                self._children[node].send_signal(number)
+            case Probe(node):
+                self._supervisor.probed(node, self._probe(self._nodes[node]), self._clock.now())
+            case Ready():
+                self._ready()
+            case Say(node, text, with_log):
+                self._say(f"{node} {text}")
+                if with_log:
+                    self._say(f"last lines of {self._nodes[node].log_file}:\n{_tail(self._nodes[node].log_file)}")
+
+    def _start(self, node: Node) -> None:
+        with node.log_file.open("ab") as log:
+            self._children[node.name] = subprocess.Popen(
+                self._command(node),
+                env=self._environment,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=subprocess.STDOUT,
+                # Ctrl-C in the terminal must reach only the supervisor, which then stops its children gracefully.
+                process_group=self._watchdog.group(),
+            )
+        self._supervisor.started(node.name, self._clock.now())
+        self._tell_pids()
+
+    def _wait(self, signals: int) -> None:
+        """Wait until a signal arrives on the pipe `signals`, or the supervisor's next deadline passes."""
+        # The deadline may be infinite, which select does not accept, so wait for at most a minute.
+        seconds = min(max(0.0, self._supervisor.deadline() - self._clock.now()), 60.0)
+        if select.select([signals], [], [], seconds)[0]:
+            for _ in set(os.read(signals, 4096)) - {signal.SIGCHLD}:
+                self._supervisor.stop(self._clock.now())
+        # Pending signals of the same kind are merged, so check every child.
+        for node, child in list(self._children.items()):
+            if (code := child.poll()) is not None:
+                del self._children[node]
+                self._supervisor.exited(node, code, self._clock.now())
+                self._tell_pids()
+
+    def _tell_pids(self) -> None:
+        self._changed({name: child.pid if (child := self._children.get(name)) else None for name in self._nodes})
+
+    def _kill_all(self) -> None:
+        for child in self._children.values():
+            child.kill()
+            child.wait()
+
+
+@contextmanager
+def _signal_pipe() -> Iterator[int]:
+    """Yield a descriptor from which each of `_SIGNALS` that arrives can be read as one byte, its number."""
+    with ExitStack() as undo:
+        reader, writer = os.pipe()
+        undo.callback(os.close, reader)
+        undo.callback(os.close, writer)
+        os.set_blocking(writer, False)
+        undo.callback(signal.set_wakeup_fd, signal.set_wakeup_fd(writer))
+        for number in _SIGNALS:
+            undo.callback(signal.signal, number, signal.signal(number, lambda *_: None))
+        undo.callback(signal.pthread_sigmask, signal.SIG_SETMASK, signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS))
+        yield reader
+
+
+def _tail(file: Path) -> str:
+    with file.open("rb") as log:
+        log.seek(-min(_LOG_TAIL_BYTES, file.stat().st_size), os.SEEK_END)
+        lines = log.read().decode(errors="replace").splitlines()
+    return "\n".join(f"  {line}" for line in lines[-_LOG_TAIL_LINES:]) or "  (the log is empty)"

@@ -1,0 +1,138 @@
+"""Reads records from CSV files, as exported by spreadsheets. A header row names the `key` and `value` columns."""
+
+from __future__ import annotations
+
+import csv
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TextIO
+
+from ostraka.cli.formats.records import FIELDS, TOLD_FIELDS, BadFile
+
+DELIMITERS = ",;\t|"
+FIELD_CHARACTERS_MAX = 8 * 1024 * 1024
+"""The maximum length of a key or value. A message to a node is limited to 8 MiB."""
+LINES_ABOVE_MAX = 10  # Lines allowed before the header, such as a title.
+LINE_CHARACTERS_MAX = 2 * FIELD_CHARACTERS_MAX + 1024
+"""Twice the field limit, because CSV doubles each quote in a value."""
+
+
+def csv_documents(text: TextIO, tell: Callable[[str], None]) -> Iterator[tuple[int, dict[str, object]]]:
+    """Yield the line number and the fields of each row, in the form of a JSON record.
+
+    `tell` is called with a warning if columns are ignored. Raises BadFile if the input is malformed.
+    """
+    csv.field_size_limit(FIELD_CHARACTERS_MAX)
+    lines = _Lines(text)
+    header = _Header(lines)
+    if header.others:
+        tell(f"ignoring columns other than key and value: {', '.join(header.others)}")
+    rows = csv.reader(lines, delimiter=header.delimiter, skipinitialspace=header.spaced, strict=True)
+    while True:
+        line = lines.count + 1
+        try:
+            cells = next(rows, None)
+        except csv.Error as error:
+            raise BadFile(
+                line,
+                (f"invalid CSV: {error}; if a value contains quotes, enclose it in quotes and double the inner ones"),
+            ) from None
+        if cells is None:
+            return
+        if any(cell.strip() for cell in cells):
+            yield line, header.document(line, cells)
+
+
+class _Lines:
+    """Iterates over the lines of a text, counting them and enforcing the maximum line length."""
+
+    def __init__(self, text: TextIO) -> None:
+        self._text = text
+        self.count = 0
+
+    def __iter__(self) -> Iterator[str]:
+        return self
+
+    def __next__(self) -> str:
+        line = self._text.readline(LINE_CHARACTERS_MAX)
+        if not line:
+            raise StopIteration
+        self.count += 1
+        if len(line) == LINE_CHARACTERS_MAX:
+            raise BadFile(
+                self.count,
+                f"the line is longer than {LINE_CHARACTERS_MAX >> 20} MiB, which exceeds the maximum record size",
+            )
+        return line.removeprefix("\ufeff")
+
+
+class _Header:
+    """The header row, which determines the delimiter and the meaning of each column."""
+
+    def __init__(self, lines: _Lines) -> None:
+        """Consume lines up to and including the header. Raises BadFile if there is no header."""
+        self.delimiter, self.spaced, self.others = DELIMITERS[0], False, list[str]()
+        above: dict[int, str] = {}
+        for line in filter(str.strip, lines):
+            for delimiter in DELIMITERS:
+                cells = _cells(line, delimiter)
+                self.names = list(map(_name, cells))
+                if {"key", "key_base64"} & set(self.names) and {"value", "value_base64"} & set(self.names):
+                    self.delimiter = delimiter
+                    self.spaced = all(cell.startswith(" ") for cell in cells[1:])
+                    self.others = [cell.strip() for cell in cells if _name(cell) not in ("", *FIELDS, *TOLD_FIELDS)]
+                    self._check(lines.count, above)
+                    return
+            above[lines.count] = line.strip()
+            if len(above) > LINES_ABOVE_MAX:
+                break
+        for number, text in above.items():
+            raise BadFile(
+                number,
+                (
+                    f"{text[:40]!r} is neither JSON nor a CSV header; a CSV file needs a header with the columns "
+                    "key and value"
+                ),
+            )
+
+    def _check(self, line: int, above: Mapping[int, str]) -> None:
+        for number, title in above.items():
+            if sum(map(bool, _cells(title, self.delimiter))) > 1 and not title.startswith("sep="):
+                raise BadFile(number, f"{title[:40]!r} comes before the header on line {line}: remove it")
+        for name in FIELDS:
+            if self.names.count(name) > 1:
+                raise BadFile(line, f"two columns are named {name!r}: remove one")
+
+    def document(self, line: int, cells: Sequence[str]) -> dict[str, object]:
+        """Return the key and value fields of a row. Raises BadFile if the row is malformed."""
+        if list(map(_name, cells)) == self.names:
+            raise BadFile(line, "the header is repeated: remove this line, or use JSON if it is meant as a record")
+        beyond = [
+            cell for cell, name in zip(cells, [*self.names, *[""] * len(cells)], strict=False) if cell and not name
+        ]
+        if beyond:
+            raise BadFile(
+                line,
+                (
+                    f"{beyond[0]!r} is not in a named column: if a value contains {self.delimiter!r}, enclose it "
+                    "in quotes"
+                ),
+            )
+        fields = {name: cell for name, cell in zip(self.names, cells, strict=False) if name in FIELDS}
+        for plain, coded in (FIELDS[:2], FIELDS[2:]):
+            if plain in fields and coded in fields:  # Each row fills only one of the two columns.
+                fields = {name: cell for name, cell in fields.items() if name != (plain if fields[coded] else coded)}
+        if len(fields) < 2:
+            raise BadFile(
+                line,
+                f"the row that starts with {cells[0][:40]!r} has too few columns: each row needs a key and a value",
+            )
+        return dict(fields)
+
+
+def _name(cell: str) -> str:
+    """Normalize a column name, so that case and spacing do not matter."""
+    return cell.strip().casefold().replace(" ", "_")
+
+
+def _cells(line: str, delimiter: str) -> list[str]:
+    return next(csv.reader([line], delimiter=delimiter), [])

@@ -1,0 +1,139 @@
+"""Judges the health of a cluster from the responses of its nodes. This module does no I/O.
+
+Rules:
+1. The cluster is *unavailable* if no responding node knows a leader for one of the shards, or if no node has a shard.
+   A replica forgets a silent leader within two election timeouts, so any replica's word counts. A leader that only this
+   client cannot reach therefore does not make the cluster unavailable.
+2. Otherwise it is *degraded* if a node is down, unreachable or not ready, if a replica has diverged, or if the system
+   group has no leader. Reads and writes do not wait for the system group.
+3. Otherwise it is *healthy*. Every node is then ready, so any one node of three or more can be stopped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import TYPE_CHECKING
+
+from ostraka.errors import OstrakaError
+
+if TYPE_CHECKING:
+    from ostraka.cli.commands.cluster import Answer
+    from ostraka.v1.cluster_pb2 import MembersResponse, ReplicaStatus
+
+SYSTEM_GROUP = 0
+
+
+class Health(StrEnum):
+    """The overall state of a cluster. The values appear in JSON output."""
+
+    HEALTHY = "healthy"
+    DEGRADED = "degraded"
+    UNAVAILABLE = "unavailable"
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """The health of a cluster, with a one-line summary and one sentence for each problem."""
+
+    health: Health
+    summary: str
+    problems: Sequence[str] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Survey:
+    """The member list according to one node, and each member's response to a status request, in the same order."""
+
+    members: MembersResponse
+    answers: Sequence[Answer]
+
+    def verdict(self) -> Verdict:
+        """Judge the cluster by the rules of this module."""
+        leaders = self.leaders()
+        shards = sorted(leaders.keys() - {SYSTEM_GROUP})
+        leaderless = [shard for shard in shards if not leaders[shard]]
+        of_nodes = list(self._node_problems())
+        problems = of_nodes + list(self._divergence_problems())
+        if leaderless:
+            subject = f"Shard {leaderless[0]} has" if len(leaderless) == 1 else f"Shards {numbers(leaderless)} have"
+            problems.append(f"{subject} no leader.")
+        if leaders.get(SYSTEM_GROUP) == "":
+            problems.append("The system group has no leader, so shards cannot be split.")
+        of_shards = (
+            f"{_share(len(shards) - len(leaderless), len(shards), 'shard')} with a leader"
+            if shards
+            else "no shard is being served"
+        )
+        summary = f"{_share(len(self.answers) - len(of_nodes), len(self.answers), 'node')} ready, {of_shards}"
+        if leaderless or not shards:
+            return Verdict(Health.UNAVAILABLE, summary, problems)
+        return Verdict(Health.DEGRADED if problems else Health.HEALTHY, summary, problems)
+
+    def leaders(self) -> dict[int, str]:
+        """Return the leader of each shard and of the system group, or "" if no responding node knows one."""
+        replicas = sorted(self._replicas(), key=lambda replica: (bool(replica.leader_node), replica.ballot_round))
+        return {replica.shard: replica.leader_node for replica in replicas}
+
+    def mismatches(self) -> set[tuple[int, str, bool]]:
+        """Return (group, node, whether it is outvoted) for each diverged replica that any node reports."""
+        return {
+            (replica.group, each.node, each.outvoted) for replica in self._replicas() for each in replica.mismatches
+        }
+
+    def states(self) -> dict[str, str]:
+        """Return the state of each node: "down", "wrong node", "not ready", "unreachable" or "ready"."""
+        return {node: state for node, state, _ in self._findings()}
+
+    def _node_problems(self) -> Iterator[str]:
+        return (f"{node} {finding}." for node, _, finding in self._findings() if finding)
+
+    def _findings(self) -> Iterator[tuple[str, str, str]]:
+        """Yield each node's name and state, and a description of its problem, which is empty if it has none."""
+        for member, answer in zip(self.members.members, self.answers, strict=True):
+            node, address, status = answer
+            if isinstance(status, OstrakaError):
+                yield node, "down", f"does not respond at {address}: {status.why.rstrip('.')}"
+            elif self._is_stranger(answer):
+                yield node, "wrong node", f"is not at {address}: another node or another cluster responds there"
+            elif not status.ready:
+                page = f"; /readyz at {member.http_address} gives the reason" if member.http_address else ""
+                yield node, "not ready", f"is not ready{page}"
+            elif not member.reachable:
+                yield node, "unreachable", f"cannot be reached from {self.members.header.node}"
+            else:
+                yield node, "ready", ""
+
+    def _divergence_problems(self) -> Iterator[str]:
+        for group, node, outvoted in sorted(self.mismatches()):
+            finding = (
+                "has diverged from the majority" if outvoted else "differs from another replica, and no majority agrees"
+            )
+            owner = "the system group" if group == SYSTEM_GROUP else f"shard {group}"
+            yield f"The replica of {owner} on {node} {finding}. See OstrakaReplicaDiverged in the runbook."
+
+    def _replicas(self) -> Iterator[ReplicaStatus]:
+        for answer in self.answers:
+            if not isinstance(status := answer[2], OstrakaError) and not self._is_stranger(answer):
+                yield from status.replicas
+
+    def _is_stranger(self, answer: Answer) -> bool:
+        """Return whether the response came from another node than the member. A forming cluster has no ID yet."""
+        node, _, status = answer
+        if isinstance(status, OstrakaError):
+            return False
+        clusters = {status.header.cluster, self.members.header.cluster} - {0}
+        return status.header.node not in (node, "") or len(clusters) > 1
+
+
+def numbers(values: Sequence[int]) -> str:
+    """Format ascending numbers compactly, such as "1-3,7"."""
+    present = set(values)
+    firsts = [value for value in values if value - 1 not in present]
+    lasts = [value for value in values if value + 1 not in present]
+    return ",".join(str(a) if a == b else f"{a}-{b}" for a, b in zip(firsts, lasts, strict=True))
+
+
+def _share(part: int, whole: int, noun: str) -> str:
+    return f"{part} of {whole} {noun}{'' if whole == 1 else 's'}"

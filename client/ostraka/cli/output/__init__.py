@@ -1,0 +1,1 @@
+"""Writes the results of commands to terminals, pipes and files."""

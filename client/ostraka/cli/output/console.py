@@ -1,0 +1,105 @@
+"""Writes the output of commands: raw bytes, JSON, and text that is safe to display on any terminal."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import sys
+from collections.abc import Collection, Iterable, Sequence
+
+import click
+
+from ostraka.cli.formats.records import encode_json
+
+# Characters that a terminal interprets instead of displaying: control characters (including the C1 controls, which act
+# like escape sequences), bidirectional marks, line separators and invisible characters.
+_OBEYED = (
+    "[\x00-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff\ufff9-\ufffb\U000e0000-\U000e007f]"
+)
+_CONTROL = re.compile(_OBEYED)
+_CONTROL_IN_LINES = re.compile(rf"(?!\r?\n|\t){_OBEYED}")
+
+
+def write(data: bytes) -> None:
+    """Write bytes to standard output unchanged."""
+    sys.stdout.buffer.write(data)
+
+
+def write_text(text: str) -> None:
+    """Write text for people to standard output. Characters that its encoding lacks are escaped."""
+    write(_for_terminal(text))
+
+
+def write_value(data: bytes) -> None:
+    """Write a value and a newline. Control characters are escaped only if the output is a terminal."""
+    write((_for_terminal(_text(data, _CONTROL_IN_LINES)) if sys.stdout.isatty() else data) + b"\n")
+
+
+def write_key(data: bytes) -> None:
+    """Write a key like `write_value`, but also escape newlines and tabs on a terminal."""
+    write((_for_terminal(printable(data)) if sys.stdout.isatty() else data) + b"\n")
+
+
+def write_json(document: object) -> None:
+    """Write `document` as one line of JSON in UTF-8."""
+    write(harmless_json(encode_json(document)) + b"\n")
+
+
+def harmless_json(document: bytes) -> bytes:
+    """Return equivalent JSON in which the characters that a terminal would interpret are escaped."""
+    text = document.decode()
+    return document if text.isprintable() else _CONTROL.sub(_json_escape, text).encode()
+
+
+def _json_escape(match: re.Match[str]) -> str:
+    return match[0] if match[0] == "\n" else json.dumps(match[0])[1:-1]
+
+
+def printable(data: bytes) -> str:
+    """Return `data` as one line of text, with escapes such as `\\x1b` for control characters and invalid UTF-8."""
+    return _text(data, _CONTROL)
+
+
+def _text(data: bytes, obeyed: re.Pattern[str]) -> str:
+    return obeyed.sub(_escape, data.decode("utf-8", "backslashreplace"))
+
+
+def _escape(match: re.Match[str]) -> str:
+    code = ord(match[0])
+    return f"\\x{code:02x}" if code < 0x100 else match[0].encode("ascii", "backslashreplace").decode()
+
+
+def _for_terminal(text: str) -> bytes:
+    return text.encode(sys.stdout.encoding, "backslashreplace")
+
+
+def write_table(
+    columns: Sequence[str], rows: Iterable[Sequence[object]], breakable: Collection[str] | None = None
+) -> None:
+    """Write an aligned table. Cells are formatted with `str`, and numeric columns are right-aligned.
+
+    In a narrow terminal, cells wrap between words. Words are broken only in the `breakable` columns, by default all.
+    """
+    from ostraka.cli.output.table import Column, aligned, fitted
+
+    rows = list(rows)
+    table = []
+    for index, name in enumerate(columns):
+        cells = [row[index] for row in rows]
+        number = bool(rows) and all(isinstance(cell, int) or cell == "" for cell in cells)
+        table.append(
+            Column(
+                [_for_terminal(str(cell)).decode(sys.stdout.encoding) for cell in (name, *cells)],
+                right=number,
+                breakable=not number and (breakable is None or name in breakable),
+            )
+        )
+    if sys.stdout.isatty():
+        head, *lines = fitted(table, shutil.get_terminal_size().columns)
+        lines.insert(0, head if os.environ.get("TERM", "dumb") == "dumb" else click.style(head, bold=True))
+    else:
+        lines = list(aligned(table))
+    sys.stdout.write("\n".join([*lines, ""]))
+    sys.stdout.flush()

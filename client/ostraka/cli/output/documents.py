@@ -1,0 +1,32 @@
+"""Formats keys, values and their metadata as tables and as JSON."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from ostraka.cli.formats.records import text_field
+from ostraka.cli.output.console import printable, write_table
+
+if TYPE_CHECKING:
+    from ostraka.values import KeyValue
+
+COLUMNS = ("KEY", "VALUE", "VERSION", "MOD REVISION", "CREATE REVISION")
+
+
+def document(kv: KeyValue, *, keys_only: bool = False) -> dict[str, object]:
+    """Return the JSON representation of a key, its value and its metadata."""
+    fields: list[tuple[str, object]] = [text_field("key", kv.key)]
+    if not keys_only:
+        fields.append(text_field("value", kv.value))
+    return dict(fields) | {
+        "create_revision": kv.create_revision,
+        "mod_revision": kv.mod_revision,
+        "version": kv.version,
+    }
+
+
+def write_key_table(kvs: Iterable[KeyValue]) -> None:
+    """Print a table with one row per key."""
+    rows = [(printable(kv.key), printable(kv.value), kv.version, kv.mod_revision, kv.create_revision) for kv in kvs]
+    write_table(COLUMNS, rows)

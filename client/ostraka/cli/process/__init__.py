@@ -1,0 +1,1 @@
+"""Runs the command of `lock` and `elect`, and tracks and signals its process tree."""

@@ -1,0 +1,189 @@
+"""Starts the command of `lock` and `elect`, and observes and signals its process tree.
+
+The command stays in the caller's process group and session, so it can use the terminal like any other program.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from threading import Event, Thread
+
+from ostraka.cli.process import subreaper as supervisor
+from ostraka.cli.process.signals import Received
+from ostraka.cli.process.tree import ProcessTree, read_proc, read_ps
+
+SCAN_INTERVAL_S = 0.5
+"""How often descendants are listed on platforms that have no subreaper."""
+
+
+class Child(ABC):
+    """A command and all processes that it starts."""
+
+    tree: ProcessTree
+
+    def __init__(self) -> None:
+        self.started = asyncio.Event()
+        """Set when the command is running, or when `error` is known."""
+        self.exited = asyncio.Event()
+        """Set when the command itself has exited with `code`."""
+        self.ended = asyncio.Event()
+        """Set when all tracked processes have exited."""
+        self.error: OSError | None = None
+        self.pid = 0
+        self.code = 0
+        self.is_fully_tracked = False
+        """Whether `ended` proves that no descendant is running."""
+
+    def forward(self, received: Received) -> None:
+        """Send a signal to the command or, once the command has exited, to the processes that it left behind."""
+        if sys.platform == "win32":
+            return  # The console sends Ctrl-C to the command, and other signals cannot be sent.
+        if self.exited.is_set():
+            if not received.from_terminal:
+                self.tree.send(received.number)
+            return
+        with suppress(ProcessLookupError, PermissionError):  # It has just exited, or it belongs to another user.
+            if not received.from_terminal or os.getpgid(self.pid) != os.getpgrp():
+                os.kill(self.pid, received.number)
+
+    def terminate(self, *, force: bool) -> None:
+        """Send SIGTERM to all processes, or SIGKILL if `force` is true."""
+        self.tree.terminate(force=force)
+
+    @abstractmethod
+    def close(self) -> None:
+        """Stop tracking the processes, and leave any that remain running."""
+
+
+def start(command: Sequence[str], environment: Mapping[str, str], mask: Collection[int]) -> Child:
+    """Start `command` with the best tracking that the platform offers. Raises OSError if no process can be created."""
+    if supervisor.is_available():
+        return SupervisedChild(command, environment, mask)
+    return PolledChild(command, environment)
+
+
+class SupervisedChild(Child):
+    """Runs the command under the process in `supervisor.py`, which no descendant can escape. It requires Linux."""
+
+    def __init__(self, command: Sequence[str], environment: Mapping[str, str], mask: Collection[int]) -> None:
+        super().__init__()
+        self._reports, writer = os.pipe()
+        try:
+            os.set_inheritable(writer, True)
+            self._supervisor = subprocess.Popen(
+                supervisor.command_line(writer, mask, command), env=environment, pass_fds=_inheritable_descriptors()
+            )
+        except OSError:
+            os.close(self._reports)
+            raise
+        finally:
+            os.close(writer)
+        self.is_fully_tracked = True
+        self.tree = ProcessTree(self._supervisor.pid, read_proc, include_root=False)
+        self._loop = asyncio.get_running_loop()
+        self._loop.add_reader(self._reports, self._read_reports)
+
+    def close(self) -> None:
+        self._loop.remove_reader(self._reports)
+        os.close(self._reports)
+        self._supervisor.kill()
+        self._supervisor.wait()
+
+    def _read_reports(self) -> None:
+        lines = os.read(self._reports, 4096).decode().splitlines()  # Short writes to a pipe are atomic.
+        for event, number in map(str.split, lines):
+            if event == "started":
+                self.pid = int(number)
+                self.tree.running()  # Remember the command, in case the supervisor is killed.
+            elif event == "failed":
+                self.error = OSError(int(number), os.strerror(int(number)))
+                self.ended.set()
+            elif event == "exited":
+                self.code = int(number)
+                self.exited.set()
+            else:
+                self.ended.set()
+        if not lines:
+            self._loop.remove_reader(self._reports)
+            if not self.ended.is_set():
+                self._supervisor_died()
+        self.started.set()
+
+    def _supervisor_died(self) -> None:
+        """Kill the processes that are still known, because their end can no longer be observed."""
+        self.is_fully_tracked = False
+        self.terminate(force=True)
+        if not self.exited.is_set():
+            self.code = supervisor.shell_code(self._supervisor.wait()) or 1
+        self.exited.set()
+        self.ended.set()
+
+
+def _inheritable_descriptors() -> list[int]:
+    """Return the descriptors above 2 that a child would inherit. Python and gRPC mark their own as close-on-exec."""
+    found = []
+    for descriptor in map(int, os.listdir("/proc/self/fd")):
+        with suppress(OSError):  # The descriptor of the listing itself is already closed.
+            if descriptor > 2 and os.get_inheritable(descriptor):
+                found.append(descriptor)
+    return found
+
+
+class PolledChild(Child):
+    """Runs the command directly, and finds its descendants by polling `ps`.
+
+    A process whose parent exits before the next poll is missed. On Windows, only the command itself is tracked.
+    """
+
+    def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
+        super().__init__()
+        self._loop = asyncio.get_running_loop()
+        self._process = supervisor.spawn(command, environment)
+        self.pid = self._process.pid
+        self.tree = ProcessTree(self.pid, read_ps if hasattr(signal, "SIGSTOP") else dict, include_root=True)
+        self._closed = Event()
+        self.started.set()
+        # The threads are daemons, because the process must be able to exit even if the command cannot be killed.
+        Thread(target=self._wait, daemon=True).start()
+        Thread(target=self._poll, daemon=True).start()
+
+    def terminate(self, *, force: bool) -> None:
+        if self.tree.running():
+            super().terminate(force=force)
+            return
+        with suppress(PermissionError):
+            if force and hasattr(signal, "SIGKILL"):
+                self._process.kill()
+            else:
+                self._process.terminate()  # On Windows, this kills the process.
+
+    def close(self) -> None:
+        self._closed.set()
+
+    def _wait(self) -> None:
+        self._process.wait()
+        self._scan_soon()
+
+    def _poll(self) -> None:
+        while not self._closed.wait(SCAN_INTERVAL_S):
+            self._scan_soon()
+
+    def _scan_soon(self) -> None:
+        with suppress(RuntimeError):  # The event loop is closed.
+            self._loop.call_soon_threadsafe(self._scan)
+
+    def _scan(self) -> None:
+        returncode = self._process.returncode
+        running = self.tree.running()
+        if returncode is not None:
+            self.code = supervisor.shell_code(returncode)
+            self.exited.set()
+            if not running:
+                self.ended.set()

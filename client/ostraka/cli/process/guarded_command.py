@@ -1,0 +1,196 @@
+"""Runs a command under a held lock, and decides when the lock may be released.
+
+Invariants:
+
+1. While the lock is held, `GuardedCommand.run` returns only after the command's whole process tree has ended. The only
+   exception is `leave_background`, which the user has to request.
+2. If the lock is lost, the tree is stopped. A stop is reported only if it was observed.
+3. The tree does not run while this process is suspended by job control, because the lock is not renewed then.
+
+SIGSTOP cannot be caught, so invariant 3 does not cover it. `supervisor.py` covers SIGKILL.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+
+import click
+
+from ostraka.cli.exits import Exit
+from ostraka.cli.process.child import Child
+from ostraka.cli.process.signals import SUSPENDING, TERMINATING, Received, Signals
+from ostraka.cli.session import Failure
+from ostraka.clock import Clock
+
+KILL_PASSES = 50
+KILL_INTERVAL_S = 0.1
+"""SIGKILL is sent `KILL_PASSES` times at this interval before a process is reported as impossible to stop."""
+SUSPEND_PASSES = 10
+SUSPEND_INTERVAL_S = 0.02
+"""After Ctrl-Z, the command has `SUSPEND_PASSES` such intervals to restore the terminal and suspend itself."""
+
+CANNOT_EXECUTE = 126
+NOT_FOUND = 127
+
+
+@dataclass(frozen=True)
+class Guard:
+    """The lock under which a command runs."""
+
+    name: str
+    is_held: Callable[[], bool]
+    lost: asyncio.Event
+
+
+@dataclass(frozen=True)
+class StopPolicy:
+    """The options that control how a command's processes end."""
+
+    kill_after: float
+    leave_background: bool
+
+
+class GuardedCommand:
+    """Relays signals to a started command, and waits for its processes or stops them."""
+
+    def __init__(self, program: str, child: Child, guard: Guard, policy: StopPolicy, clock: Clock) -> None:
+        self._program = program
+        self._child = child
+        self._guard = guard
+        self._policy = policy
+        self._clock = clock
+        self._pending: asyncio.Queue[Received] = asyncio.Queue()
+        self._forwarded: set[int] = set()
+        self._terminating = asyncio.Event()
+
+    async def run(self, signals: Signals) -> int:
+        """Return the command's exit code. Raises Failure if the lock is lost before all processes have ended."""
+        signals.receiver = self._enqueue
+        relay = asyncio.create_task(self._relay(signals))
+        try:
+            return await self._wait()
+        except Failure:
+            raise
+        except BaseException:
+            await self._kill()  # The caller is about to release the lock.
+            raise
+        finally:
+            signals.ignore()
+            relay.cancel()
+            self._child.close()
+
+    async def _wait(self) -> int:
+        child, lost = self._child, self._guard.lost
+        await child.started.wait()
+        if child.error is not None:
+            return report_start_error(self._program, child.error)
+        was_tracked = child.is_fully_tracked
+        await _any_of(child.exited, lost)
+        if child.exited.is_set() and child.code - 128 in self._forwarded:
+            self._terminating.set()
+        if not (child.ended.is_set() or lost.is_set() or self._terminating.is_set()):
+            if self._policy.leave_background:
+                return child.code
+            if sys.stderr.isatty():
+                tell(f"{self._program} has exited; waiting for its background processes ({self._pids()})")
+            await _any_of(child.ended, lost, self._terminating)
+        if not child.ended.is_set():
+            await self._stop()
+        elif was_tracked and not child.is_fully_tracked:
+            tell(f"warning: the supervisor of {self._program} was killed, so some processes may still be running")
+        return child.code
+
+    async def _stop(self) -> None:
+        """Stop all processes. Processes that survive keep the lock for as long as it can be held."""
+        child, name = self._child, self._guard.name
+        if self._policy.kill_after:
+            child.terminate(force=False)
+            await self._wait_for_end(self._policy.kill_after)
+        await self._kill()
+        if not child.ended.is_set() and not self._guard.lost.is_set():
+            tell(f"warning: {self._program} could not be stopped ({self._pids()}); holding lock {name} until it exits")
+            await _any_of(child.ended, self._guard.lost)
+        if not self._guard.lost.is_set():
+            return
+        if not child.ended.is_set():
+            outcome = f"could not be stopped ({self._pids()}): it is still running without the lock"
+        elif child.is_fully_tracked:
+            outcome = "was stopped"
+        else:
+            outcome = "has exited, but processes that it started may still be running"
+        raise Failure(f"lock {name} was lost, and {self._program} {outcome}", Exit.REFUSED)
+
+    async def _kill(self) -> None:
+        for _ in range(KILL_PASSES):
+            if self._child.ended.is_set():
+                return
+            self._child.terminate(force=True)
+            await self._wait_for_end(KILL_INTERVAL_S)
+
+    async def _wait_for_end(self, seconds: float) -> None:
+        expired = asyncio.Event()
+        timer = self._clock.call_at(self._clock.now() + seconds, expired.set)
+        try:
+            await _any_of(self._child.ended, expired)
+        finally:
+            timer.cancel()
+
+    def _enqueue(self, received: Received) -> None:
+        # The terminal cannot have sent the signal to a command that did not exist yet.
+        self._pending.put_nowait(received if self._child.started.is_set() else Received(received.number, False))
+
+    async def _relay(self, signals: Signals) -> None:
+        await self._child.started.wait()
+        while not self._child.ended.is_set():
+            received = await self._pending.get()
+            self._forwarded.add(received.number)
+            if received.number in TERMINATING:
+                self._terminating.set()
+                if self._child.exited.is_set():
+                    continue  # `_stop` sends SIGTERM to the remaining processes.
+            self._child.forward(received)
+            if received.number in SUSPENDING:
+                await self._suspend(signals)
+
+    async def _suspend(self, signals: Signals) -> None:
+        """Suspend the tree together with this process, and resume the tree only if the lock is still held."""
+        tree = self._child.tree
+        for _ in range(SUSPEND_PASSES):
+            if all(status.suspended for status in tree.running().values()):
+                break
+            await self._clock.sleep(SUSPEND_INTERVAL_S)
+        tree.freeze()
+        signals.suspend()
+        if self._guard.is_held():
+            tree.resume()
+        else:
+            self._guard.lost.set()
+
+    def _pids(self) -> str:
+        pids = sorted(process.pid for process in self._child.tree.running())
+        return f"PID {', '.join(map(str, pids))}" if pids else "PID unknown"
+
+
+def report_start_error(program: str, error: OSError) -> int:
+    """Print why `program` could not be started, and return the exit code that a shell uses for that error."""
+    tell(f"Error: cannot run {program}: {error.strerror}")
+    return NOT_FOUND if isinstance(error, FileNotFoundError) else CANNOT_EXECUTE
+
+
+def tell(message: str) -> None:
+    """Print a message to standard error. A closed terminal or pipe must not change the outcome of the command."""
+    with suppress(OSError):
+        click.echo(message, err=True)
+
+
+async def _any_of(*events: asyncio.Event) -> None:
+    waits = [asyncio.create_task(event.wait()) for event in events]
+    try:
+        await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for wait in waits:
+            wait.cancel()

@@ -1,0 +1,166 @@
+"""Receives signals for `lock` and `elect`, so that no catchable signal ends them while their command is running.
+
+On Linux the signals are blocked and read with sigwaitinfo(2). That leaves their dispositions unchanged for the command,
+and it reveals whether the terminal sent a signal. Other platforms use ordinary signal handlers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import sys
+import threading
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import NamedTuple, Self
+
+from ostraka.cli.process import subreaper as supervisor
+
+
+def _numbers(names: str) -> frozenset[int]:
+    return frozenset(getattr(signal, name) for name in names.split() if hasattr(signal, name))
+
+
+TERMINATING = _numbers("SIGINT SIGTERM SIGHUP SIGQUIT SIGBREAK")
+"""The signals that ask a job to exit."""
+SUSPENDING = _numbers("SIGTSTP SIGTTIN SIGTTOU")
+_HARMLESS = _numbers("SIGWINCH SIGURG SIGINFO")
+_FROM_TERMINAL = _numbers("SIGINT SIGQUIT SIGBREAK SIGWINCH") | SUSPENDING
+_NEVER_TAKEN = _numbers("SIGKILL SIGSTOP SIGCHLD SIGCONT")
+_HANDLED = TERMINATING | _HARMLESS | _numbers("SIGUSR1 SIGUSR2 SIGALRM SIGVTALRM SIGPROF SIGXCPU")
+"""The signals that are taken with handlers. A Python handler cannot recover from a fault such as SIGSEGV."""
+_SI_KERNEL = 0x80
+
+
+class Received(NamedTuple):
+    """A signal that this process received."""
+
+    number: int
+    from_terminal: bool
+    """Whether the terminal sent it, in which case the whole process group has received it."""
+
+
+class Signals:
+    """A context manager that takes over all catchable signals. Enter it before any thread is started.
+
+    Signals go to `receiver`, which by default cancels the work passed to `run`. A signal that was ignored or blocked
+    when the process started, for example by `nohup`, stays so for this process and for its command.
+    """
+
+    def __init__(self) -> None:
+        self.receiver: Callable[[Received], object] = self._cancel
+        self.original_mask: set[int] = set()
+        self._uses_sigwait = supervisor.is_available()  # Only a supervisor restores the command's signal mask.
+        self._handlers = {int(number): signal.getsignal(number) for number in signal.valid_signals() - _NEVER_TAKEN}
+        self._taken = {number for number, handler in self._handlers.items() if handler is not signal.SIG_IGN}
+        self._received: set[Received] = set()
+        self._cancelled_by: int | None = None
+        self._task: asyncio.Task[object] | None = None
+        self._reader: threading.Thread | None = None
+        self._closed = False
+
+    def __enter__(self) -> Self:
+        if sys.platform == "linux" and self._uses_sigwait:
+            self.original_mask = set(signal.pthread_sigmask(signal.SIG_BLOCK, self._taken))
+            self._taken -= self.original_mask
+        else:
+            self._taken &= _HANDLED
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._closed = True
+        if self._received:
+            return  # The process is about to exit. A repeated signal, as `timeout` sends, must not change its code.
+        if sys.platform == "linux" and self._uses_sigwait:
+            if self._reader is not None and self._reader.ident is not None:
+                with suppress(ProcessLookupError):
+                    signal.pthread_kill(self._reader.ident, min(self._taken))
+                self._reader.join()
+            signal.pthread_sigmask(signal.SIG_SETMASK, self.original_mask)
+        else:
+            for number in self._taken:
+                if self._handlers[number] is not None:
+                    signal.signal(number, self._handlers[number])
+
+    async def run(self, work: Callable[[], Awaitable[int]]) -> int:
+        """Start delivering signals and return the exit code of `work`, or 128 + N if signal N cancels it."""
+        loop, self._task = asyncio.get_running_loop(), asyncio.current_task()
+        if self._uses_sigwait and self._taken:
+            self._reader = threading.Thread(target=self._read, args=(loop, threading.get_ident()), daemon=True)
+            self._reader.start()
+        else:
+            for number in self._taken:
+                signal.signal(number, lambda number, _: self._post(loop, Received(number, _probably_typed(number))))
+        try:
+            return await work()
+        except asyncio.CancelledError:
+            if self._cancelled_by is None or self._task is None:
+                raise
+            self._task.uncancel()
+            return 128 + self._cancelled_by
+        finally:
+            self.ignore()
+
+    def ignore(self) -> None:
+        """Discard further signals, because the outcome is decided and only the cleanup remains."""
+        self.receiver = lambda _: None
+
+    def suspend(self) -> None:
+        """Let a received SIGTSTP, SIGTTIN or SIGTTOU suspend this process, and return when it is resumed."""
+        if sys.platform == "linux":
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, SUSPENDING & self._taken)
+            signal.pthread_sigmask(signal.SIG_BLOCK, SUSPENDING & self._taken)
+
+    def reraise_interrupt(self, code: int) -> None:
+        """Die from SIGINT if it caused the exit code `code` and the calling shell may have received it too.
+
+        A shell reports 130 in either case, but it abandons a loop or script only if its child died from the signal.
+        """
+        interrupts = [each for each in self._received if each.number == signal.SIGINT]
+        if sys.platform == "win32" or code != 128 + signal.SIGINT or not interrupts:
+            return
+        if any(each.from_terminal for each in interrupts) or os.getpgrp() != os.getpid():
+            signal.signal(signal.SIGINT, signal.SIG_DFL)
+            if self._uses_sigwait:
+                signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
+            signal.raise_signal(signal.SIGINT)
+
+    def _read(self, loop: asyncio.AbstractEventLoop, loop_thread: int) -> None:
+        if sys.platform != "linux":
+            return
+        while True:
+            info = signal.sigwaitinfo(self._taken)
+            if self._closed:
+                return
+            if info.si_signo in SUSPENDING:
+                # Keep it pending for `suspend`. The kernel discards it if SIGCONT arrives first.
+                signal.pthread_kill(loop_thread, info.si_signo)
+            self._post(loop, Received(info.si_signo, info.si_code == _SI_KERNEL and info.si_signo in _FROM_TERMINAL))
+
+    def _post(self, loop: asyncio.AbstractEventLoop, received: Received) -> None:
+        self._received.add(received)
+        with suppress(RuntimeError):  # The event loop is closed.
+            loop.call_soon_threadsafe(lambda: self.receiver(received))
+
+    def _cancel(self, received: Received) -> None:
+        """Apply the signal's default action, but let the client leave the lock's queue before the process exits."""
+        if received.number in SUSPENDING:
+            self.suspend()
+        elif received.number not in _HARMLESS and self._task is not None:
+            self._cancelled_by = received.number
+            self._task.cancel()
+            self.ignore()
+
+
+def _probably_typed(number: int) -> bool:
+    """Guess whether the terminal sent a signal, on platforms that do not report the sender."""
+    if number not in _FROM_TERMINAL:
+        return False
+    if sys.platform == "win32":
+        return True
+    try:
+        with open("/dev/tty", "rb", buffering=0) as terminal:
+            return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
+    except OSError:
+        return False

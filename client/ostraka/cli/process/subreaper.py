@@ -1,0 +1,147 @@
+"""The process that sits between `ostraka lock` and its command on Linux, and tracks the command's process tree.
+
+The supervisor is a child subreaper (see prctl(2)), so it adopts every descendant whose parent exits. The tree has
+therefore ended exactly when the supervisor has no children. `ostraka lock` cannot do this itself, for two reasons. It
+may have inherited unrelated children from a shell, such as the `tee` of `> >(tee log)`. It may also be killed with
+SIGKILL, in which case the supervisor kills the tree before the lock expires.
+
+The supervisor reports to its parent on a pipe, one line for each event:
+
+    started PID    The command is running.
+    failed ERRNO   The command could not be started.
+    exited CODE    The command itself has exited, with this shell-style exit code.
+    ended 0        No process of the tree is left.
+
+This module imports only the standard library, because it runs without site-packages.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+
+from ostraka.cli.process.tree import ProcessTree, read_proc
+
+_PR_SET_PDEATHSIG = 1
+_PR_SET_CHILD_SUBREAPER = 36
+_ADDED_VARIABLES = {b"GRPC_VERBOSITY": b"NONE", b"GRPC_ENABLE_FORK_SUPPORT": b"0"}
+"""The defaults that the command line and the SDK add to the environment of their own process."""
+
+
+def is_available() -> bool:
+    """Return whether a supervisor can be used, which requires Linux with /proc mounted."""
+    return sys.platform == "linux" and hasattr(signal, "SIGCHLD") and os.path.exists("/proc/self/stat")
+
+
+def command_line(report: int, mask: Collection[int], command: Sequence[str]) -> list[str]:
+    """Return the arguments that start a supervisor, which runs `command` with the signals in `mask` blocked."""
+    packages = os.path.abspath(__file__).rsplit(os.sep, __name__.count(".") + 1)[0]
+    program = f"import sys; sys.path.append(sys.argv.pop(1)); from {__name__} import main; main()"
+    blocked = ",".join(str(int(number)) for number in mask)
+    return [sys.executable, "-I", "-S", "-B", "-c", program, packages, str(os.getpid()), str(report), blocked, *command]
+
+
+def original_environment() -> dict[str, str]:
+    """Return the environment that this process was started with, without the additions of Python and the SDK."""
+    try:
+        with open("/proc/self/environ", "rb") as file:
+            entries = [entry.partition(b"=") for entry in file.read().split(b"\0")]
+    except OSError:
+        return {
+            name: value
+            for name, value in os.environ.items()
+            if _ADDED_VARIABLES.get(os.fsencode(name)) != os.fsencode(value)
+        }
+    return {os.fsdecode(name): os.fsdecode(value) for name, equals, value in entries if name and equals}
+
+
+def spawn(
+    command: Sequence[str], environment: Mapping[str, str], before_exec: Callable[[], None] | None = None
+) -> subprocess.Popen[bytes]:
+    """Start `command` as execvp(3) would: it inherits open files, and /bin/sh runs a script that has no `#!` line."""
+    if not command[0]:
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
+    path = shutil.which(command[0])
+    try:
+        return subprocess.Popen(command, executable=path, env=environment, close_fds=False, preexec_fn=before_exec)
+    except OSError as error:
+        if error.errno != errno.ENOEXEC or path is None or sys.platform == "win32":
+            raise
+    return subprocess.Popen(["/bin/sh", path, *command[1:]], env=environment, close_fds=False, preexec_fn=before_exec)
+
+
+def shell_code(returncode: int) -> int:
+    """Convert a `subprocess` return code to the exit code that a shell reports: 128 + N for signal N."""
+    return returncode if returncode >= 0 else 128 - returncode
+
+
+def main() -> None:
+    """Run the supervisor with the arguments from `command_line`."""
+    if sys.platform != "linux":
+        raise NotImplementedError("the supervisor requires Linux")
+    import ctypes
+
+    parent, report, command = int(sys.argv[1]), int(sys.argv[2]), sys.argv[4:]
+    mask = [int(number) for number in sys.argv[3].split(",") if number]
+    os.set_inheritable(report, False)
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    on_child_exit = signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # If it is ignored, exit codes are discarded.
+
+    def restore_signals() -> None:
+        signal.signal(signal.SIGCHLD, on_child_exit)
+        if callable(signal.getsignal(signal.SIGINT)):
+            signal.signal(signal.SIGINT, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+    try:
+        prctl = ctypes.CDLL(None, use_errno=True).prctl
+        for option, value in ((_PR_SET_CHILD_SUBREAPER, 1), (_PR_SET_PDEATHSIG, signal.SIGCHLD)):
+            if prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0))):
+                raise OSError(ctypes.get_errno(), "prctl failed")
+        if os.getppid() != parent:
+            return
+        process = spawn(command, original_environment(), restore_signals)
+    except OSError as error:
+        _report(report, f"failed {error.errno}\n")
+        return
+    os.setsid()  # Leave the command's process group, in order to survive a SIGKILL that is sent to the group.
+    _report(report, f"started {process.pid}\n")
+    _supervise(parent, report, process.pid)
+    os._exit(0)
+
+
+def _supervise(parent: int, report: int, command: int) -> None:
+    """Reap descendants until none is left. If the parent dies, kill them."""
+    if sys.platform != "linux":
+        raise NotImplementedError("the supervisor requires Linux")
+    tree = ProcessTree(os.getpid(), read_proc, include_root=False)
+    while True:
+        events = ""
+        try:
+            while (reaped := os.waitpid(-1, os.WNOHANG))[0]:
+                if reaped[0] == command:
+                    events, command = f"exited {shell_code(os.waitstatus_to_exitcode(reaped[1]))}\n", 0
+        except ChildProcessError:
+            _report(report, events + "ended 0\n")
+            return
+        _report(report, events)
+        if os.getppid() != parent:
+            tree.terminate(force=True)
+            if signal.sigtimedwait([signal.SIGCHLD], 1) is None:
+                return  # The remaining processes cannot be killed.
+            continue
+        received = signal.sigwaitinfo(signal.valid_signals())
+        if received.si_signo != signal.SIGCHLD and any(each.pid == received.si_pid for each in tree.running()):
+            with suppress(ProcessLookupError):
+                os.kill(parent, received.si_signo)  # The command ran `kill $PPID`, which is meant for `ostraka lock`.
+
+
+def _report(report: int, lines: str) -> None:
+    with suppress(BrokenPipeError):  # The parent has died.
+        os.write(report, lines.encode())

@@ -1,0 +1,1 @@
+"""The parser for the text form of a transaction, which `ostraka txn` reads."""

@@ -1,0 +1,96 @@
+"""Parses the text form of a transaction, which has three sections: compares, `then` and `otherwise` operations.
+
+Rules:
+1. An empty line ends a section. Comments do not belong to any section.
+2. A heading (`compares:`, `then:` or `otherwise:`) selects the section, regardless of the empty lines around it.
+3. If the `then` list is empty or headings are in use, the `otherwise` list needs its own heading. Without this rule,
+   one extra empty line or comment would invert the meaning of the transaction.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from ostraka.cli.txn_syntax.compares import begins_compare, compare
+from ostraka.cli.txn_syntax.operations import operation
+from ostraka.cli.txn_syntax.tokens import BadLine
+from ostraka.txn import Compare, Operation
+
+PARAGRAPHS: Final = ("compares", "operations to run if all compares are true", "operations to run otherwise")
+COMPARES, THEN, OTHERWISE, ENDED = range(4)
+
+_NAMES: Final = {"compares": COMPARES, "if": COMPARES, "then": THEN, "otherwise": OTHERWISE, "else": OTHERWISE}
+_HEADING: Final = re.compile(rf"({'|'.join(_NAMES)})\s*:?", re.IGNORECASE)
+_COMMENTED_HEADING: Final = re.compile(r"#+\s*(then|otherwise|else)\s*(?::.*)?", re.IGNORECASE)
+
+
+@dataclass
+class Draft:
+    """A transaction that is being parsed line by line."""
+
+    compares: list[Compare] = field(default_factory=list)
+    then: list[Operation[Any]] = field(default_factory=list)
+    otherwise: list[Operation[Any]] = field(default_factory=list)
+    lines: dict[Operation[Any], str] = field(default_factory=dict)
+    """The source line of each operation."""
+    paragraph: int = COMPARES
+    """The current section, or ENDED after the last one."""
+    _headed: bool = False
+    """Whether the current section has a heading and no content yet."""
+    _headings: set[int] = field(default_factory=set)
+    _comment: int | None = None
+    """The section named by a preceding comment such as `# then`, if any."""
+
+    def add(self, line: str) -> None:
+        """Parse the next line, with or without its newline. After a BadLine error, parsing can continue."""
+        line = line.strip()
+        if line.startswith("#"):
+            if called := _COMMENTED_HEADING.fullmatch(line):
+                self._comment = _NAMES[called[1].lower()]
+        elif heading := _HEADING.fullmatch(line):
+            self._begin(_NAMES[heading[1].lower()], line)
+        elif not line:
+            if not self._headed:
+                self.paragraph += 1
+        elif self.paragraph == COMPARES or (begins_compare(line) and not self.lines and self._headings <= {COMPARES}):
+            self.compares.append(compare(line))
+            self.paragraph, self._headed = COMPARES, False
+        else:
+            self._add_operation(line)
+
+    def _begin(self, paragraph: int, heading: str) -> None:
+        begun = {COMPARES: self.compares, THEN: self.then, OTHERWISE: self.otherwise}
+        if any(each >= paragraph for each, content in begun.items() if content or each in self._headings):
+            raise BadLine(
+                f"{heading!r} is repeated or out of order: the order is compares, then, otherwise, each at most once"
+            )
+        self._headings.add(paragraph)
+        self.paragraph, self._headed, self._comment = paragraph, True, None
+
+    def _add_operation(self, line: str) -> None:
+        done = operation(line)
+        self._check_place()
+        (self.then if self.paragraph == THEN else self.otherwise).append(done)
+        self.lines[done] = line
+        self._headed, self._comment = False, None
+
+    def _check_place(self) -> None:
+        """Raise BadLine if it is ambiguous which list the next operation belongs to."""
+        remedy = "write `then:` or `otherwise:` on a line above it"
+        if self.paragraph >= ENDED:
+            raise BadLine(
+                "unexpected operation after the end of the transaction, which has three sections that each "
+                f"end with an empty line. Remove the extra empty lines, or {remedy}"
+            )
+        by_empty_lines = self.paragraph == OTHERWISE and OTHERWISE not in self._headings
+        if by_empty_lines and not self.otherwise and (self._headings or not self.then):
+            raise BadLine(
+                f"it is ambiguous whether this operation runs when the compares succeed or when they fail: {remedy}"
+            )
+        if self._comment not in (None, self.paragraph):
+            raise BadLine(
+                "the comment above names a different list, but this line is among the "
+                f"{PARAGRAPHS[self.paragraph]}: {remedy}, without #"
+            )

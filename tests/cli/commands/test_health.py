@@ -1,0 +1,167 @@
+"""The verdict of `status` and `health`, and waiting for a healthy cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable
+
+import pytest
+
+from ostraka.cli.commands.status import LAST_REQUEST_S, POLL_S, check
+from ostraka.cli.health import Health
+from ostraka.errors import ConnectionLost, InvalidRequest
+from ostraka.v1.cluster_pb2 import ReplicaStatus, StatusResponse
+from ostraka.v1.common_pb2 import ResponseHeader
+from tests.cli.fakes import FakeClient, Runner
+
+LEADERS = {0: "n1", 1: "n1", 2: "n2"}
+
+
+@pytest.fixture(autouse=True)
+def healthy(client: FakeClient) -> None:
+    """Set up three ready nodes with two shards. The node n1 responds to the request for the members."""
+    client.members_response.header.CopyFrom(ResponseHeader(cluster=9, node="n1"))
+    for node in ("n1", "n2", "n3"):
+        client.members_response.members.add(node=node, client_address=f"{node}:1", reachable=True)
+        client.statuses[f"{node}:1"] = StatusResponse(
+            header=ResponseHeader(cluster=9, node=node),
+            version="0.1.0",
+            uptime_ms=200_000,
+            ready=True,
+            replicas=[ReplicaStatus(group=shard, shard=shard, leader_node=name) for shard, name in LEADERS.items()],
+        )
+
+
+def forget_leader(client: FakeClient, shard: int) -> None:
+    for status in client.statuses.values():
+        status.replicas[shard].leader_node = ""
+
+
+def test_status_starts_with_the_verdict_and_has_one_row_for_each_node(ostraka: Runner) -> None:
+    assert ostraka("status").out.decode().splitlines() == [
+        "healthy: 3 of 3 nodes ready, 2 of 2 shards with a leader",
+        "",
+        "NODE  ADDRESS  STATE  LEADS SHARDS  VERSION  UPTIME",
+        "n1    n1:1     ready  1             0.1.0    3 min",
+        "n2    n2:1     ready  2             0.1.0    3 min",
+        "n3    n3:1     ready  none          0.1.0    3 min",
+    ]
+
+
+def test_a_healthy_cluster_exits_with_0_even_if_a_node_was_drained(ostraka: Runner, client: FakeClient) -> None:
+    client.statuses["n3:1"].declines_shards = True
+    assert ostraka("health") == (0, b"healthy: 3 of 3 nodes ready, 2 of 2 shards with a leader\n", b"")
+    assert json.loads(ostraka("health", "--json").out) == {"health": "healthy", "problems": []}
+
+
+FAULTS: list[tuple[Callable[[FakeClient], object], int, str]] = [
+    (lambda c: c.statuses.pop("n3:1"), 7, "n3 does not respond at n3:1: connection refused"),
+    (lambda c: setattr(c.statuses["n2:1"], "ready", False), 7, "n2 is not ready"),
+    (lambda c: setattr(c.members_response.members[2], "reachable", False), 7, "n3 cannot be reached from n1"),
+    (lambda c: setattr(c.statuses["n3:1"].header, "cluster", 8), 7, "n3 is not at n3:1"),
+    (lambda c: setattr(c.statuses["n3:1"].header, "node", "n1"), 7, "n3 is not at n3:1"),
+    (lambda c: c.statuses["n1:1"].replicas[2].mismatches.add(node="n3", outvoted=True), 7, "shard 2 on n3 has div"),
+    (lambda c: c.statuses["n1:1"].replicas[0].mismatches.add(node="n3"), 7, "system group on n3 differs"),
+    (lambda c: forget_leader(c, 0), 7, "The system group has no leader"),
+    (lambda c: forget_leader(c, 2), 3, "Shard 2 has no leader"),
+    (lambda c: [forget_leader(c, shard) for shard in (1, 2)], 3, "Shards 1-2 have no leader"),
+]
+
+
+@pytest.mark.parametrize(("fault", "code", "problem"), FAULTS, ids=[problem for *_, problem in FAULTS])
+def test_each_fault_changes_the_verdict(ostraka: Runner, client: FakeClient, fault, code: int, problem: str) -> None:
+    fault(client)
+    health, status = ostraka("health"), ostraka("status")
+    word = {7: "degraded", 3: "unavailable"}[code]
+    assert (health.code, status.code) == (code, 0)
+    assert health.out.startswith(f"{word}: ".encode()) and status.out.startswith(health.out)
+    for command in ("health", "status"):
+        document = json.loads(ostraka(command, "--json").out)
+        assert document["health"] == word
+        (reported,) = document["problems"]
+        assert problem in reported and reported.encode() in health.out
+
+
+def test_a_leader_that_only_the_client_cannot_reach_still_counts(ostraka: Runner, client: FakeClient) -> None:
+    del client.statuses["n1:1"], client.statuses["n2:1"]
+    assert ostraka("health").out.startswith(b"degraded: 1 of 3 nodes ready, 2 of 2 shards with a leader\n")
+
+
+def test_a_leader_in_another_cluster_does_not_count(ostraka: Runner, client: FakeClient) -> None:
+    forget_leader(client, 1)
+    client.statuses["n3:1"].header.cluster = 8
+    client.statuses["n3:1"].replicas[1].leader_node = "n3"
+    assert ostraka("health").code == 3
+
+
+def test_a_cluster_that_is_not_formed_is_unavailable(ostraka: Runner, client: FakeClient) -> None:
+    client.statuses = {address: StatusResponse() for address in client.statuses}
+    outcome = ostraka("health")
+    assert outcome.code == 3
+    assert outcome.out.startswith(b"unavailable: 0 of 3 nodes ready, no shard is being served\n")
+
+
+def test_health_prints_a_verdict_even_if_no_node_responds(ostraka: Runner, client: FakeClient) -> None:
+    client.failures = [ConnectionLost("connection refused")]
+    outcome = ostraka("health", "--json")
+    assert (outcome.code, json.loads(outcome.out)["health"]) == (3, "unavailable")
+    assert b"connection refused" in outcome.out
+
+
+def test_an_error_that_waiting_cannot_fix_ends_the_wait(ostraka: Runner, client: FakeClient) -> None:
+    client.failures = [InvalidRequest("no")]
+    assert ostraka("health", "--wait", "1h").code == 4
+
+
+class SteppingClock:
+    """A clock that advances only by sleeping. Each sleep runs the next of `events`."""
+
+    def __init__(self, *events: Callable[[], object]) -> None:
+        self.time = 0.0
+        self._events = list(events)
+
+    def now(self) -> float:
+        return self.time
+
+    async def sleep(self, seconds: float) -> None:
+        self.time += seconds
+        if self._events:
+            self._events.pop(0)()
+
+
+def test_waiting_outlasts_an_outage_and_ends_at_the_first_healthy_check(client: FakeClient) -> None:
+    stopped, reports = client.statuses.pop("n3:1"), []
+    client.failures = [ConnectionLost("connection refused")] * 2
+    clock = SteppingClock(*[lambda: None] * 3, lambda: client.statuses.update({"n3:1": stopped}))
+    assert asyncio.run(check(client, clock, 60, 5, reports.append)).health is Health.HEALTHY
+    assert clock.time == 4 * POLL_S
+    assert [report.health for report in reports] == [Health.UNAVAILABLE, Health.DEGRADED]
+
+
+def test_waiting_ends_at_the_deadline_with_the_last_verdict(client: FakeClient) -> None:
+    del client.statuses["n3:1"]
+    clock = SteppingClock()
+    assert asyncio.run(check(client, clock, 10.25, 5, lambda _: None)).health is Health.DEGRADED
+    assert clock.time == 10.25
+
+
+def test_a_lost_request_for_the_members_does_not_make_a_degraded_cluster_unavailable(client: FakeClient) -> None:
+    del client.statuses["n3:1"]
+    clock = SteppingClock(lambda: client.failures.append(ConnectionLost("timed out")))
+    assert asyncio.run(check(client, clock, POLL_S, 5, lambda _: None)).health is Health.DEGRADED
+    assert not client.failures
+
+
+def test_a_frozen_node_does_not_extend_the_wait_by_a_long_request_timeout(client: FakeClient) -> None:
+    clock, respond = SteppingClock(), client.status
+
+    async def status(endpoint: str, *, timeout: float) -> StatusResponse:
+        if endpoint == "n3:1":
+            await clock.sleep(timeout)
+            raise ConnectionLost("timed out")
+        return await respond(endpoint)
+
+    client.status = status
+    assert asyncio.run(check(client, clock, 10, 600, lambda _: None)).health is Health.DEGRADED
+    assert 10 <= clock.time <= 10 + LAST_REQUEST_S

@@ -1,0 +1,136 @@
+"""Tests `locks`, `lock-info` and the arguments of `lock` and `elect`. See also tests/e2e/test_lock_commands.py."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, field
+
+import pytest
+
+from ostraka.cli.commands.locks import elect, lock
+from ostraka.v1.lock_pb2 import LockClient, LockInfo, LockOwner
+from tests.cli.fakes import FakeClient, Runner
+
+HELD = LockInfo(
+    name=b"\xff-backup",
+    revision=7,
+    holder=LockOwner(
+        owner=2**62, token=3, by=LockClient(host="db1", pid=17, label="nightly\x1b[2J"), value=b"\x00\xff"
+    ),
+    waiters=[LockOwner(owner=5, by=LockClient(host="db2", pid=18), value="für".encode())],
+    waiter_count=1,
+    past=[LockOwner(owner=6, token=2**60 + 1)],
+)
+
+
+@dataclass
+class FakeLock:
+    """What the cluster tells of a lock."""
+
+    described: LockInfo
+
+    async def info(self) -> LockInfo:
+        return self.described
+
+
+@dataclass
+class ClientWithLocks(FakeClient):
+    """Has one lock, which is held; all others never were."""
+
+    held: LockInfo = field(default_factory=lambda: HELD)
+
+    async def locks(self, prefix: bytes) -> list[LockInfo]:
+        return [self.held] if self.held.name.startswith(prefix) else []
+
+    def lock(self, name: bytes) -> FakeLock:
+        return FakeLock(self.held if name == self.held.name else LockInfo(name=name))
+
+
+@pytest.fixture
+def client() -> FakeClient:
+    return ClientWithLocks()
+
+
+def test_a_lock_as_json_has_its_holder_and_waiters(ostraka: Runner) -> None:
+    listed = ostraka("locks", "--json")
+    described = ostraka("lock-info", "\udcff-backup", "--json")
+    assert (listed.code, described.code, listed.err + described.err) == (0, 0, b"")
+    document = json.loads(described.out)
+    assert json.loads(listed.out) == {"locks": [document]}
+    assert document["name_base64"] == "/y1iYWNrdXA="
+    assert document["holder"]["by"] == {"host": "db1", "pid": 17, "label": "nightly\x1b[2J"}
+    assert (document["holder"]["owner"], document["holder"]["value_base64"]) == ("4000000000000000", "AP8=")
+    assert [waiter["value"] for waiter in document["waiters"]] == ["für"]
+
+
+def test_of_a_lock_that_was_never_held_json_says_so(ostraka: Runner) -> None:
+    outcome = ostraka("lock-info", "other", "--json")
+    assert (outcome.code, outcome.err) == (1, b"")
+    document = json.loads(outcome.out)
+    assert (document["name"], document["holder"], document["waiters"]) == ("other", None, [])
+
+
+@pytest.mark.parametrize("arguments", [("locks",), ("lock-info", "\udcff-backup")])
+def test_a_label_does_not_act_on_the_terminal(ostraka: Runner, arguments: tuple[str, ...]) -> None:
+    assert b"nightly\\x1b[2J" in ostraka(*arguments).out
+
+
+@pytest.mark.parametrize(
+    ("arguments", "named"),
+    [
+        (("lock", "a", "--"), "COMMAND"),
+        (("lock", "", "--", "true"), "NAME"),
+        (("lock", "--ttl", "400d", "a", "echo", "hi"), "--ttl"),
+        (("lock", "--ttl", "0.05", "a", "echo", "hi"), "--ttl"),
+        (("elect", "", "v"), "NAME"),
+        (("elect", "s1", "v", "--"), "COMMAND"),
+        (("elect", "s1", "--", "echo", "leading"), "give a VALUE"),
+        (("elect", "--ttl", "400d", "s1", "v"), "--ttl"),
+        (("lock", "a", "--wiat", "0", "--", "true"), "--wiat"),
+        (("lock", "--wiat", "0", "a", "--", "true"), "--wiat"),
+        (("lock", "-n", "a", "--", "true"), "-n"),
+        (("lock", "a", "-c", "true"), "-c"),
+        (("lock", "a", "--wait"), "--wait"),
+        (("elect", "a", "v", "--wiat", "0", "--", "true"), "--wiat"),
+        (("elect", "a", "--listen", "--wait", "1"), "--wait"),
+        (("lock-info", ""), "NAME"),
+        (("unlock", ""), "NAME"),
+        (("lease", "grant", "400d"), "SECONDS"),
+        (("put", "k", "v", "--ttl", "400d"), "--ttl"),
+    ],
+)
+def test_wrong_arguments_are_named(ostraka: Runner, client: FakeClient, arguments: tuple[str, ...], named: str) -> None:
+    outcome = ostraka(*arguments)
+    assert (outcome.code, outcome.out, client.calls) == (2, b"", [])
+    assert named in outcome.err.decode().splitlines()[-1]
+
+
+def test_json_has_an_exact_form_of_every_token(ostraka: Runner) -> None:
+    (document,) = json.loads(ostraka("locks", "--json").out)["locks"]
+    owners = (document["holder"], *document["waiters"], *document["past"])
+    assert [(each["token"], each["token_string"]) for each in owners] == [
+        (3, "3"),
+        (0, "0"),
+        (2**60 + 1, "1152921504606846977"),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("lock a --wait 0 -- job", {"name": "a", "wait": 0, "command": ("job",)}),
+        ("lock --ttl 3 a --wait=1 job --wait 2", {"ttl": 3, "wait": 1, "command": ("job", "--wait", "2")}),
+        ("lock a job -- --ttl 3", {"ttl": 10, "command": ("job", "--", "--ttl", "3")}),
+        ("lock a -- --wait 0", {"wait": None, "command": ("--wait", "0")}),
+        ("lock a --label -- -- job", {"label": "--", "command": ("job",)}),
+        ("lock -- --wait job", {"name": "--wait", "command": ("job",)}),
+        ("lock -x -- job", {"name": "-x", "command": ("job",)}),
+        ("elect a --ttl 3 v --wait 1 -- job", {"value": "v", "ttl": 3, "wait": 1, "command": ("job",)}),
+        ("elect a --listen", {"value": None, "listen": True}),
+        ("elect a -5 -- job", {"value": "-5", "command": ("job",)}),
+    ],
+)
+def test_options_may_appear_anywhere_before_the_command(line: str, expected: dict[str, object]) -> None:
+    name, *words = line.split()
+    parsed = {"lock": lock, "elect": elect}[name].make_context(name, words).params
+    assert {key: parsed[key] for key in expected} == expected

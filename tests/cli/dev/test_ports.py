@@ -1,0 +1,50 @@
+"""A cluster is not started on ports that others have: else it would call theirs its own."""
+
+from __future__ import annotations
+
+import os
+import socket
+from pathlib import Path
+
+import pytest
+
+from ostraka.cli.dev.plan import plan
+from ostraka.cli.dev.ports import listeners, taken
+from ostraka.cli.exits import Exit
+from tests.cli.fakes import Runner
+
+
+def test_ports_that_others_have_are_named_with_their_program_and_the_remedy(ostraka: Runner, tmp_path: Path) -> None:
+    (free,) = plan(1, tmp_path, 0)
+    with socket.create_server(("127.0.0.1", free.client_port)):
+        assert taken([free]) == [free.client_port]
+        assert any(f"process {os.getpid()}: " in program for program in listeners([free.client_port]))
+        outcome = ostraka(
+            "dev", "--data-dir", str(tmp_path / "d"), "--nodes", "1", "--base-port", str(free.client_port - 1)
+        )
+    assert outcome.code == Exit.REFUSED
+    said = outcome.err.decode()
+    assert str(free.client_port) in said and f"\n  process {os.getpid()}: " in said
+    assert "--base-port 0 to pick free ports" in said
+    assert outcome.out == b""
+    assert not (tmp_path / "d" / "n1").exists()
+    assert taken([free]) == []
+
+
+def test_programs_that_cannot_be_seen_are_left_out(tmp_path: Path) -> None:
+    (tmp_path / "net").mkdir()
+    (tmp_path / "1").mkdir()
+    assert listeners([7401], tmp_path) == []
+
+
+@pytest.mark.parametrize("text", ["~/d", "~/d/"])
+def test_the_data_directory_may_begin_with_a_tilde(
+    ostraka: Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    monkeypatch.chdir(tmp_path)
+    (free,) = plan(1, tmp_path, 0)
+    with socket.create_server(("127.0.0.1", free.client_port)):
+        outcome = ostraka("dev", f"--data-dir={text}", "--nodes", "1", "--base-port", str(free.client_port - 1))
+    assert f"cannot start a cluster in {tmp_path}/home/d: port".encode() in outcome.err
+    assert [each.name for each in tmp_path.iterdir()] == ["home"]

@@ -1,0 +1,251 @@
+"""Files as people have them, and what other stores export."""
+
+from __future__ import annotations
+
+import base64
+import io
+import json
+import tracemalloc
+from collections.abc import Iterator
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from ostraka.cli.formats import json_reader
+from ostraka.cli.formats.reader import Format, read_records
+from ostraka.cli.formats.records import BadFile, encode_record
+
+PAIRS = [
+    (b"prices/bread", b"12.50"),
+    ("prices/größe".encode(), b"1,250"),
+    (b"note", b'say "hi"\r\nbye; '),
+    (b"none", b""),
+]
+
+
+def read(data: bytes, format: Format | None = None, told: list[str] | None = None) -> list[tuple[bytes, bytes]]:
+    tell = (told if told is not None else []).append
+    return [(record.key, record.value) for record in read_records(io.BytesIO(data), format, tell)]
+
+
+def coded(data: bytes) -> str:
+    return base64.b64encode(data).decode()
+
+
+def texts() -> list[dict[str, object]]:
+    return [{"key": key.decode(), "value": value.decode()} for key, value in PAIRS]
+
+
+OWN = b"".join(encode_record(*pair) for pair in PAIRS)
+TOLD = [record | {"create_revision": 2, "mod_revision": 3, "version": 1} for record in texts()]
+CSV = 'key,value\nprices/bread,12.50\nprices/größe,"1,250"\nnote,"say ""hi""\r\nbye; "\nnone,\n'
+CONSUL = [{"key": key.decode(), "flags": 42, "value": coded(value)} for key, value in PAIRS]
+CONSUL_HTTP = [
+    {"LockIndex": 0, "Key": key.decode(), "Flags": 0, "Value": coded(value) or None, "CreateIndex": 7, "ModifyIndex": 7}
+    for key, value in PAIRS
+]
+ETCD_KEYS = [
+    {"key": coded(key), "create_revision": 2, "mod_revision": 3, "version": 1}
+    | ({"value": coded(value)} if value else {})
+    for key, value in PAIRS
+]
+ETCD = {"header": {"cluster_id": 14841639068965178418, "revision": 5}, "kvs": ETCD_KEYS, "count": len(PAIRS)}
+
+SAMPLES = {
+    "a line each": OWN.decode(),
+    "what range --json prints": "\n".join(map(json.dumps, TOLD)),
+    "an array": json.dumps(texts()),
+    "indented": json.dumps(texts(), indent=4),
+    "indented, one after the other": "\n".join(json.dumps(each, indent="\t") for each in texts()),
+    "CSV": CSV,
+    "Consul": json.dumps(CONSUL, indent="\t"),
+    "Consul over HTTP": json.dumps(CONSUL_HTTP),
+    "etcd": json.dumps(ETCD) + "\n",
+    "etcd, fields sorted": json.dumps(ETCD, sort_keys=True, indent=2),
+    "etcd, several answers": json.dumps(ETCD | {"kvs": ETCD_KEYS[:1]}) + json.dumps(ETCD | {"kvs": ETCD_KEYS[1:]}),
+}
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("sample", SAMPLES)
+def test_each_format_is_recognised_in_each_encoding(sample: str, encoding: str) -> None:
+    assert read(SAMPLES[sample].encode(encoding)) == PAIRS
+
+
+@pytest.mark.parametrize("sample", [name for name in SAMPLES if "Consul" not in name and "etcd" not in name])
+def test_blanks_and_marks_between_records_mean_nothing(sample: str) -> None:
+    between = b"\xef\xbb\xbf\r\n  \r\n"
+    data = SAMPLES[sample].encode()
+    assert read(between + data + between) == PAIRS
+    if sample != "CSV":
+        assert read(data + between + data) == PAIRS * 2
+
+
+@pytest.mark.parametrize(
+    ("sample", "format"), [("Consul", "consul"), ("etcd", "etcd"), ("CSV", "csv"), ("an array", "json")]
+)
+def test_a_format_may_be_named(sample: str, format: Format) -> None:
+    assert read(SAMPLES[sample].encode(), format) == PAIRS
+    others = {"consul", "etcd", "json"} - {format}
+    for other in others if sample != "CSV" else ():
+        with pytest.raises(BadFile):
+            read(SAMPLES[sample].encode(), other)
+
+
+@pytest.mark.parametrize("format", ["json", "csv", "etcd", "consul", None])
+@pytest.mark.parametrize("data", [b"", b"\n \r\n", b"\xef\xbb\xbf"])
+def test_an_empty_file_has_no_records(data: bytes, format: Format | None) -> None:
+    assert read(data, format) == []
+
+
+def test_exports_without_keys() -> None:
+    assert read(b"[]\n") == read(b'{"header":{"revision":1}}\n') == read(b"key,value\n") == []
+
+
+def test_keys_taken_out_of_an_answer_of_etcd_are_not_guessed() -> None:
+    lines = "\n".join(map(json.dumps, ETCD_KEYS)).encode()
+    assert read(lines, "etcd") == PAIRS
+    with pytest.raises(
+        BadFile, match=r"line 1: cannot tell whether this is an etcd record.* --format etcd or --format json"
+    ):
+        read(lines)
+
+
+@pytest.mark.parametrize(
+    ("changed", "told"),
+    [
+        (CSV.replace("key,value", "Key , VALUE"), []),
+        (CSV.replace("\n", "\r\n").replace("\r\r", "\r"), []),
+        ("Prices of May\n\n" + CSV, []),
+        ("sep=,\n" + CSV, []),
+        (CSV + ",\n\n  ,\n", []),
+        ("value,key\n12.50,prices/bread\n", []),
+        ("key;value\nprices/bread;12.50\n", []),
+        ("key\tvalue\nprices/bread\t12.50\n", []),
+        ("key|value|\nprices/bread|12.50|\n", []),
+        ("key, value\nprices/bread, 12.50\n", []),
+        ("key,value_base64\nprices/bread,MTIuNTA=\n", []),
+        ("key,value,value_base64\nprices/bread,12.50,\n", []),
+        ("key,value,mod revision\nprices/bread,12.50,7\n", []),
+        ("key,value,Remarks\nprices/bread,12.50,checked\n", ["ignoring columns other than key and value: Remarks"]),
+    ],
+)
+def test_tables_as_spreadsheets_save_them(changed: str, told: list[str]) -> None:
+    heard: list[str] = []
+    found = read(changed.encode(), told=heard)
+    assert found in (PAIRS, PAIRS[:1])
+    assert heard == told
+
+
+@pytest.mark.parametrize(
+    ("data", "problem"),
+    [
+        (
+            b"key,value\na,1\nb,2,3\n",
+            "line 3: '3' is not in a named column: if a value contains ',', enclose it in quotes",
+        ),
+        (b"key,value\na,1\n\nb\n", "line 4: the row that starts with 'b' has too few columns"),
+        (b'key,value\n"a\nb",1\nc,"2\n', "line 4: invalid CSV: unexpected end of data"),
+        (b"key,value\na,1\nkey,value\n", "line 3: the header is repeated"),
+        (b"key,value,value\n", "line 1: two columns are named 'value'"),
+        (b"a,1\nkey,value\n", "line 1: 'a,1' comes before the header on line 2"),
+        (
+            b"\na,1\n",
+            "line 2: 'a,1' is neither JSON nor a CSV header; a CSV file needs a header with the columns key and value",
+        ),
+        (b"KEY  VALUE  VERSION\na    1            1\n", "line 1: 'KEY  VALUE  VERSION' is neither JSON nor"),
+        (b"key,value\na,caf\xe9\n", r"line 2: 'value': byte 0xe9 in 'caf\xe9' is not UTF-8"),
+        (
+            b'{"key":"a","value":"1"}\n{"key":"b"\n{"key":"c","value":"3"}\n',
+            "line 2: invalid JSON: Expecting ',' delimiter",
+        ),
+        (b'[\n{"key":"a","value":"1"},\n]', "line 3: invalid JSON: trailing comma before ']'"),
+        (b'{"key":"a",\n"value":"1",}', "line 2: invalid JSON: "),
+        (b'[{"key":"a","value":"1"}', "line 1: invalid JSON: expected ',' or ']' before the end of the file"),
+        (b'\n{"key":"a","value":"1', "the file ends in the middle of a record"),
+        (b'{"key":"a","value":1250}', "line 1: 'value' must be a string, not 1250: put it in quotes"),
+        (b'[["a","1"]]', "line 1: not a JSON object"),
+        (b"[" * 100_000, "nested too deeply"),
+        (b'{"key":"a","value":"1"}\n7\n', "line 2: not a JSON object"),
+        (b'{"key":"a","value":"\xff"}', "line 1: 'value': byte 0xff in "),
+        (b'{"key":"\\ud800","value":""}', "line 1: 'key': \\ud800 is an unpaired surrogate"),
+        (b'{"header":{},"responses":[]}', "line 1: unknown field 'responses'"),
+        (b'{"header":{},"kvs":[{"key":"?"}]}', "line 1: 'key': '?' is not base64"),
+        (b'[{"key":"a","flags":0,"value":"?"}]', "line 1: 'value': '?' is not base64"),
+        (b"\x1f\x8b\x08\x00", "line 1: the file is compressed; use: zcat FILE | ostraka load"),
+        (b"PK\x03\x04", "line 1: the file is a spreadsheet or an archive"),
+        ("{}".encode("utf-16") + b"x", "line 1: "),
+    ],
+)
+def test_what_cannot_be_read_is_named_with_its_line(data: bytes, problem: str) -> None:
+    with pytest.raises(BadFile) as caught:
+        read(data)
+    assert problem in str(caught.value)
+
+
+@given(
+    st.lists(st.tuples(st.binary(min_size=1, max_size=9), st.binary() | st.text().map(str.encode)), max_size=9),
+    st.data(),
+)
+def test_every_record_comes_back_wherever_the_text_is_cut(
+    pairs: list[tuple[bytes, bytes]], data: st.DataObject
+) -> None:
+    text = b"".join(encode_record(*pair) for pair in pairs).decode()
+
+    def pieces(characters: int) -> str:
+        nonlocal text
+        cut = data.draw(st.integers(1, 20))
+        piece, text = text[:cut], text[cut:]
+        return piece
+
+    reader = json_reader.JsonReader(pieces)
+    lines = []
+    while reader.peek():
+        lines.append((reader.line, reader.value()))
+    assert [line for line, _ in lines] == list(range(1, len(pairs) + 1))
+    assert [encode_record(*pair) for pair in pairs] == [
+        json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode() + b"\n" for _, value in lines
+    ]
+
+
+class Endless(io.RawIOBase):
+    """A file that never ends: `head`, then `piece` again and again. Counts what was read."""
+
+    def __init__(self, head: bytes, piece: bytes) -> None:
+        self.head, self.piece = head, piece
+        self.count = 0
+
+    def read1(self, size: int) -> bytes:
+        data, self.head = self.head or self.piece, b""
+        self.count += len(data)
+        return data[:size]
+
+
+@pytest.mark.parametrize(
+    "head", [b'{"key":"a","value":"', b'[{"key":"a","value":"', b'key,value\na,"', b"key,value\na,"]
+)
+def test_a_record_without_end_is_refused_before_it_fills_the_memory(head: bytes) -> None:
+    file = Endless(head, b"y" * 8192)
+    with pytest.raises(BadFile, match=r"line [12]: "):
+        list(read_records(file, None, print))  # type: ignore[arg-type]
+    assert file.count < 60 << 20
+
+
+@pytest.mark.parametrize(
+    ("head", "piece"),
+    [
+        (b'{"header":{},"kvs":[', b'{"key":"YQ==","value":"' + b"eHh4" * 300 + b'"},'),
+        (b"[", b'{"key":"a","flags":0,"value":"' + b"eHh4" * 300 + b'"},'),
+        (b"key,value\n", b"a," + b"x" * 1200 + b"\n"),
+    ],
+)
+def test_memory_does_not_grow_with_the_file(head: bytes, piece: bytes) -> None:
+    records: Iterator[object] = read_records(Endless(head, piece), None, print)  # type: ignore[arg-type]
+    next(records)
+    tracemalloc.start()
+    for _ in range(3_000):
+        next(records)
+    _now, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert peak < 2_000_000

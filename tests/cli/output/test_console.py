@@ -1,0 +1,151 @@
+"""Output that is safe to look at, whole in a pipe, and fits a terminal."""
+
+from __future__ import annotations
+
+import io
+import json
+from contextlib import redirect_stdout
+
+import pytest
+
+from ostraka.cli.output.console import printable, write_json, write_table
+from tests.cli.fakes import Runner
+
+ACTS = "\x1b[2J\x07\x7f\x9b\u202e\u2028\ufeff\U000e0041"
+
+
+class TerminalBytes(io.BytesIO):
+    def isatty(self) -> bool:
+        return True
+
+
+class Screen(io.TextIOWrapper):
+    """Standard output that is a terminal, or a file in some encoding."""
+
+    def __init__(self, encoding: str = "utf-8", terminal: bool = True) -> None:
+        super().__init__(TerminalBytes() if terminal else io.BytesIO(), encoding=encoding)
+
+    def shown(self) -> str:
+        self.flush()
+        return self.buffer.getvalue().decode(self.encoding)  # type: ignore[attr-defined]
+
+
+@pytest.fixture
+def screen(monkeypatch: pytest.MonkeyPatch) -> Screen:
+    """A terminal of 80 columns that knows no bold letters, for `redirect_stdout`."""
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setenv("TERM", "dumb")
+    return Screen()
+
+
+@pytest.mark.parametrize(
+    ("data", "shown"),
+    [
+        (b"plain", "plain"),
+        ("größe".encode(), "größe"),
+        (b"\xff\xfe", "\\xff\\xfe"),
+        (b"\x1b[2Jgone", "\\x1b[2Jgone"),
+        (b"a\nb\x7f", "a\\x0ab\\x7f"),
+        ("\x9b".encode(), "\\x9b"),
+        ("a\u202egpj.exe\u2066".encode(), "a\\u202egpj.exe\\u2066"),
+        ("a\u2028b\ufeff\U000e0041".encode(), "a\\u2028b\\ufeff\\U000e0041"),
+        ("\N{WOMAN}\u200d\N{GIRL}".encode(), "\N{WOMAN}\u200d\N{GIRL}"),
+    ],
+)
+def test_nothing_reaches_the_terminal_that_could_act_on_it(data: bytes, shown: str) -> None:
+    assert printable(data) == shown
+
+
+def test_cells_are_aligned_and_never_cut_or_taken_for_markup(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
+    long = "x" * 3000
+    write_table(("KEY", "N"), [("[bold]", 5), (long, 1234)])
+    lines = capfdbinary.readouterr().out.decode().splitlines()
+    assert len(lines) == 3
+    assert lines[1].startswith("[bold] ")
+    assert lines[2].split() == [long, "1234"]
+    assert lines[1].index("5") == lines[2].index("4")
+
+
+def test_one_long_cell_does_not_widen_every_line(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
+    write_table(("KEY", "N"), [("k" * (1 + i % 20), i) for i in range(300)] + [("x" * 100_000, 300)])
+    lines = capfdbinary.readouterr().out.decode().splitlines()
+    assert set(map(len, lines[1:-1])) == {len("k" * 20 + "  300")}, "the others line up"
+    assert lines[-1] == "x" * 100_000 + "  300"
+
+
+def test_json_is_the_same_without_characters_that_act(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
+    write_json({"größe": ACTS})
+    line = capfdbinary.readouterr().out.decode()
+    assert json.loads(line) == {"größe": ACTS}
+    assert line.removesuffix("\n").isprintable() and "größe" in line
+
+
+def test_a_value_on_a_terminal_is_text_of_its_lines(ostraka: Runner, screen: Screen) -> None:
+    ostraka("put", "k\n1", f"one\n\ttwo\r\n{ACTS}")
+    with redirect_stdout(screen):
+        ostraka("get", "k\n1")
+        ostraka("get", "k\n1", "--keys-only")
+        ostraka("range", "--keys-only")
+    shown = "one\n\ttwo\r\n\\x1b[2J\\x07\\x7f\\x9b\\u202e\\u2028\\ufeff\\U000e0041\n"
+    assert screen.shown() == shown + "k\\x0a1\n" * 2
+
+
+def test_a_dump_on_a_terminal_is_the_same_json(ostraka: Runner, screen: Screen) -> None:
+    ostraka("put", "k", ACTS)
+    with redirect_stdout(screen):
+        assert ostraka("dump").code == 0
+    record = screen.shown().removesuffix("\n")
+    assert record.isprintable() and json.loads(record) == {"key": "k", "value": ACTS}
+
+
+@pytest.mark.parametrize("encoding", ["latin-1", "ascii", "cp1252", "utf-16"])
+def test_what_an_encoding_lacks_is_escaped_and_aligned(encoding: str) -> None:
+    screen = Screen(encoding, terminal=False)
+    with redirect_stdout(screen):
+        write_table(("KEY", "N"), [("größe", 1), ("k \N{EURO SIGN}", 22)])
+    first, second = ("größe", "k \N{EURO SIGN}")
+    first, second = (key.encode(encoding, "backslashreplace").decode(encoding) for key in (first, second))
+    width = max(len(first), len(second))
+    assert screen.shown().splitlines()[1:] == [f"{first:{width}}   1", f"{second:{width}}  22"]
+
+
+STATUS = ("NODE", "ADDRESS", "STATE", "GROUP", "ROLE", "LEADER", "BALLOT", "DECIDED", "APPLIED", "REVISION", "VERSION")
+
+
+@pytest.mark.parametrize("columns", [20, 40, 60, 80, 100, 200])
+def test_no_address_and_no_number_is_broken_however_narrow(
+    screen: Screen, monkeypatch: pytest.MonkeyPatch, columns: int
+) -> None:
+    monkeypatch.setenv("COLUMNS", str(columns))
+    row = ("not ready", 1, "leader", "n1", 7, 123456, 1234567, 89, "0.1.0")
+    with redirect_stdout(screen):
+        write_table(STATUS, [(f"n{i}", f"10.0.0.{i}:7401", *row) for i in (1, 2)], breakable=())
+    lines = screen.shown().splitlines()
+    assert max(map(len, lines)) <= columns
+    words = {word for line in lines for word in line.split()}
+    assert words >= {*STATUS, "10.0.0.1:7401", "10.0.0.2:7401", "123456", "1234567", "0.1.0"}
+
+
+def test_a_table_that_fits_has_a_line_for_each_row(screen: Screen) -> None:
+    with redirect_stdout(screen):
+        write_table(STATUS[:3], [("n1", "10.0.0.1:7401", "ready")], breakable=())
+    assert screen.shown() == "NODE  ADDRESS        STATE\nn1    10.0.0.1:7401  ready\n"
+
+
+def test_long_values_go_on_below_in_their_column(screen: Screen, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "30")
+    with redirect_stdout(screen):
+        write_table(("KEY", "VALUE", "VERSION"), [("a", "x" * 25, 1), ("b", "two words, and some more", 2)])
+    assert screen.shown().splitlines() == [
+        "KEY  VALUE             VERSION",
+        "a    xxxxxxxxxxxxxxxx        1",
+        "     xxxxxxxxx",
+        "b    two words, and          2",
+        "     some more",
+    ]
+
+
+def test_wide_characters_take_two_columns(screen: Screen) -> None:
+    with redirect_stdout(screen):
+        write_table(("KEY", "N"), [("日本", 1), ("abcd", 2)])
+    assert screen.shown().splitlines() == ["KEY   N", "日本  1", "abcd  2"]

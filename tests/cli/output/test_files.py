@@ -1,0 +1,127 @@
+"""Where `dump` writes: files that are replaced whole, pipes, devices, links."""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+
+from ostraka.cli.formats.records import encode_record
+from ostraka.cli.output.files import opened
+from tests.cli.fakes import Runner
+
+DUMPED = encode_record(b"k", b"v")
+
+
+@pytest.fixture
+def filled(ostraka: Runner) -> Runner:
+    ostraka("put", "k", "v")
+    return ostraka
+
+
+def mode(path: Path) -> int:
+    return stat.S_IMODE(path.stat().st_mode)
+
+
+def test_a_pipe_is_written_into_and_stays_one(filled: Runner, tmp_path: Path) -> None:
+    pipe, got = tmp_path / "pipe", []
+    os.mkfifo(pipe)
+    reader = threading.Thread(target=lambda: got.append(pipe.read_bytes()))
+    reader.start()
+    assert filled("dump", str(pipe)).code == 0
+    reader.join()
+    assert got == [DUMPED]
+    assert stat.S_ISFIFO(pipe.stat().st_mode)
+    assert os.listdir(tmp_path) == ["pipe"]
+
+
+def test_a_terminal_is_a_device_that_is_written_into(filled: Runner) -> None:
+    ours, theirs = os.openpty()
+    name = os.ttyname(theirs)
+    assert filled("dump", name).code == 0
+    assert os.read(ours, 100) == DUMPED.replace(b"\n", b"\r\n")
+    assert stat.S_ISCHR(os.stat(name).st_mode)
+    os.close(ours)
+    os.close(theirs)
+
+
+def test_what_the_shell_has_opened_is_appended_to(filled: Runner, tmp_path: Path) -> None:
+    log = tmp_path / "log"
+    log.write_bytes(b"before\n")
+    with log.open("ab") as out:
+        assert filled("dump", f"/dev/fd/{out.fileno()}").code == 0
+    assert log.read_bytes() == b"before\n" + DUMPED
+
+
+def test_links_go_on_leading_to_the_file(filled: Runner, tmp_path: Path) -> None:
+    (tmp_path / "there").mkdir()
+    link, dangling = tmp_path / "link", tmp_path / "dangling"
+    (tmp_path / "there" / "real").write_bytes(b"yesterday's")
+    link.symlink_to("there/real")
+    dangling.symlink_to("there/new")
+    assert filled("dump", str(link)).code == filled("dump", str(dangling)).code == 0
+    assert link.is_symlink() and dangling.is_symlink()
+    assert {path.name: path.read_bytes() for path in (tmp_path / "there").iterdir()} == {"real": DUMPED, "new": DUMPED}
+
+
+def test_a_file_keeps_its_mode_and_a_new_one_has_that_of_any_new_file(filled: Runner, tmp_path: Path) -> None:
+    private, new, other = tmp_path / "private", tmp_path / "new", tmp_path / "other"
+    private.touch()
+    private.chmod(0o600)
+    filled("dump", str(private))
+    filled("dump", str(new))
+    other.touch()
+    assert (mode(private), mode(new)) == (0o600, mode(other))
+
+
+def test_two_that_write_one_file_at_once_leave_it_whole(tmp_path: Path) -> None:
+    file = tmp_path / "backup"
+    with opened(file) as slow:
+        slow.write(b"the first begins ")
+        with opened(file) as quick:
+            quick.write(b"the second, whole")
+        assert file.read_bytes() == b"the second, whole"
+        slow.write(b"and ends")
+    assert file.read_bytes() == b"the first begins and ends"
+    assert os.listdir(tmp_path) == ["backup"]
+
+
+def test_what_a_killed_dump_left_behind_is_used_again(filled: Runner, tmp_path: Path) -> None:
+    (tmp_path / "backup.partial").write_bytes(b"half a dump, which is longer than the whole one will be")
+    assert filled("dump", str(tmp_path / "backup")).code == 0
+    assert sorted(os.listdir(tmp_path)) == ["backup", "backup.token-floor"]
+    assert (tmp_path / "backup").read_bytes() == DUMPED
+
+
+@pytest.mark.parametrize("where", ["/dev/full", "-"])
+def test_a_full_disk_is_told_before_success(where: str) -> None:
+    script = (
+        "import sys; from ostraka.cli.app import run; from ostraka.cli.session import Session;"
+        "from tests.cli.fakes import FakeClient; from ostraka.values import KeyValue;"
+        "rows = {b'k': KeyValue(b'k', b'v', 2, 2, 1)};"
+        f"sys.exit(run(['dump', {where!r}], Session(connect=lambda *_: FakeClient(rows))))"
+    )
+    with open("/dev/full", "wb") as full:
+        done = subprocess.run([sys.executable, "-c", script], stdout=full, stderr=subprocess.PIPE)
+    assert done.returncode == 2
+    assert done.stderr.startswith(b"Error: ") and b"No space left on device" in done.stderr
+    assert b"record" not in done.stderr
+
+
+def test_a_file_that_cannot_be_replaced_may_be_written_into(
+    filled: Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def busy(self: Path, target: Path) -> None:
+        raise OSError(errno.EBUSY, "Device or resource busy")  # as of a file that is mounted into a container
+
+    monkeypatch.setattr(Path, "replace", busy)
+    outcome = filled("dump", str(tmp_path / "mounted"))
+    assert outcome.code == 2
+    assert f"ostraka dump > {tmp_path}/mounted".encode() in outcome.err
+    assert os.listdir(tmp_path) == []
