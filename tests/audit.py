@@ -48,8 +48,8 @@ def of_machine(machine: Machine) -> list[str]:
     records = base.records() | (delta.records if delta else {})
     stored = {name: record for name, record in records.items() if record is not None}
     state = MachineState(machine.applied_slot, machine.revision, machine.digest, machine.level)
-    anew = Machine(cast(Base, SimpleNamespace(records=lambda: stored)), state, group=machine.domain.group)
-    leases = machine.leasing.leases
+    anew = Machine(cast(Base, SimpleNamespace(records=lambda: stored)), state, group=machine.key_range.group)
+    leases = machine.lessor.leases
     unplaced = {(each.due_ms, each.id) for each in leases._table.values()} - set(leases._order)  # but not the reverse
     drifted = differences(machine._records._parts, anew._records._parts, "machine")
     return [*drifted, *(f"machine.leases: {lease} never runs out" for _, lease in sorted(unplaced))]

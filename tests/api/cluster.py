@@ -11,7 +11,7 @@ from ostraka.clock import Timer
 from ostraka.transport import Stream, TransportError
 from ostraka.v1.exchange_pb2 import Error, Reply
 from ostraka_server.calls.call import Call
-from ostraka_server.calls.responses import Answers
+from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.config import Limits
 from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import Gateway
@@ -162,7 +162,7 @@ class Cluster:
             replica=replica,
             members=members,
             machine=Machine(DictBase(), EMPTY_STATE),
-            answers=Answers(cluster=CLUSTER, shard=SHARDS[group], node=f"n{node}", range_bytes_max=1 << 20),
+            answers=ReplyBuilder(cluster=CLUSTER, shard=SHARDS[group], node=f"n{node}", range_bytes_max=1 << 20),
             host=host,
             now=self.clock.now,
             first_nonce=node << 32,

@@ -6,7 +6,7 @@ import pytest
 
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import Compare
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from tests.machine.commands import txn
 from tests.shard.asking import Asked, delete, get, local_get, put, whole_range
@@ -14,10 +14,10 @@ from tests.shard.asking import Asked, delete, get, local_get, put, whole_range
 
 def test_only_the_first_answer_counts() -> None:
     call = Asked(put())
-    call.answer(refusals.deadline(surely_not_done=False))
-    call.answer(Reply())
+    call.respond(errors.deadline(surely_not_done=False))
+    call.respond(Reply())
     assert len(call.replies) == 1
-    assert call.is_answered
+    assert call.is_done
 
 
 def test_an_answer_given_from_within_the_answer_comes_too_late() -> None:
@@ -25,10 +25,10 @@ def test_an_answer_given_from_within_the_answer_comes_too_late() -> None:
 
     def answer(reply: Reply) -> None:
         told.append(reply.id)
-        call.answer(Reply(id=2))
+        call.respond(Reply(id=2))
 
     call = Call(b"", put(), 1.0, answer)
-    call.answer(Reply(id=1))
+    call.respond(Reply(id=1))
     assert told == [1]
 
 

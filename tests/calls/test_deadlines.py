@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 from ostraka_server.calls.deadlines import RESOLUTION_S, DeadlineQueue
 from tests.client.virtual_time import virtual_time
 from tests.shard.asking import Asked, put
 
 
 def unknown(call):
-    call.answer(refusals.deadline(surely_not_done=False))
+    call.respond(errors.deadline(surely_not_done=False))
 
 
 @virtual_time
@@ -23,7 +23,7 @@ async def test_each_call_times_out_at_its_own_deadline(clock):
     await clock.sleep(0.002)
     assert list(queue) == [late] and early.error.detail.surely_not_done
     await clock.sleep(1)
-    assert not queue and late.is_answered
+    assert not queue and late.is_done
 
 
 @virtual_time
@@ -44,10 +44,10 @@ async def test_a_call_with_a_reply_leaves_immediately_and_its_owner_is_notified(
     cancelled, removed = Asked(put()), Asked(put())
     queue.add(cancelled, "cancelled")
     queue.add(removed, "removed")
-    cancelled.answer(refusals.withdrawn())
+    cancelled.answer(errors.cancelled())
     assert queue.items() == [(removed, "removed")]
     assert queue.take() == [removed]
-    removed.answer(refusals.withdrawn())
+    removed.answer(errors.cancelled())
     queue.add(removed, "finished")
     assert not queue and dropped == ["cancelled"]
 

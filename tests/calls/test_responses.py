@@ -9,7 +9,7 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import Compare, GetRequest, RangeRequest
 from ostraka_server.calls.responses import refused
 from ostraka_server.levels import Level
-from ostraka_server.machine import Machine, Refused
+from ostraka_server.machine import Machine, Rejected
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.machine.bases import apply, empty
 from tests.machine.commands import compact, entry, gets, puts, txn
@@ -20,13 +20,13 @@ from tests.shard.script import ANSWERS
 def write(machine: Machine, command: Command) -> Asked:
     call = Asked(command)
     (result,) = apply(machine, entry(command))
-    call.answer(ANSWERS.to_write(call, result, machine, 4))
+    call.respond(ANSWERS.to_write(call, result, machine, 4))
     return call
 
 
 def read(machine: Machine, command: Command) -> Asked:
     call = Asked(command)
-    call.answer(ANSWERS.to_read(call, machine, 4))
+    call.respond(ANSWERS.to_read(call, machine, 4))
     return call
 
 
@@ -178,6 +178,6 @@ def test_what_cannot_be_read_is_an_error(revision: int, at_unix_ms: int, reason:
 
 @pytest.mark.parametrize("reason", [Reason.INVALID, Reason.TOO_LARGE, Reason.COMPACTED, Reason.FUTURE_REVISION])
 def test_a_refusal_of_the_machine_keeps_its_reason_and_words(reason: Reason.ValueType) -> None:
-    error = refused(Refused(reason, "because", compact_revision=7)).error
+    error = refused(Rejected(reason, "because", compact_revision=7)).error
     assert (error.detail.reason, error.message, error.detail.surely_not_done) == (reason, "because", True)
     assert error.detail.compact_revision == (7 if reason == Reason.COMPACTED else 0)

@@ -13,7 +13,7 @@ from ostraka.transport import DETAIL_KEY, SPLIT
 from ostraka.v1.cluster_pb2 import SplitRequest, SplitResponse
 from ostraka.v1.common_pb2 import ErrorDetail, Reason
 from ostraka_server.api.v1.cluster_service import ANSWERED_AT, SPLIT_TIMEOUT_S, ClusterService
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 from tests.api.cluster import Cluster, SplitterSeen, SpreaderSeen, UpgradeSeen, View, Wire
 from tests.machine.splitting import split_shard
 from tests.shard.script import new_group
@@ -107,7 +107,7 @@ def test_what_cannot_be_split_is_refused_by_name() -> None:
         "key and shard are both unset: pass the first key of the new shard, or the shard to split",
     )
     assert ask.refused(shard=7) == (Reason.NO_SUCH_SHARD, "there is no shard 7")
-    ask.splitter.result = refusals.invalid("too few keys")
+    ask.splitter.result = errors.invalid("too few keys")
     assert ask.refused(shard=1) == (Reason.INVALID, "too few keys")
 
 

@@ -16,6 +16,7 @@ from ostraka.cli.formats.reader import read_records
 from ostraka.cli.formats.records import BadFile, BadRecord, decode_record, encode_record
 from ostraka.position import Position
 from ostraka.v1.common_pb2 import INVALID
+from ostraka_server.commands.results import ReadResult, TxnResult
 from ostraka_server.config import Config, ConfigError
 from ostraka_server.disk.directory import rollback_guard
 from ostraka_server.disk.directory.data_directory import DirectoryRefused, NodeDirectory
@@ -41,14 +42,13 @@ from ostraka_server.machine import (
     DeleteResult,
     PutResult,
     RangeResult,
-    Refused,
+    Rejected,
 )
 from ostraka_server.machine.lease.leases import Leases
 from ostraka_server.machine.lease.locks import Locks
 from ostraka_server.machine.mvcc import revision_times
 from ostraka_server.machine.mvcc.history import History
 from ostraka_server.machine.records import MalformedRecord
-from ostraka_server.machine.results import ReadResult, TxnResult
 from ostraka_server.machine.sessions import decode_session, encode_session
 from ostraka_server.values import Row
 from ostraka_server.wire.record_pb2 import Compacted, Lease, Leased, Lock, LockClaim, Moments, Session
@@ -177,7 +177,7 @@ def _kept() -> bytes:
         DeleteResult(8, 1, (row,)),
         transaction,
         CompactResult(9),
-        Refused(INVALID, "no"),
+        Rejected(INVALID, "no"),
         AnswerLost(),
     )
     return encode_session(9, 1, dict(enumerate(answers, 1)))

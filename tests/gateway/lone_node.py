@@ -9,7 +9,7 @@ from random import Random
 
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka_server.calls.responses import Answers
+from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.config import Limits
 from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import Gateway
@@ -109,7 +109,7 @@ class LoneNode:
     def _begin(self, parent: Group) -> None:
         """The shard that was just split off, with the state that it begins with."""
         self.flush(parent.id)
-        number = parent.machine.domain.births[-1].group
+        number = parent.machine.key_range.children[-1].group
         child = self._add(number, deepcopy(self._bases[parent.id]), parent.machine.level)
         parent.applier.go_behind()
         self.gateway.follow(child)
@@ -133,7 +133,9 @@ class LoneNode:
             replica=replica,
             members={1: "n1"},
             machine=Machine(base, base.state, group=number),
-            answers=Answers(cluster=77, shard=shard, node="n1", range_bytes_max=self._limits.range_response_bytes_max),
+            answers=ReplyBuilder(
+                cluster=77, shard=shard, node="n1", range_bytes_max=self._limits.range_response_bytes_max
+            ),
             host=host,
             now=self._now,
             first_nonce=1,

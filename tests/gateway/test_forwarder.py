@@ -7,7 +7,7 @@ import pytest
 from ostraka.errors import Status
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Command
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.gateway.forwarder import Forwarder
 from tests.client.fake_cluster import FakeCluster, failing, silent
@@ -185,7 +185,7 @@ async def test_a_withdrawn_call_is_neither_answered_nor_tried_again(clock: Virtu
     onward = Onward(clock)
     onward.cluster.named("n1").behaviour = failing(Status.UNAVAILABLE, pb.NOT_LEADER)
     call = onward.forward(put())
-    call.is_answered = True
+    call.is_done = True
     await turns(20)
     assert not onward.retried
     assert not call.replies
@@ -220,7 +220,7 @@ async def test_a_cancellation_reaches_the_leader_and_the_outcome_stays_unknown(c
     await turns(20)
     unsent = onward.forward(put(b"unsent"))
     for call in (sent, unsent):
-        call.answer(refusals.withdrawn())
+        call.respond(errors.cancelled())
         onward.forwarder.withdraw(call)
     await turns(20)
     assert [call.command for call in leader.calls] == [sent.parsed, other.parsed]

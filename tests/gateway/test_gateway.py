@@ -164,7 +164,7 @@ async def test_a_follower_passes_the_call_on_to_the_leader(clock: VirtualClock) 
     replies = entrance.submit(put())
     ((call, node, _),) = entrance.forwarder.forwarded
     assert node == "n2"
-    call.answer(Reply(id=5))
+    call.respond(Reply(id=5))
     assert replies == [Reply(id=5)]
 
 

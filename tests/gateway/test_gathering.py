@@ -5,7 +5,7 @@ from __future__ import annotations
 from ostraka.v1.common_pb2 import Position, Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.gateway.gathering import PATIENCE_S, Gathering
 from ostraka_server.gateway.layout import Shard
@@ -56,7 +56,7 @@ async def test_a_part_for_which_a_node_has_no_room_is_asked_for_again_for_a_whil
     def refuse(part: Call) -> None:
         if part.request.key == b"a":
             asked_at.append(clock.now())
-        part.answer(refusals.overloaded("it"))
+        part.respond(errors.overloaded("it"))
 
     command = Command(range=RangeRequest(key=b"a", range_end=b"z", count_only=True))
     call = Call(command.SerializeToString(), command, clock.now() + 5.0, replies.append)

@@ -6,23 +6,23 @@ from itertools import pairwise, product
 from random import Random
 
 from ostraka_server.gateway.layout import FIRST_GROUP, FIRST_LAYOUT, Layout, allot, layout_of
-from ostraka_server.machine import Domain
+from ostraka_server.machine import KeyRange
 
 
-def domains_after(*splits: tuple[int, bytes]) -> dict[int, Domain]:
+def domains_after(*splits: tuple[int, bytes]) -> dict[int, KeyRange]:
     """Of all groups, after these were split at these keys: into 2, 3, ..."""
-    domains = {FIRST_GROUP: Domain(FIRST_GROUP)}
+    domains = {FIRST_GROUP: KeyRange(FIRST_GROUP)}
     for new, (parent, key) in enumerate(splits, FIRST_GROUP + 1):
         assert domains[parent].split(new, new, key, revision=new)
-        child = domains[new] = Domain(new)
-        child.start, child.end = key, domains[parent].births[-1].end
+        child = domains[new] = KeyRange(new)
+        child.start, child.end = key, domains[parent].children[-1].end
     return domains
 
 
-def known(domain: Domain, births: int) -> Domain:
+def known(domain: KeyRange, births: int) -> KeyRange:
     """The same as it is where only so many of its splits were applied."""
-    copy = Domain(domain.group)
-    copy.births = domain.births[:births]
+    copy = KeyRange(domain.group)
+    copy.children = domain.children[:births]
     return copy
 
 
@@ -42,7 +42,7 @@ def test_all_that_is_known_makes_the_layout_that_there_is() -> None:
 def test_whatever_a_node_has_applied_every_key_has_one_shard_and_no_shard_is_unheard_of() -> None:
     domains = domains_after(*SPLITS)
     final = {shard.start: shard.group for shard in layout_of(domains).shards}
-    choices = [[None, *range(len(domain.births) + 1)] for domain in domains.values()]
+    choices = [[None, *range(len(domain.children) + 1)] for domain in domains.values()]
     for counts in product(*choices):  # None: no replica of it is here
         seen = {g: known(d, n) for (g, d), n in zip(domains.items(), counts, strict=True) if n is not None}
         layout = layout_of(seen)  # which asserts that it covers every key once
@@ -52,7 +52,7 @@ def test_whatever_a_node_has_applied_every_key_has_one_shard_and_no_shard_is_unh
 def test_the_layout_only_grows_in_whatever_order_nodes_learn_of_splits() -> None:
     """So its number tells which of two is the later one."""
     domains = domains_after(*SPLITS)
-    steps = [group for group, domain in domains.items() for _ in domain.births]
+    steps = [group for group, domain in domains.items() for _ in domain.children]
     for seed in range(50):
         Random(seed).shuffle(steps)
         applied = dict.fromkeys(domains, 0)

@@ -83,7 +83,7 @@ async def test_a_lease_is_granted_where_a_key_says_so(clock: VirtualClock) -> No
     assert "key is empty, but the cluster has several shards" in reply.error.message
     (reply,) = node.ask(Command(grant=GrantRequest(key=b"z", lease=5, ttl_ms=1000)))
     assert reply.HasField("grant")
-    assert [len(node.groups[number].machine.leasing.leases) for number in (1, 2)] == [0, 1]
+    assert [len(node.groups[number].machine.lessor.leases) for number in (1, 2)] == [0, 1]
 
 
 @virtual_time

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.hosting.child_shards import AGAIN_S, LOOK_S, STAND_S, STANDS, Births
-from ostraka_server.machine import Birth
+from ostraka_server.machine import ChildShard
 from ostraka_server.wire.entry_pb2 import Split
 from tests.client.virtual_time import turns, virtual_time
 from tests.shard.asking import get, put
@@ -63,7 +63,7 @@ async def test_a_new_shard_takes_calls_before_it_has_a_store(clock):
 @virtual_time
 async def test_the_parents_store_stays_as_it_was_at_the_split_until_it_is_copied(clock):
     node = await has_split(clock, copied=False)
-    (birth,) = node.parent.group.machine.domain.births
+    (birth,) = node.parent.group.machine.key_range.children
     await node.call(put(b"a", b"2"))
     await clock.sleep(5.0)
     assert applied(node.parent) == birth.slot
@@ -97,7 +97,7 @@ async def test_a_restart_before_the_copy_begins_the_shard_again_with_all_that_it
     node = await node.restarted()
     await node.until(lambda: node.child.is_settled)
     assert (await value_of(node, b"z"), await value_of(node, b"a")) == (b"2", b"2")
-    assert node.child.group.machine.domain.range == (b"m", b"")
+    assert node.child.group.machine.key_range.range == (b"m", b"")
     await node.kill()
 
 
@@ -107,7 +107,7 @@ async def test_a_restart_before_the_split_was_flushed_splits_again(clock):
     await node.call(put(b"z", b"1"))
     node.disk.runners["store"].gate.clear()
     node.parent.group.own.split(NEW, b"m")
-    await node.until(lambda: node.parent.group.machine.domain.births)
+    await node.until(lambda: node.parent.group.machine.key_range.children)
     assert applied(node.parent) < node.parent.group.machine.applied_slot
     node = await node.restarted()
     await node.until(lambda: NEW in node.replicas.hosted and node.child.is_settled)
@@ -146,7 +146,7 @@ async def test_a_shard_whose_log_begins_later_is_not_begun_with_an_older_state(c
     """Its store is lost, and what followed on the split is truncated: it needs a snapshot."""
     node = await OneNode.started(clock)
     await ends_with_a_split(node)
-    (birth,) = node.parent.group.machine.domain.births
+    (birth,) = node.parent.group.machine.key_range.children
     applier = node.child.group.applier
     applier.lose()
     applier.base = birth.slot + 1
@@ -276,7 +276,7 @@ class FakeParent:
         self.leads = leads
 
 
-BIRTH = Birth(5, NEW, b"m", b"", 9)
+BIRTH = ChildShard(5, NEW, b"m", b"", 9)
 
 
 def births(clock, children):

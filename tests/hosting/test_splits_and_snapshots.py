@@ -44,7 +44,7 @@ async def test_a_new_shards_own_snapshot_is_installed(clock):
     image, slot = received(node.child)
     await lose(node, node.child)
     assert await node.child._install(image, slot)
-    assert node.child.is_settled and node.child.group.machine.domain.range == (b"m", b"")
+    assert node.child.is_settled and node.child.group.machine.key_range.range == (b"m", b"")
     assert (await node.call(get(b"z"))).get.kv.value == b"1"
     await node.kill()
 

@@ -68,7 +68,7 @@ def test_a_snapshot_that_is_on_its_way_does_not_spoil_the_copy(tmp_path):
         await node.until(lambda: NEW in node.replicas.hosted)
         child = node.child
         me, ballot = child.group.replica.id, child.group.replica.ballot
-        (birth,) = node.parent.group.machine.domain.births
+        (birth,) = node.parent.group.machine.key_range.children
         child.sink.take(me, OfferSnapshot(ballot, birth.slot, 1 << 20, bytes(32)))  # as it has asked for
         await turns()
         child.sink.take(me, Chunk(ballot, bytes(32), 0, b"\xee" * 8192))
@@ -113,7 +113,7 @@ async def test_a_snapshot_that_came_first_is_not_undone_by_the_state_after_the_s
     async with node.child.flusher.idle():
         storing.set()
         await clock.sleep(1.0)
-        (birth,) = node.parent.group.machine.domain.births
+        (birth,) = node.parent.group.machine.key_range.children
         later = EMPTY_STATE._replace(applied_slot=birth.slot + 5)
         node.child.group.install(Machine(DictBase(), later, group=NEW), clock.now())
     await clock.sleep(1.0)

@@ -8,12 +8,12 @@ from random import Random
 import pytest
 
 from ostraka.v1.exchange_pb2 import Command
+from ostraka_server.commands.result_codec import fill_answer
+from ostraka_server.commands.results import StagedResult
 from ostraka_server.config import Limits
 from ostraka_server.disk.store import MemoryFactory, Owner, Store, begin_with
 from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.machine import Machine, validate
-from ostraka_server.machine.result_codec import fill_answer
-from ostraka_server.machine.results import StagedResult
 from ostraka_server.values import EMPTY_STATE
 from ostraka_server.wire.entry_pb2 import Entry
 from ostraka_server.wire.record_pb2 import Answer
@@ -48,11 +48,11 @@ class Requests:
         return self.random.random() < chance
 
     def key(self):
-        return self.pick(KEYS if self.maybe(0.03) else list(filter(self.machine.domain.has, KEYS)))
+        return self.pick(KEYS if self.maybe(0.03) else list(filter(self.machine.key_range.has, KEYS)))
 
     def span(self):
         key, end = sorted((self.key(), self.key()))
-        return {"key": key, "range_end": self.pick([b"", b"", end, self.machine.domain.end or b"\0"])}
+        return {"key": key, "range_end": self.pick([b"", b"", end, self.machine.key_range.end or b"\0"])}
 
     def revision(self):
         return self.pick([0, 0, 0, 0, 1, max(1, self.machine.revision - 3), self.machine.revision, HUGE])
@@ -99,7 +99,7 @@ class Requests:
         return {"compares": self.some(self.compare)[:1], "then": then, "otherwise": otherwise}
 
     def fence(self):
-        return {"name": (name := self.key()), "token": self.machine.leasing.locks.token(name) or 1}
+        return {"name": (name := self.key()), "token": self.machine.lessor.locks.token(name) or 1}
 
     proclaim = fence
 
@@ -143,7 +143,7 @@ class Requests:
 
     def attempt(self):
         return {
-            "group": self.machine.domain.group,
+            "group": self.machine.key_range.group,
             "round": 1,
             "replica": 7,
             "number": self.pick(range(4)),
@@ -151,14 +151,14 @@ class Requests:
         }
 
     def here(self):
-        return {"start": self.machine.domain.start, "end": self.machine.domain.end}
+        return {"start": self.machine.key_range.start, "end": self.machine.key_range.end}
 
     def stage(self):
         """Coordinators stage only what is the shard's, of transactions that the gateway let pass."""
         while True:
             operations, compares = self.some(self.operation), self.some(self.compare)[:1]
             whole = Command(txn={"compares": compares, "then": operations}).txn
-            if not (validate(whole, Limits()) or self.machine.domain.refuse("txn", whole)):
+            if not (validate(whole, Limits()) or self.machine.key_range.refuse("txn", whole)):
                 part = {"checks": [{"compares": compares, "expected": self.pick([0, 0, 1])}], "operations": operations}
                 return dict(self.here(), attempt=self.attempt(), part=part)
 
@@ -233,11 +233,11 @@ class Twins:
 
     def check(self):
         self.flush()
-        start, end = self.steady.domain.range
+        start, end = self.steady.key_range.range
         rows, expected = (ranged(each, start or b"\0", end or b"\0") for each in (self.restless, self.steady))
         assert end == b"\0" or list(rows.rows) == list(expected.rows)
-        if self.steady.applied_slot > self.steady.domain.divided_at:
-            assert all(map(self.steady.get, self.steady.leasing.leases.attached))
+        if self.steady.applied_slot > self.steady.key_range.divided_at:
+            assert all(map(self.steady.get, self.steady.lessor.leases.attached))
         assert audit.of_machine(self.steady) == audit.of_machine(self.restless) == []
         self.store.close()
 
@@ -272,7 +272,7 @@ def test_flushes_restarts_and_splits_change_no_answer(seed):
         else:
             entry.commands.extend(each.SerializeToString() for each in requests.some(requests.command))
         twins.apply(entry.SerializeToString())
-        if twins.steady.domain.has_divided(twins.steady.applied_slot):
+        if twins.steady.key_range.has_divided(twins.steady.applied_slot):
             shards.append(twins.child(len(shards) + 1))
         elif (chance := random.random()) < 0.1:
             twins.flush()

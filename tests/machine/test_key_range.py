@@ -5,36 +5,36 @@ from __future__ import annotations
 import pytest
 
 from ostraka.v1 import common_pb2
-from ostraka_server.machine import Birth, Domain, Refused, births_in
+from ostraka_server.machine import ChildShard, KeyRange, Rejected, children_in
 from ostraka_server.machine.records import MalformedRecord
 from tests.machine.commands import delete, gets, put, requested, scan
 
-MIDDLE = Birth(slot=5, group=3, start=b"m", end=b"", revision=9)
+MIDDLE = ChildShard(slot=5, group=3, start=b"m", end=b"", revision=9)
 
 
-def domain_of(start: bytes, end: bytes) -> Domain:
+def domain_of(start: bytes, end: bytes) -> KeyRange:
     """Shard 3's, which was split off from shard 2 with these keys; there is no shard behind an `end` of b""."""
-    parent = Domain(2)
+    parent = KeyRange(2)
     assert not end or parent.split(4, 7, end, 8)
     assert parent.split(5, 3, start, 9)
     return restarted(parent, group=3)
 
 
-def restarted(domain: Domain, group: int) -> Domain:
+def restarted(key_range: KeyRange, group: int) -> KeyRange:
     """What a shard makes of the records that the domain leaves."""
-    anew = Domain(group)
-    anew.load(records_of(domain))
+    anew = KeyRange(group)
+    anew.load(records_of(key_range))
     return anew
 
 
-def records_of(domain: Domain) -> dict[bytes, bytes]:
-    return {name: data for name, data in domain.changed().items() if data is not None}
+def records_of(key_range: KeyRange) -> dict[bytes, bytes]:
+    return {name: data for name, data in key_range.changed().items() if data is not None}
 
 
-def refusal(domain: Domain, command) -> int | None:
+def refusal(key_range: KeyRange, command) -> int | None:
     """The reason, where it is refused."""
-    refused = domain.refuse(command.WhichOneof("request"), requested(command))
-    assert refused is None or isinstance(refused, Refused)
+    refused = key_range.refuse(command.WhichOneof("request"), requested(command))
+    assert refused is None or isinstance(refused, Rejected)
     return refused and refused.reason
 
 
@@ -43,8 +43,8 @@ def refusal(domain: Domain, command) -> int | None:
 
 @pytest.mark.parametrize("key", [b"\0", b"a", b"\xff" * 100])
 def test_a_shard_that_was_never_split_has_every_key(key):
-    domain = Domain(1)
-    assert domain.is_whole and domain.has(key)
+    key_range = KeyRange(1)
+    assert key_range.is_whole and key_range.has(key)
 
 
 @pytest.mark.parametrize(
@@ -66,20 +66,20 @@ def test_the_start_is_among_the_keys_and_the_end_is_not(key, is_there):
 
 @pytest.mark.parametrize(("key", "is_there"), [(b"m", False), (b"m\0", True), (b"m\0\0", True), (b"m\1", True)])
 def test_zero_bytes_at_the_end_of_a_key_count(key, is_there):
-    domain = domain_of(b"m\0", b"")
-    assert domain.has(key) is is_there
+    key_range = domain_of(b"m\0", b"")
+    assert key_range.has(key) is is_there
 
 
 def test_the_last_shard_has_no_end():
-    domain = domain_of(b"m", b"")
-    assert domain.has(b"\xff" * 1000) and not domain.is_whole
+    key_range = domain_of(b"m", b"")
+    assert key_range.has(b"\xff" * 1000) and not key_range.is_whole
 
 
 # Splits
 
 
 def test_a_split_leaves_no_key_without_a_shard_and_none_with_two():
-    parent = Domain(2)
+    parent = KeyRange(2)
     assert parent.split(5, 3, b"m", 9)
     child = restarted(parent, group=3)
     assert (parent.range, child.range) == ((b"", b"m"), (b"m", b""))
@@ -88,77 +88,77 @@ def test_a_split_leaves_no_key_without_a_shard_and_none_with_two():
 
 
 def test_each_split_cuts_what_the_last_one_left():
-    parent = Domain(2)
+    parent = KeyRange(2)
     assert parent.split(5, 3, b"m", 9) and parent.split(6, 4, b"f", 9)
     assert parent.range == (b"", b"f")
-    assert parent.births == (MIDDLE, Birth(6, 4, b"f", b"m", 9))
+    assert parent.children == (MIDDLE, ChildShard(6, 4, b"f", b"m", 9))
     assert restarted(parent, group=4).range == (b"f", b"m")
 
 
 @pytest.mark.parametrize("at", [b"", b"c", b"b", b"m", b"z"], ids=repr)
 def test_there_is_no_split_at_the_first_key_nor_at_one_of_another_shard(at):
-    domain = domain_of(b"c", b"m")
-    assert not domain.split(20, 9, at, 30)
-    assert (domain.range, domain.births) == ((b"c", b"m"), ())
+    key_range = domain_of(b"c", b"m")
+    assert not key_range.split(20, 9, at, 30)
+    assert (key_range.range, key_range.children) == ((b"c", b"m"), ())
 
 
 def test_the_first_shard_is_not_split_at_the_empty_key():
-    domain = Domain(2)
-    assert not domain.split(1, 3, b"", 1)
-    assert domain.is_whole and not domain.changed()
+    key_range = KeyRange(2)
+    assert not key_range.split(1, 3, b"", 1)
+    assert key_range.is_whole and not key_range.changed()
 
 
 @pytest.mark.parametrize("group", [2, 3, 4], ids=["its own", "its parent's", "a child's"])
 def test_a_number_is_used_once(group):
-    first = Domain(3)
+    first = KeyRange(3)
     assert first.split(5, 2, b"c", 9)
-    domain = restarted(first, group=2)
-    assert domain.split(6, 4, b"t", 9)
-    assert not domain.split(7, group, b"m", 9)
-    assert domain.range == (b"c", b"t")
+    key_range = restarted(first, group=2)
+    assert key_range.split(6, 4, b"t", 9)
+    assert not key_range.split(7, group, b"m", 9)
+    assert key_range.range == (b"c", b"t")
 
 
 def test_the_same_split_again_changes_nothing():
     """A leader that did not hear of the first one proposes it once more."""
-    domain = Domain(2)
-    assert domain.split(5, 3, b"m", 9)
-    assert not domain.split(6, 3, b"m", 9)
-    assert (domain.births, domain.has_divided(5), domain.has_divided(6)) == ((MIDDLE,), True, False)
+    key_range = KeyRange(2)
+    assert key_range.split(5, 3, b"m", 9)
+    assert not key_range.split(6, 3, b"m", 9)
+    assert (key_range.children, key_range.has_divided(5), key_range.has_divided(6)) == ((MIDDLE,), True, False)
 
 
 # Records
 
 
 def test_nothing_is_recorded_before_the_first_split():
-    assert Domain(2).changed() == {}
+    assert KeyRange(2).changed() == {}
 
 
 def test_a_domain_is_recorded_once_and_comes_back():
-    parent = Domain(2)
+    parent = KeyRange(2)
     parent.split(5, 3, b"m", 9)
     records = records_of(parent)
     assert parent.changed() == {}
-    anew = Domain(2)
+    anew = KeyRange(2)
     anew.load(records)
-    assert (anew.range, anew.births, anew.is_whole) == ((b"", b"m"), (MIDDLE,), False)
-    assert births_in(records, 2) == (MIDDLE,)
+    assert (anew.range, anew.children, anew.is_whole) == ((b"", b"m"), (MIDDLE,), False)
+    assert children_in(records, 2) == (MIDDLE,)
     assert anew.changed() == {}
 
 
 def test_a_new_shard_finds_itself_in_its_parents_records_and_then_keeps_its_own():
-    parent = Domain(2)
+    parent = KeyRange(2)
     parent.split(5, 3, b"m", 9)
     child = restarted(parent, group=3)
-    assert (child.began, child.parent, child.divided_at, child.other, child.births) == (5, 2, 5, 2, ())
-    again = Domain(3)
+    assert (child.began, child.parent, child.divided_at, child.other, child.children) == (5, 2, 5, 2, ())
+    again = KeyRange(3)
     own = records_of(child)
     again.load(own)
-    assert (again.range, again.began, again.parent, again.births) == ((b"m", b""), 5, 2, ())
-    assert births_in(own, 3) == ()
+    assert (again.range, again.began, again.parent, again.children) == ((b"m", b""), 5, 2, ())
+    assert children_in(own, 3) == ()
 
 
 def test_records_of_a_shard_that_has_not_split_off_this_one_are_malformed():
-    parent = Domain(2)
+    parent = KeyRange(2)
     parent.split(5, 3, b"m", 9)
     with pytest.raises(MalformedRecord, match="of shard 4 has the key range of shard 2"):
         restarted(parent, group=4)

@@ -14,7 +14,7 @@ from ostraka_server.machine import (
     DeleteResult,
     Machine,
     PutResult,
-    Refused,
+    Rejected,
     read,
 )
 from ostraka_server.machine.mvcc.cache import Cache
@@ -61,7 +61,7 @@ def test_each_put_raises_the_revision_also_with_the_same_value() -> None:
 def at(machine: Machine, revision: int) -> Sequence[Row]:
     """All that existed then."""
     rows = machine.rows_at(revision)
-    assert not isinstance(rows, Refused)
+    assert not isinstance(rows, Rejected)
     return read(rows, RangeRequest(key=b"\0", range_end=b"\0"), 1 << 30).rows
 
 
@@ -187,7 +187,7 @@ def test_a_delete_whose_rows_would_not_fit_an_answer_changes_nothing() -> None:
     apply(machine, entry(*(put(b"%d" % number, value) for number in range(DELETE_PREV_BYTES_MAX >> 20))))
     revision = machine.revision
     (refused,) = apply(machine, entry(delete(b"0", b"\0", prev_kv=True)))
-    assert isinstance(refused, Refused) and str(DELETE_PREV_BYTES_MAX) in refused.message
+    assert isinstance(refused, Rejected) and str(DELETE_PREV_BYTES_MAX) in refused.message
     assert machine.revision == revision and machine.get(b"0") is not None
     assert apply(machine, entry(delete(b"0", b"\0"))) == [DeleteResult(revision + 1, 3, ())]
 
@@ -207,7 +207,7 @@ def test_a_delete_that_would_take_too_much_memory_changes_nothing() -> None:
     revision = machine.revision
     for command in (delete(b"k", b"l"), txn(then=[put(b"mark"), delete(b"k", b"l")])):
         (refused,) = apply(machine, entry(command))
-        assert isinstance(refused, Refused) and refused.reason == common_pb2.TOO_LARGE
+        assert isinstance(refused, Rejected) and refused.reason == common_pb2.TOO_LARGE
         assert str(DELETE_BYTES_MAX) in refused.message
         assert (machine.revision, machine.unflushed_bytes, base.scans_open) == (revision, 0, 0)
     assert apply(machine, entry(delete(b"k001", b"l"))) == [DeleteResult(revision + 1, count - 1, ())]
@@ -218,7 +218,7 @@ def test_a_delete_of_many_small_keys_takes_long_and_is_refused_too() -> None:
     apply(machine, entry(*(put(b"%05d" % number) for number in range(24_000))))
     revision = machine.revision
     (refused,) = apply(machine, entry(delete(b"0", b"\0")))
-    assert isinstance(refused, Refused) and refused.reason == common_pb2.TOO_LARGE
+    assert isinstance(refused, Rejected) and refused.reason == common_pb2.TOO_LARGE
     assert machine.revision == revision
     assert apply(machine, entry(delete(b"0", b"2"))) == [DeleteResult(revision + 1, 20_000, ())]
 
@@ -233,11 +233,11 @@ def test_the_deletes_of_a_transaction_share_their_bound() -> None:
     single = [*(delete(b"b%03d" % number) for number in range(DELETE_BYTES_MAX >> 21)), halves[0]]
     for deletes in (halves, nested, single):
         (refused,) = apply(machine, entry(txn(then=deletes)))
-        assert isinstance(refused, Refused) and refused.reason == common_pb2.TOO_LARGE
+        assert isinstance(refused, Rejected) and refused.reason == common_pb2.TOO_LARGE
         assert machine.revision == revision
     for half in halves:
         (result,) = apply(machine, entry(txn(then=[half])))
-        assert not isinstance(result, Refused)
+        assert not isinstance(result, Rejected)
 
 
 def test_a_cut_range_leaves_no_scan_open() -> None:

@@ -11,9 +11,9 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import LeasedPutRequest, PutRequest
 from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, Fence, FencedRequest, ReleaseRequest
+from ostraka_server.commands.results import NumbersResult, PutResult
 from ostraka_server.levels import Level
-from ostraka_server.machine import Machine, Refused, standing
-from ostraka_server.machine.results import NumbersResult, PutResult
+from ostraka_server.machine import Machine, Rejected, lock_status
 from ostraka_server.wire.entry_pb2 import Entry, Split
 from tests import audit
 from tests.machine.bases import DictBase, apply, flush
@@ -62,7 +62,7 @@ def one(machine, command, time_ms=0):
 
 
 def reason(result):
-    assert isinstance(result, Refused), result
+    assert isinstance(result, Rejected), result
     return result.reason
 
 
@@ -92,7 +92,7 @@ def fenced(key, name, token):
 
 def leases_of(machine):
     """Ids, with their keys and lock."""
-    return {lease.id: (set(lease.keys), lease.lock) for lease in machine.leasing.leases.after(0)}
+    return {lease.id: (set(lease.keys), lease.lock) for lease in machine.lessor.leases.after(0)}
 
 
 # Keys
@@ -140,8 +140,8 @@ def test_what_is_in_the_entry_of_a_split_comes_before_it():
     both.split.CopyFrom(Split(group=CHILD, at=AT))
     (result,) = apply(shards.parent, both.SerializeToString())
     assert isinstance(result, PutResult)
-    (birth,) = shards.parent.domain.births
-    assert (birth.slot, birth.revision) == (2, result.revision)
+    (child,) = shards.parent.key_range.children
+    assert (child.slot, child.revision) == (2, result.revision)
 
 
 def test_a_shard_below_the_level_of_splits_is_not_split():
@@ -149,7 +149,7 @@ def test_a_shard_below_the_level_of_splits_is_not_split():
     machine = Machine(base, base.state, group=PARENT)
     early = Entry(format=Level.SHARDS - 1, split=Split(group=CHILD, at=AT))
     apply(machine, early.SerializeToString())
-    assert machine.domain.is_whole and not machine.domain.births
+    assert machine.key_range.is_whole and not machine.key_range.children
 
 
 def test_a_split_that_comes_again_or_lies_outside_leaves_state_and_digest_as_an_empty_entry_does():
@@ -158,8 +158,8 @@ def test_a_split_that_comes_again_or_lies_outside_leaves_state_and_digest_as_an_
     for group, at in ((CHILD, AT), (CHILD, b"c"), (9, AT), (9, b"z"), (9, b"")):
         apply(shards.parent, split_entry(group, at))
         apply(other, entry())
-        assert not shards.parent.domain.has_divided(shards.parent.applied_slot)
-    assert shards.parent.domain.range == (b"", AT)
+        assert not shards.parent.key_range.has_divided(shards.parent.applied_slot)
+    assert shards.parent.key_range.range == (b"", AT)
     assert shards.parent.digest == other.digest
 
 
@@ -181,7 +181,7 @@ def test_history_is_given_up_by_each_side_for_itself():
     shards = Shards(put(b"a", b"1"), put(b"z", b"1"), put(b"a", b"2"), put(b"z", b"2"), compact(2)).go_on()
     assert shards.child.compact_revision == 2
     one(shards.parent, compact(5))
-    assert isinstance(shards.parent.rows_at(3), Refused)
+    assert isinstance(shards.parent.rows_at(3), Rejected)
     assert shards.child.rows_at(3).get(b"z").value == b"1"
 
 
@@ -262,26 +262,26 @@ def test_a_lease_that_came_with_a_key_goes_with_it():
 
 def test_a_lock_goes_with_its_name_and_keeps_holder_token_and_queue():
     shards = Shards(acquire(b"door", 5), acquire(b"wall", 6), acquire(b"wall", 7))
-    tokens = {name: shards.parent.leasing.locks.token(name) for name in (b"door", b"wall")}
+    tokens = {name: shards.parent.lessor.locks.token(name) for name in (b"door", b"wall")}
     shards.go_on()
     for machine, own, others in ((shards.parent, b"door", b"wall"), (shards.child, b"wall", b"door")):
-        locks = machine.leasing.locks
+        locks = machine.lessor.locks
         assert (locks.token(own), locks.token(others), locks.get(others)) == (tokens[own], 0, None)
         assert reason(one(machine, acquire(others, 9))) == common_pb2.WRONG_SHARD
-    assert standing(shards.child.leasing, b"wall", 7).position == 1
-    assert (shards.parent.leasing.locks.held, shards.parent.leasing.locks.waiting) == (1, 0)
-    assert (shards.child.leasing.locks.held, shards.child.leasing.locks.waiting) == (1, 1)
+    assert lock_status(shards.child.lessor, b"wall", 7).position == 1
+    assert (shards.parent.lessor.locks.held, shards.parent.lessor.locks.waiting) == (1, 0)
+    assert (shards.child.lessor.locks.held, shards.child.lessor.locks.waiting) == (1, 1)
     assert leases_of(shards.parent) == {5: (set(), b"door")}
     assert leases_of(shards.child) == {6: (set(), b"wall")}
 
 
 def test_a_fence_from_before_the_split_holds_until_the_lock_passes_on_and_tokens_rise():
     shards = Shards(acquire(b"wall", 6), acquire(b"wall", 7))
-    token = shards.parent.leasing.locks.token(b"wall")
+    token = shards.parent.lessor.locks.token(b"wall")
     child = shards.go_on().child
     assert isinstance(one(child, fenced(b"z", b"wall", token)), PutResult)
     one(child, release(b"wall", 6))
-    assert child.leasing.locks.token(b"wall") > token
+    assert child.lessor.locks.token(b"wall") > token
     assert reason(one(child, fenced(b"z", b"wall", token))) == common_pb2.FENCED
     assert reason(one(shards.parent, fenced(b"a", b"wall", token))) == common_pb2.INVALID
 
@@ -295,13 +295,13 @@ def test_a_holder_whose_keys_are_on_the_other_side_keeps_them_as_long_as_it_rene
     shards.apply(time_ms=5_000)
     assert (leases_of(shards.parent), leases_of(shards.child)) == ({}, {})
     assert shards.parent.get(b"a") is None and shards.child.get(b"z") is None
-    assert shards.child.leasing.locks.token(b"wall") == 0
+    assert shards.child.lessor.locks.token(b"wall") == 0
 
 
 def test_a_lock_that_is_free_is_remembered_by_its_own_side_alone():
     shards = Shards(acquire(b"wall", 6), release(b"wall", 6)).go_on()
-    assert shards.parent.leasing.locks.get(b"wall") is None
-    (past,) = shards.child.leasing.locks.get(b"wall").past
+    assert shards.parent.lessor.locks.get(b"wall") is None
+    (past,) = shards.child.lessor.locks.get(b"wall").past
     assert past.owner == 6
 
 
@@ -348,7 +348,7 @@ def born():
 def test_a_restart_before_between_and_after_splits_makes_no_difference_to_the_shard(flushed_at):
     expected, restarted = (replayed(LOG, at, DictBase(), PARENT) for at in (set(), flushed_at))
     assert restarted.digest == expected.digest
-    assert restarted.domain.births == expected.domain.births and len(expected.domain.births) == 2
+    assert restarted.key_range.children == expected.key_range.children and len(expected.key_range.children) == 2
     assert leases_of(restarted) == leases_of(expected)
     assert audit.of_machine(restarted) == []
 
@@ -357,8 +357,8 @@ def test_a_restart_before_between_and_after_splits_makes_no_difference_to_the_sh
 def test_a_restart_makes_no_difference_to_the_new_shard(flushed_at):
     expected, restarted = (replayed(OWN, at, born(), CHILD) for at in (set(), flushed_at))
     assert restarted.digest == expected.digest
-    assert restarted.domain.range == expected.domain.range == (AT, b"t")
-    assert (restarted.domain.parent, restarted.domain.began) == (PARENT, BORN)
+    assert restarted.key_range.range == expected.key_range.range == (AT, b"t")
+    assert (restarted.key_range.parent, restarted.key_range.began) == (PARENT, BORN)
     assert leases_of(restarted) == leases_of(expected)
     assert audit.of_machine(restarted) == []
 
@@ -379,7 +379,7 @@ def test_the_new_shard_goes_on_over_its_own_copy_as_over_its_parents_store(copie
     assert machine.digest == expected.digest
     assert machine.get(b"z").version == expected.get(b"z").version == 2
     flush(machine, own)
-    assert Machine(own, own.state, group=CHILD).domain.range == (AT, b"t")
+    assert Machine(own, own.state, group=CHILD).key_range.range == (AT, b"t")
 
 
 def test_what_the_store_is_to_hold_of_other_shards_changes_with_the_flush_of_the_split():

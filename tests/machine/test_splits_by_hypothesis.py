@@ -13,7 +13,7 @@ from ostraka.v1.kv_pb2 import LeasedPutRequest, PutRequest
 from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, ReleaseRequest
 from ostraka_server.levels import Level
-from ostraka_server.machine import Machine, Refused
+from ostraka_server.machine import Machine, Rejected
 from tests import audit
 from tests.machine.bases import DictBase, apply, flush
 from tests.machine.commands import delete, entry, numbered, put, register
@@ -40,7 +40,7 @@ class Split(RuleBasedStateMachine):
             apply(machine, first)
 
     def owner(self, key):
-        (machine,) = [machine for machine, _ in self.shards if machine.domain.has(key)]
+        (machine,) = [machine for machine, _ in self.shards if machine.key_range.has(key)]
         return machine
 
     def perform(self, machines, command):
@@ -50,7 +50,7 @@ class Split(RuleBasedStateMachine):
         for machine in machines:
             (result,) = apply(machine, payload)
             assert type(result) is type(expected), (result, expected)
-            assert not isinstance(result, Refused) or result.reason == expected.reason
+            assert not isinstance(result, Rejected) or result.reason == expected.reason
 
     def everywhere(self, command):
         self.perform([machine for machine, _ in self.shards], command)
@@ -116,11 +116,11 @@ class Split(RuleBasedStateMachine):
     @rule(at=keys)
     def split(self, at):
         """At its first key nothing comes of it."""
-        place = next(place for place, (machine, _) in enumerate(self.shards) if machine.domain.has(at))
+        place = next(place for place, (machine, _) in enumerate(self.shards) if machine.key_range.has(at))
         machine, base = self.shards[place]
-        number = 1 + max(each.domain.group for each, _ in self.shards)
+        number = 1 + max(each.key_range.group for each, _ in self.shards)
         apply(machine, split_entry(number, at))
-        if machine.domain.has_divided(machine.applied_slot):
+        if machine.key_range.has_divided(machine.applied_slot):
             flush(machine, base)
             own = deepcopy(base)
             self.shards.append((Machine(own, own.state, group=number), own))
@@ -131,7 +131,7 @@ class Split(RuleBasedStateMachine):
         if machine.unflushed_entries:
             flush(machine, base)
         if restarts:
-            anew = Machine(base, base.state, group=machine.domain.group)
+            anew = Machine(base, base.state, group=machine.key_range.group)
             self.shards[place % len(self.shards)] = anew, base
 
     @invariant()
@@ -140,12 +140,12 @@ class Split(RuleBasedStateMachine):
             owner = self.owner(key)
             row, expected = owner.get(key), self.whole.get(key)
             assert (row and (row.value, row.version)) == (expected and (expected.value, expected.version)), key
-            assert owner.leasing.leases.attached.get(key) == self.whole.leasing.leases.attached.get(key)
+            assert owner.lessor.leases.attached.get(key) == self.whole.lessor.leases.attached.get(key)
 
     @invariant()
     def each_lock_is_as_in_the_whole_and_its_tokens_rise(self):
         for name in KEYS:
-            locks, expected = self.owner(name).leasing.locks, self.whole.leasing.locks
+            locks, expected = self.owner(name).lessor.locks, self.whole.lessor.locks
             lock, like = locks.get(name), expected.get(name)
             assert (lock and (lock.holder and lock.holder.owner, list(lock.queue))) == (
                 like and (like.holder and like.holder.owner, list(like.queue))
@@ -160,9 +160,9 @@ class Split(RuleBasedStateMachine):
     def no_shard_has_anything_of_another(self):
         """From the entry behind the split on."""
         for machine, _ in self.shards:
-            if machine.applied_slot > machine.domain.divided_at:
-                assert all(map(machine.domain.has, machine.leasing.leases.attached))
-                assert all(map(machine.domain.has, machine.leasing.locks.names))
+            if machine.applied_slot > machine.key_range.divided_at:
+                assert all(map(machine.key_range.has, machine.lessor.leases.attached))
+                assert all(map(machine.key_range.has, machine.lessor.locks.names))
 
     def teardown(self):
         for machine, _ in self.shards:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls.call import Call
-from ostraka_server.calls.responses import Answers, refused
+from ostraka_server.calls.responses import ReplyBuilder, refused
 from ostraka_server.disk.store import ConnectionFactory, Owner, Store, complete, take
 from ostraka_server.machine import Machine, ScanBudget, validate
 from ostraka_server.machine.mvcc.cache import Cache
@@ -17,8 +17,8 @@ from tests import audit
 from tests.model.outcome import Outcome, Refusal
 
 OWNER = Owner("cluster", "node", 1)
-ANSWERS = Answers(cluster=0, shard=0, node="", range_bytes_max=1 << 20)
-FEW_BYTES = Answers(cluster=0, shard=0, node="", range_bytes_max=100)
+ANSWERS = ReplyBuilder(cluster=0, shard=0, node="", range_bytes_max=1 << 20)
+FEW_BYTES = ReplyBuilder(cluster=0, shard=0, node="", range_bytes_max=100)
 """Of a header only the revision is told."""
 _BALLOT_ROUND = 0
 
@@ -71,7 +71,7 @@ class Replica:
             return _outcome(self._walked(call, answers))
         return _outcome(answers.to_read(call, self.machine, _BALLOT_ROUND))
 
-    def _walked(self, call: Call, answers: Answers) -> Reply:
+    def _walked(self, call: Call, answers: ReplyBuilder) -> Reply:
         """Row by row, and with steps of a flush in between."""
         read = LongRead(call, answers)
         while (reply := read.go_on(self.machine, ScanBudget(0), as_of=0.0, ballot_round=_BALLOT_ROUND)) is None:

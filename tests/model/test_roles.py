@@ -14,8 +14,8 @@ from ostraka.v1.kv_pb2 import Compare, DeleteRequest, GetRequest, Operation, Put
 from ostraka.v1.lease_pb2 import GrantRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, ReleaseRequest
 from ostraka.v1.transaction_pb2 import Part, StageRequest
-from ostraka_server.machine import Refused
-from ostraka_server.machine.results import StagedResult
+from ostraka_server.commands.results import StagedResult
+from ostraka_server.machine import Rejected
 from tests.machine.commands import delete, put
 from tests.machine.txn.test_staging import Shard, attempt, leased, resolve
 from tests.simulation.mutants.registry import MUTANTS
@@ -103,7 +103,7 @@ def wrong_claims(*, restart: bool) -> Iterator[tuple[tuple[str, ...], str]]:
             if restart:
                 shard.restarts()
             (result,) = shard.does(other.message)
-            is_blocked = isinstance(result, Refused) and result.reason == CLAIMED
+            is_blocked = isinstance(result, Rejected) and result.reason == CLAIMED
             if is_blocked != any(conflicts(ROLES[role], other) for role in roles):
                 yield roles, name
 
@@ -116,7 +116,7 @@ def test_another_request_waits_exactly_if_it_conflicts_with_one_of_the_roles(res
 def test_a_resolved_part_has_the_effect_of_the_same_transaction_in_one_shard() -> None:
     def state(shard: Shard) -> object:
         row = shard.machine.get(KEY)
-        return row and (row.value, row.version, shard.machine.leasing.lease_of(row))
+        return row and (row.value, row.version, shard.machine.lessor.lease_of(row))
 
     for roles in combinations():
         (shard, result), plain, (compares, operations) = staged(roles), prepared(), pieces(roles)

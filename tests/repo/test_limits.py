@@ -11,9 +11,10 @@ from datetime import timedelta
 from ostraka.parsing.durations import duration
 from ostraka.parsing.numbers import size
 from ostraka.transport import connection
+from ostraka_server.commands import txn_validation, validation
 from ostraka_server.config import Config
 from ostraka_server.gateway import layout
-from ostraka_server.machine import sessions, txn_validation, validation
+from ostraka_server.machine import sessions
 from ostraka_server.machine.lease import leases, locks
 from ostraka_server.machine.mvcc import deleting
 from ostraka_server.machine.txn import evaluation as transaction
@@ -29,8 +30,8 @@ FIXED_LIMITS = {
     "TXN_ROWS_MAX": transaction.TXN_ROWS_MAX,
     "TXN_DEPTH_MAX": txn_validation.TXN_DEPTH_MAX,
     "SHARDS_MAX": layout.SHARDS_MAX,
-    "TTL_MS_MIN": leases.TTL_MS_MIN,
-    "TTL_MS_MAX": leases.TTL_MS_MAX,
+    "TTL_MS_MIN": validation.TTL_MS_MIN,
+    "TTL_MS_MAX": validation.TTL_MS_MAX,
     "LEASES_MAX": leases.LEASES_MAX,
     "WAITERS_MAX": locks.WAITERS_MAX,
     "FENCES_MAX": validation.FENCES_MAX,

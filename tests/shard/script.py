@@ -7,7 +7,7 @@ from random import Random
 from typing import cast
 
 from ostraka_server.calls.call import Call
-from ostraka_server.calls.responses import Answers
+from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.machine import Machine
 from ostraka_server.machine.mvcc.rows import Base
 from ostraka_server.paxos import Durable, PaxosConfig, Ready, Replica
@@ -29,7 +29,7 @@ from tests.machine.bases import DictBase
 
 CONFIG = PaxosConfig()
 FIRST_NONCE = 100
-ANSWERS = Answers(cluster=77, shard=1, node="n1", range_bytes_max=1000)
+ANSWERS = ReplyBuilder(cluster=77, shard=1, node="n1", range_bytes_max=1000)
 
 
 class RecordingHost:

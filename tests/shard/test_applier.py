@@ -67,5 +67,5 @@ def test_how_long_locks_were_waited_for_and_held_is_counted_in_seconds() -> None
     release = Command(release=ReleaseRequest(name=b"door", owner=3))
     for time_ms, commands in ((1_000, [Command(acquire=each) for each in door]), (2_500, [release]), (9_000, [])):
         apply(machine, entry(*commands, group_ms=time_ms, level=Level.LEASES))
-        stats.note(machine.leasing.locks.changes)
+        stats.note(machine.lessor.locks.changes)
     assert (stats.waits.total, stats.holds.total, stats.lost) == (1.5, 1.5 + 6.5, 1)

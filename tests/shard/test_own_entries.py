@@ -34,7 +34,7 @@ def test_a_split_is_followed_by_an_entry_with_which_both_sides_let_go():
     assert (split.split.group, split.split.at, len(split.commands)) == (5, b"m", 0)
     assert not behind.HasField("split") and not behind.commands
     script.accept()
-    (birth,) = script.group.machine.domain.births
+    (birth,) = script.group.machine.key_range.children
     assert (birth.group, birth.start, birth.end) == (5, b"m", b"")
     assert script.host.splits == 1
 

@@ -127,7 +127,7 @@ def test_what_is_answered_before_it_is_proposed_is_dropped() -> None:
     first, withdrawn, last = (Asked(put(value=bytes([i]) * 600)) for i in range(3))
     for call in (first, withdrawn, last):
         proposals.add(call)
-    withdrawn.answer(Reply())
+    withdrawn.respond(Reply())
     assert next_batch(proposals).calls == (first, last)
 
 

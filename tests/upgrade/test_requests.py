@@ -12,7 +12,7 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.request_levels import GUARDED, IGNORABLE
 from ostraka_server.levels import HIGHEST, Level
-from ostraka_server.machine import Machine, Refused
+from ostraka_server.machine import Machine, Rejected
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.client.virtual_time import virtual_time
 from tests.gateway.lone_node import LoneNode
@@ -45,7 +45,7 @@ def commands(machine, seed):
     yield Command(register={"client": 77})
     for sequence, path in enumerate(schedule(random), 1):
         generator.revision = machine.revision
-        generator.tokens += filter(None, [machine.leasing.locks.token(random.choice((b"a", b"b", b"c", b"d")))])
+        generator.tokens += filter(None, [machine.lessor.locks.token(random.choice((b"a", b"b", b"c", b"d")))])
         command = generator.along(path)
         for field in ("client", "sequence", "answered_below"):
             command.ClearField(field)
@@ -194,7 +194,7 @@ def generated_log(level, seed, accepts):
         entry.commands.append(command.SerializeToString())
         log.append(entry.SerializeToString())
         (result,) = machine.apply(slot, log[-1])
-        if not (isinstance(result, Refused) and result.reason in (INVALID, CLAIMED)):
+        if not (isinstance(result, Rejected) and result.reason in (INVALID, CLAIMED)):
             executed |= names_in(command)
     log.append(Entry(format=level, split={"group": 2, "at": b"c"}).SerializeToString())
     return log, executed

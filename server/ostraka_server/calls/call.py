@@ -8,9 +8,10 @@ from typing import Any, Protocol, cast
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import LINEARIZABLE
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka_server.calls import refusals
-from ostraka_server.machine import needs_scan, txn_validation
-from ostraka_server.machine.txn_validation import first_key, is_read_only, needs_leases, written_keys
+from ostraka_server.calls import errors
+from ostraka_server.commands import txn_validation
+from ostraka_server.commands.txn_validation import first_key, is_read_only, needs_leases, written_keys
+from ostraka_server.machine import needs_scan
 
 READS = frozenset(("get", "range"))
 
@@ -48,7 +49,7 @@ class Call:
     """One request inside a node. It gets exactly one reply: the result, a timeout or a cancellation.
 
     `command` holds the client's original bytes, `parsed` the decoded command, and `request` the request inside it.
-    `taken_at` and `deadline` are in seconds on the node's clock. After `waits_until`, which defaults to the deadline,
+    `received_at` and `deadline` are in seconds on the node's clock. After `waits_until` (by default the deadline),
     the caller should try another node instead of waiting for the leader here. `forwarded` is set if another node's
     gateway forwarded the call, which is then never forwarded again. `ended` is called with the reply just before the
     caller receives it.
@@ -62,19 +63,19 @@ class Call:
         "command",
         "deadline",
         "forwarded",
-        "is_answered",
         "is_any_replicas",
+        "is_cross_shard",
+        "is_done",
         "is_local_read",
+        "is_long_poll",
         "is_read",
         "is_shared",
-        "is_spread",
         "kind",
         "parsed",
         "parts",
         "queue",
+        "received_at",
         "request",
-        "taken_at",
-        "waits",
         "waits_until",
     )
 
@@ -85,7 +86,7 @@ class Call:
         deadline: float,
         answer: Callable[[Reply], None],
         *,
-        taken_at: float = 0.0,
+        received_at: float = 0.0,
         forwarded: bool = False,
         ended: Callable[[Call, Reply], None] | None = None,
     ) -> None:
@@ -103,9 +104,9 @@ class Call:
         """Whether any replica may serve the request from its own state after applying up to a read index."""
         self.is_local_read = kind in READS and request.strength != LINEARIZABLE
         """Whether a replica may serve the request without a read index, if its state is recent enough."""
-        self.waits = kind == "wait" or (kind == "locks" and bool(request.after_revision))
+        self.is_long_poll = kind == "wait" or (kind == "locks" and bool(request.after_revision))
         """Whether the request is a long poll, which waits for an event and uses no CPU until then."""
-        self.taken_at = taken_at
+        self.received_at = received_at
         self.deadline = self.waits_until = deadline
         self.forwarded = forwarded
         self.is_shared = forwarded and kind == "puts" and not parsed.client
@@ -113,9 +114,9 @@ class Call:
 
         Each of them can retry separately, so the call is rejected instead of being kept waiting.
         """
-        self.is_spread = False
+        self.is_cross_shard = False
         """Whether the request spans shards, according to this node's layout."""
-        self.is_answered = False
+        self.is_done = False
         """Whether the caller has received its reply or has cancelled the call."""
         self.queue: Queue | None = None
         """The deadline queue in which the call currently waits."""
@@ -174,20 +175,22 @@ class Call:
     def expire(self, now: float) -> None:
         """Fail the call if it has waited too long for the leader. The call must not have had any effect yet."""
         if self.deadline <= now:
-            self.answer(refusals.deadline(surely_not_done=True))
+            self.respond(errors.deadline(surely_not_done=True))
         elif self.waits_until <= now:
-            self.answer(refusals.no_read_point())
+            self.respond(errors.no_read_index())
 
-    def answer(self, reply: Reply) -> None:
+    def respond(self, reply: Reply) -> None:
         """Deliver the reply to the caller. Any later reply is ignored."""
-        if self.is_answered:
+        if self.is_done:
             return
-        self.is_answered = True
+        self.is_done = True
         if self.queue is not None:
             self.queue.drop(self)
         if self._ended is not None:
             self._ended(self, reply)
         self._answer(reply)
+
+    answer = respond
 
 
 def divides(reply: Reply) -> bool:

@@ -66,7 +66,7 @@ class DeadlineQueue(Generic[V]):
 
         A call that already has its reply is ignored.
         """
-        if call.is_answered:
+        if call.is_done:
             return
         if call.queue is not None:
             call.queue.drop(call)

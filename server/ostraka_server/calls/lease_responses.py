@@ -10,7 +10,7 @@ from ostraka.v1.common_pb2 import KeyValue, ResponseHeader
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.lease_pb2 import LeaseInfo
 from ostraka.v1.lock_pb2 import LockInfo, LockOwner, LocksRequest
-from ostraka_server.machine import Claim, Leasing, Lock, standing
+from ostraka_server.machine import Claim, Lessor, Lock, lock_status
 from ostraka_server.machine.lease.leases import Lease
 
 PAGE_MAX = 1000
@@ -43,41 +43,41 @@ def fill_numbers(reply: Reply, kind: str, request: Any, numbers: Sequence[int]) 
     return header
 
 
-def fill_leasing(reply: Reply, kind: str, request: Any, leasing: Leasing, time_ms: int) -> ResponseHeader:
+def fill_leasing(reply: Reply, kind: str, request: Any, lessor: Lessor, time_ms: int) -> ResponseHeader:
     """Fill in the response to a read of leases or locks at group time `time_ms`, and return its header."""
     if kind == "leases":
-        found: Iterable[Lease] = leasing.leases.after(request.after)
+        found: Iterable[Lease] = lessor.leases.after(request.after)
         if request.lease:
-            found = filter(None, (leasing.leases.get(request.lease),))
+            found = filter(None, (lessor.leases.get(request.lease),))
         page = list(islice(found, _limit(request.limit) + 1))
         reply.leases.more = len(page) > _limit(request.limit)
         for lease in page[: _limit(request.limit)]:
             _fill_lease(reply.leases.leases.add(), lease, time_ms)
         return reply.leases.header
     if kind == "locks":
-        locks = list(islice(_asked_for(request, leasing), _limit(request.limit) + 1))
+        locks = list(islice(_asked_for(request, lessor), _limit(request.limit) + 1))
         reply.locks.more = len(locks) > _limit(request.limit)
         for lock in locks[: _limit(request.limit)]:
-            _fill_lock(reply.locks.locks.add(), lock, leasing, time_ms)
+            _fill_lock(reply.locks.locks.add(), lock, lessor, time_ms)
         return reply.locks.header
-    response, stands = reply.acquire, standing(leasing, request.name, request.owner)
+    response, stands = reply.acquire, lock_status(lessor, request.name, request.owner)
     response.token, response.position, response.owner = stands.token, stands.position, request.owner
-    response.remaining_ms = max(0, stands.remaining_ms - (time_ms - leasing.leases.time_ms)) if stands.token else 0
+    response.remaining_ms = max(0, stands.remaining_ms - (time_ms - lessor.leases.time_ms)) if stands.token else 0
     return response.header
 
 
-def tell_leases(kvs: Iterable[KeyValue], leasing: Leasing) -> None:
+def tell_leases(kvs: Iterable[KeyValue], lessor: Lessor) -> None:
     """Set the `lease` field of each key that is attached to a lease. The keys must be from the current state."""
-    attached = leasing.leases.attached
+    attached = lessor.leases.attached
     for kv in kvs:
         if lease := attached.get(kv.key):
             kv.lease = lease
 
 
-def _asked_for(request: LocksRequest, leasing: Leasing) -> Iterable[Lock]:
+def _asked_for(request: LocksRequest, lessor: Lessor) -> Iterable[Lock]:
     if request.prefix or not request.name:
-        return leasing.locks.all(request.name, request.after)
-    return filter(None, (leasing.locks.get(request.name),))
+        return lessor.locks.all(request.name, request.after)
+    return filter(None, (lessor.locks.get(request.name),))
 
 
 def _limit(asked: int) -> int:
@@ -91,9 +91,9 @@ def _fill_lease(info: LeaseInfo, lease: Lease, time_ms: int) -> None:
     info.key_count = len(lease.keys)
 
 
-def _fill_lock(info: LockInfo, lock: Lock, leasing: Leasing, time_ms: int) -> None:
+def _fill_lock(info: LockInfo, lock: Lock, lessor: Lessor, time_ms: int) -> None:
     info.name, info.revision, info.waiter_count = lock.name, lock.revision, len(lock.queue)
-    if lock.holder is not None and (lease := leasing.leases.get(lock.holder.owner)) is not None:
+    if lock.holder is not None and (lease := lessor.leases.get(lock.holder.owner)) is not None:
         _fill_owner(info.holder, lock.holder, time_ms)
         info.holder.remaining_ms = max(0, lease.deadline_ms - time_ms)
     for claim in islice(lock.queue.values(), WAITERS_MAX):

@@ -73,7 +73,7 @@ IGNORABLE: Final[Mapping[str, str]] = {
 
 def missing_feature(call: Call, level: int) -> Feature | None:
     """Return a feature that `call` uses and a shard at `level` does not have, or None if there is none."""
-    if call.is_spread and level < _CROSS_SHARD.level:
+    if call.is_cross_shard and level < _CROSS_SHARD.level:
         return _CROSS_SHARD
     for feature in _features_above(call.parsed, level):
         if not (call.is_read and feature.writes_only):

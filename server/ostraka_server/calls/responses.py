@@ -21,9 +21,18 @@ from ostraka.v1.kv_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 from ostraka_server.calls.call import MAY_BE_SPREAD, Call
 from ostraka_server.calls.lease_responses import fill_leasing, fill_numbers, tell_leases
+from ostraka_server.commands.result_codec import fill_range, fill_response, fill_row
+from ostraka_server.commands.results import (
+    BatchResult,
+    CommitResult,
+    OperationResult,
+    OutcomeResult,
+    StagedResult,
+    TxnResult,
+)
 from ostraka_server.machine import (
     AnswerLost,
     CompactResult,
@@ -34,21 +43,12 @@ from ostraka_server.machine import (
     PutResult,
     RangeResult,
     RangeScan,
-    Refused,
+    Rejected,
     Result,
     read,
 )
 from ostraka_server.machine.mvcc.range_scan import MESSAGE_BYTES
 from ostraka_server.machine.mvcc.rows import Rows
-from ostraka_server.machine.result_codec import fill_range, fill_response, fill_row
-from ostraka_server.machine.results import (
-    BatchResult,
-    CommitResult,
-    OperationResult,
-    OutcomeResult,
-    StagedResult,
-    TxnResult,
-)
 from ostraka_server.machine.sessions import is_never_done
 from ostraka_server.values import Row
 
@@ -60,12 +60,12 @@ def needs_other_shards(call: Call, result: Result) -> bool:
     was committed as a cross-shard transaction, because only a coordinator can build that response.
     A commit is never routed again: its coordinator must divide the transaction by the new shards.
     """
-    if type(result) is Refused:
+    if type(result) is Rejected:
         return result.reason == WRONG_SHARD and call.kind != "commit"
     return type(result) is CommitResult and call.kind in MAY_BE_SPREAD
 
 
-class Answers:
+class ReplyBuilder:
     """Builds the replies of one replica of one shard."""
 
     def __init__(self, *, cluster: int, shard: int, node: str, range_bytes_max: int) -> None:
@@ -86,7 +86,7 @@ class Answers:
         elif isinstance(result, Done):
             header = getattr(reply, call.kind or "").header
         elif isinstance(result, AnswerLost):
-            return refusals.answer_lost()
+            return errors.answer_lost()
         elif isinstance(result, NumbersResult | BatchResult):
             try:
                 header = _fill_by_request(reply, call, result, machine)
@@ -116,10 +116,10 @@ class Answers:
     def to_leasing(self, call: Call, machine: Machine, ballot_round: int, time_ms: int, now: float) -> Reply:
         """Build the reply to a read of leases or locks. `time_ms` is the current group time, if it is known."""
         reply = Reply()
-        time_ms = max(time_ms, machine.leasing.leases.time_ms)
-        header = fill_leasing(reply, call.kind or "", call.request, machine.leasing, time_ms)
+        time_ms = max(time_ms, machine.lessor.leases.time_ms)
+        header = fill_leasing(reply, call.kind or "", call.request, machine.lessor, time_ms)
         if call.kind == "wait":
-            reply.acquire.waited_ms = int((now - call.taken_at) * 1000)
+            reply.acquire.waited_ms = int((now - call.received_at) * 1000)
         self._head(header, ballot_round, machine.revision)
         return reply
 
@@ -156,14 +156,14 @@ class Answers:
         self._head(reply.range.header, ballot_round, revision)
         return reply
 
-    def _range(self, request: RangeRequest, response: RangeResponse, machine: Machine) -> Refused | None:
+    def _range(self, request: RangeRequest, response: RangeResponse, machine: Machine) -> Rejected | None:
         revision, rows = state_of(request, machine)
-        if isinstance(rows, Refused):
+        if isinstance(rows, Rejected):
             return rows
         response.read_revision = revision
         fill_range(response, read(rows, request, self._range_bytes_max))
-        if machine.leasing.leases.attached and revision == machine.revision:
-            tell_leases(response.kvs, machine.leasing)
+        if machine.lessor.leases.attached and revision == machine.revision:
+            tell_leases(response.kvs, machine.lessor)
         return None
 
     def _gets(self, request: GetsRequest, response: RangeResponse, machine: Machine) -> None:
@@ -183,8 +183,8 @@ class Answers:
         for row in rows:
             kv = response.kvs.add()
             kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version = row
-        if machine.leasing.leases.attached:
-            tell_leases(response.kvs, machine.leasing)
+        if machine.lessor.leases.attached:
+            tell_leases(response.kvs, machine.lessor)
 
     def _head(self, header: ResponseHeader, ballot_round: int, revision: int) -> None:
         """Fill in a response header."""
@@ -201,16 +201,16 @@ def _fill_columns(to: Columns, rows: Sequence[Row]) -> None:
         column.extend(cells)
 
 
-def _get(request: GetRequest, response: GetResponse, machine: Machine) -> Refused | None:
+def _get(request: GetRequest, response: GetResponse, machine: Machine) -> Rejected | None:
     revision, rows = state_of(request, machine)
-    if isinstance(rows, Refused):
+    if isinstance(rows, Rejected):
         return rows
     response.read_revision = revision
     row = rows.get(request.key)
     if row is not None:
         fill_row(response.kv, row)
-        if machine.leasing.leases.attached and revision == machine.revision:
-            tell_leases((response.kv,), machine.leasing)
+        if machine.lessor.leases.attached and revision == machine.revision:
+            tell_leases((response.kv,), machine.lessor)
     return None
 
 
@@ -221,7 +221,7 @@ def _fill_responses(responses: Any, results: Sequence[OperationResult]) -> None:
 
 def _used_before() -> Reply:
     """Build the error for a reused sequence number, whose saved result belongs to a different request."""
-    return refusals.invalid(
+    return errors.invalid(
         "this sequence number was already used for a different request: use a new sequence number for each write"
     )
 
@@ -232,7 +232,7 @@ def _fill_by_request(reply: Reply, call: Call, result: NumbersResult | BatchResu
     Raises KeyError or ValueError if the result belongs to a different request.
     """
     if isinstance(result, NumbersResult) and call.kind == "token_floor":
-        reply.token_floor.end = machine.domain.end  # A shard that was split off since has inherited the floor.
+        reply.token_floor.end = machine.key_range.end  # A shard that was split off since has inherited the floor.
         return reply.token_floor.header
     if isinstance(result, NumbersResult):
         return fill_numbers(reply, call.kind or "", call.request, result.numbers)
@@ -245,28 +245,28 @@ def _fill_batch(response: BatchResponse, call: Call, batch: BatchResult) -> None
     for (kind, request), result in zip(call.parts, batch.results, strict=True):
         if isinstance(result, NumbersResult):
             fill_numbers(add(), kind or "", request, result.numbers).revision = result.revision
-        elif isinstance(result, Refused):
+        elif isinstance(result, Rejected):
             add().CopyFrom(refused(result))
         else:
             fill_response(add(), result)
 
 
-def _transaction(request: TxnRequest, reply: Reply, machine: Machine) -> Refused | None:
+def _transaction(request: TxnRequest, reply: Reply, machine: Machine) -> Rejected | None:
     result = machine.read_transaction(request)
-    if isinstance(result, Refused):
+    if isinstance(result, Rejected):
         return result
     fill_response(reply, result)
     return None
 
 
-def state_of(request: GetRequest | RangeRequest, machine: Machine) -> tuple[int, Rows | Refused]:
+def state_of(request: GetRequest | RangeRequest, machine: Machine) -> tuple[int, Rows | Rejected]:
     """Return the revision that the request reads, and the rows at that revision or an error."""
     if not request.at_unix_ms:
         revision = request.revision or machine.revision
         return revision, machine.rows_at(revision)
     revision = machine.revision_at(request.at_unix_ms)
     rows = machine.rows_at(revision)
-    if isinstance(rows, Refused) and rows.reason == Reason.COMPACTED:
+    if isinstance(rows, Rejected) and rows.reason == Reason.COMPACTED:
         why = (
             "the history at that time has been compacted; the oldest readable revision of the shard is "
             f"{rows.compact_revision}: read at a later time"
@@ -276,21 +276,21 @@ def state_of(request: GetRequest | RangeRequest, machine: Machine) -> tuple[int,
 
 
 _REFUSALS: Mapping[Reason.ValueType, Callable[[str], Reply]] = {
-    Reason.INVALID: refusals.invalid,
-    Reason.TOO_LARGE: refusals.too_large,
-    Reason.FUTURE_REVISION: refusals.future_revision,
-    Reason.EXPIRED: refusals.expired,
-    Reason.NO_SUCH_LEASE: refusals.no_such_lease,
-    Reason.WRONG_SHARD: refusals.wrong_shard,
-    Reason.CLAIMED: refusals.claimed,
-    Reason.NOT_LEADER: refusals.deposed,
+    Reason.INVALID: errors.invalid,
+    Reason.TOO_LARGE: errors.too_large,
+    Reason.FUTURE_REVISION: errors.future_revision,
+    Reason.EXPIRED: errors.expired,
+    Reason.NO_SUCH_LEASE: errors.no_such_lease,
+    Reason.WRONG_SHARD: errors.wrong_shard,
+    Reason.CLAIMED: errors.claimed,
+    Reason.NOT_LEADER: errors.coordinator_changed,
 }
 
 
-def refused(refusal: Refused) -> Reply:
+def refused(refusal: Rejected) -> Reply:
     """Convert a `Refused`, from validation or from applying a command, to an error reply."""
     if refusal.reason == Reason.FENCED:
-        return refusals.fenced(refusal.message, refusal.token)
+        return errors.fenced(refusal.message, refusal.token)
     if refusal.reason == Reason.COMPACTED:
-        return refusals.compacted(refusal.message, refusal.compact_revision)
+        return errors.compacted(refusal.message, refusal.compact_revision)
     return _REFUSALS[refusal.reason](refusal.message)

@@ -12,14 +12,14 @@ from collections.abc import Callable, Mapping
 
 from ostraka.clock import Clock, next_turn
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 from ostraka_server.config import Config
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.gateway.layout import SHARDS_MAX, SYSTEM_GROUP
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
-from ostraka_server.machine import Domain
+from ostraka_server.machine import KeyRange
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.transfer import within
 
@@ -54,9 +54,9 @@ class Splitter:
         """Have a shard begin with the key `at`, by default one in the middle, split off from the shard that this group
         serves, and which is led here. The key, once the new shard has a leader; else why that is not so."""
         hosted, began = self._hosted[group], False
-        if at is not None and _begins_with(hosted.group.machine.domain, at):
+        if at is not None and _begins_with(hosted.group.machine.key_range, at):
             return at
-        found: Reply | bytes = refusals.deadline(surely_not_done=True)
+        found: Reply | bytes = errors.deadline(surely_not_done=True)
 
         async def attempt() -> None:
             nonlocal began, found
@@ -64,12 +64,12 @@ class Splitter:
                 key = await self._middle(hosted) if at is None else at
                 refusal = self._refuse(hosted, key)
                 if refusal is not None or key is None:
-                    found = refusal or refusals.invalid(f"shard {group} has too few keys to be split in the middle")
+                    found = refusal or errors.invalid(f"shard {group} has too few keys to be split in the middle")
                     return
                 patience = self._clock.now() + NUMBER_WAIT_S
                 while not (number := self._next_number(group)):
                     if self._clock.now() > patience:
-                        found = refusals.no_number(group)
+                        found = errors.no_shard_number(group)
                         return
                     await self._clock.sleep(POLL_S)
                 await self._flushed(hosted)  # what is left to flush at the split keeps the new shard waiting
@@ -77,7 +77,7 @@ class Splitter:
                 found = await self._propose(hosted, number, key)
 
         if not await within(self._clock, deadline, attempt()) and began:
-            return refusals.deadline(surely_not_done=False)
+            return errors.deadline(surely_not_done=False)
         return found
 
     async def run(self, hosted: Mapping[int, HostedGroup], next_number: Callable[[int], int]) -> None:
@@ -95,7 +95,7 @@ class Splitter:
 
     async def _look(self, number: int, hosted: HostedGroup) -> bool:
         """Whether the shard was split."""
-        domain, limits, load = hosted.group.machine.domain, self._config.split, hosted.load
+        domain, limits, load = hosted.group.machine.key_range, self._config.split, hosted.load
         wanted = [key for key in self._config.split_at if domain.has(key) and not _begins_with(domain, key)]
         is_large = 0 < limits.above_bytes < hosted.present_bytes and hosted.reclaimer.is_done
         is_busy = 0 < limits.above_operations < load.writes_per_s + load.reads_per_s
@@ -112,36 +112,36 @@ class Splitter:
     def _refuse(self, hosted: HostedGroup, at: bytes | None) -> Reply | None:
         group = hosted.group
         if group.lost:
-            return refusals.no_leader(group.shard)
+            return errors.no_leader(group.shard)
         if group.machine.level < Level.SHARDS:
-            return refusals.needs_upgrade("a split", Level.SHARDS)
-        if at is not None and not group.machine.domain.has(at):
-            return refusals.wrong_shard(f"shard {group.shard} no longer contains the key {at!r}: try again")
+            return errors.needs_upgrade("a split", Level.SHARDS)
+        if at is not None and not group.machine.key_range.has(at):
+            return errors.wrong_shard(f"shard {group.shard} no longer contains the key {at!r}: try again")
         if at is not None and len(at) > (most := self._config.limits.key_bytes_max):
-            return refusals.too_large(f"the split key has {len(at)} bytes, but limits.key_bytes_max is {most}")
+            return errors.too_large(f"the split key has {len(at)} bytes, but limits.key_bytes_max is {most}")
         if len(self._hosted) > SHARDS_MAX:  # one of them is the system group
-            return refusals.too_large(
+            return errors.too_large(
                 f"the cluster already has {SHARDS_MAX} shards, which is the fixed maximum (SHARDS_MAX)"
             )
         if not hosted.has_room_to_split:
-            return refusals.too_large(
+            return errors.too_large(
                 f"a split copies the store of shard {group.shard} ({hosted.store_bytes} bytes), and the disk does not "
                 "have enough space: free some space or enlarge the volume"
             )
         return None
 
     async def _propose(self, hosted: HostedGroup, number: int, at: bytes) -> Reply | bytes:
-        group, domain = hosted.group, hosted.group.machine.domain
+        group, domain = hosted.group, hosted.group.machine.key_range
         if not group.own.split(number, at):
-            return refusals.no_leader(group.shard)
+            return errors.no_leader(group.shard)
         log.info("splitting shard", extra=fields(group=group.id, new=number))
-        while group.leads and not any(birth.group == number for birth in domain.births):
+        while group.leads and not any(birth.group == number for birth in domain.children):
             await self._clock.sleep(POLL_S)
-        birth = next((birth for birth in domain.births if birth.group == number), None)
+        birth = next((birth for birth in domain.children if birth.group == number), None)
         if birth is None:
-            return refusals.split_interrupted(group.shard)
+            return errors.split_interrupted(group.shard)
         if birth.start != at:  # An earlier request had timed out with its entry in flight, and has used the number.
-            return refusals.wrong_shard(f"shard {group.shard} was split at another key in the meantime: try again")
+            return errors.wrong_shard(f"shard {group.shard} was split at another key in the meantime: try again")
         while number not in self._hosted or not self._hosted[number].group.replica.leader:
             await self._clock.sleep(POLL_S)
         return at
@@ -167,7 +167,7 @@ class Splitter:
 
 async def _middle_of(group: Group) -> bytes | None:
     """Raises DamagedStore. Between two strides the group may get another machine."""
-    start, end = group.machine.domain.start, group.machine.domain.end or None
+    start, end = group.machine.key_range.start, group.machine.key_range.end or None
     marks = [start]
     while not group.lost and (mark := group.machine.rows.milestone(marks[-1], end=end, keys=STRIDE)) is not None:
         marks.append(mark)
@@ -180,6 +180,6 @@ async def _middle_of(group: Group) -> bytes | None:
     return group.machine.rows.milestone(start, end=end, keys=keys // 2) if keys > 1 else None
 
 
-def _begins_with(domain: Domain, key: bytes) -> bool:
+def _begins_with(domain: KeyRange, key: bytes) -> bool:
     """The first shard begins with the smallest key that there is."""
     return key == (domain.start or b"\0")

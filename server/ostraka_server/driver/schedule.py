@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 
-from ostraka_server.machine.entry import opened
+from ostraka_server.machine.entry import decode_entry
 from ostraka_server.paxos import Ready
 from ostraka_server.shard.group import Group
 
@@ -72,7 +72,7 @@ class Schedule:
         for group, ready in turned:
             if is_busy and ready.decided and not group.leads:
                 self.postponed.setdefault(group.id, now + POSTPONED_S)
-                if any(opened(entry.slot, entry.payload).split is not None for entry in ready.decided):
+                if any(decode_entry(entry.slot, entry.payload).split is not None for entry in ready.decided):
                     self.postponed[group.id] = now
         for group in groups:
             if group.id in self.postponed and (self.postponed[group.id] <= now or group.leads or group.waiting):

@@ -189,7 +189,7 @@ class GatheredCalls(Generic[Request, Response]):
         timeout_ms = max(1, round((min(each.deadline for each in callers) - now) * 1000))
         answer = partial(self._answer, shard, callers, now)
         call = self._gateway.submit(command, timeout_ms, answer, shared=len(callers) > 1)
-        if call is not None and not call.is_answered:
+        if call is not None and not call.is_done:
             self._latest[shard], withdraw = call, partial(self._withdraw, call, callers)
             for each in callers:
                 each.withdraw = withdraw
@@ -200,7 +200,7 @@ class GatheredCalls(Generic[Request, Response]):
 
     def _answer(self, shard: int, callers: Sequence[_Caller[Request]], sent_at: float, reply: Reply) -> None:
         self._takes_s += (min(HELD_S, self._clock.now() - sent_at) - self._takes_s) / 4
-        if shard in self._latest and self._latest[shard].is_answered:
+        if shard in self._latest and self._latest[shard].is_done:
             del self._latest[shard]
         self._expected += len(callers)
         if (following := self._growing.get(shard)) is not None and following.held is not None:

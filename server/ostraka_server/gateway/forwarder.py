@@ -16,7 +16,7 @@ from ostraka.transport.connection import Connection, ConnectionPool, Pending
 from ostraka.transport.identity import OneCluster
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.logging_setup import fields
 
@@ -78,14 +78,14 @@ class Forwarder:
 
         That node treats it like a cancellation by its own client, so a write may still take effect."""
         if (forwarded := self._in_flight.get(call)) is not None:
-            forwarded.connection.abandon(forwarded.pending, refusals.withdrawn().error)
+            forwarded.connection.abandon(forwarded.pending, errors.cancelled().error)
 
     async def _forward(
         self, call: Call, node: str, retry: Callable[[Call], None], leader: Callable[[], str | None]
     ) -> None:
         first = node
         for _ in range(HINTS_AT_ONCE):
-            if call.is_answered:
+            if call.is_done:
                 return
             connection = self._connections.to(self._addresses[node])
             pending = connection.send(call.command, call.deadline, forwarded=True)
@@ -96,14 +96,14 @@ class Forwarder:
             node = error.detail.leader_node  # which may be news here: another leader, or another shard
         if reply.HasField("error") and error.detail.reason == Reason.REASON_UNSPECIFIED:
             # Nodes give reasons: this is the connection's end, and not the end of the caller's connection to us.
-            reply = refusals.connection_lost(node, surely_not_done=error.detail.surely_not_done)
+            reply = errors.connection_lost(node, surely_not_done=error.detail.surely_not_done)
             reply.error.message += f" ({error.message})"
             error = reply.error
         elsewhere = error.code == Status.UNAVAILABLE and (error.detail.surely_not_done or call.is_read)
-        if elsewhere and not call.is_answered:
+        if elsewhere and not call.is_done:
             retry(call)
         else:
-            call.answer(reply)
+            call.respond(reply)
 
     async def _reply_to(self, call: Call, forwarded: _Forwarded) -> Reply:
         self._in_flight[call] = forwarded

@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.transaction_pb2 import Attempt, OutcomeResponse
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 from ostraka_server.calls.call import BETWEEN_NODES, MAY_BE_SPREAD, TO_A_SHARD, Call
 from ostraka_server.calls.request_levels import has_unknown_fields, missing_feature
 from ostraka_server.calls.responses import refused
@@ -78,7 +78,7 @@ class Gateway:
         self._router: Router | None = None
         self._transactions: Transactions | None = None
         self._write_refusal: Callable[[], Reply | None] = _no_refusal
-        self.refusal: Reply | None = refusals.not_ready("the other nodes")
+        self.refusal: Reply | None = errors.not_ready("the other nodes")
         """The answer to everything, while this node takes nothing."""
         self._parked: defaultdict[int, list[Call]] = defaultdict(list)
         self._redirectable: set[Call] = set()
@@ -126,7 +126,7 @@ class Gateway:
 
     def waits_for(self, nodes: list[str]) -> None:
         """The cluster is being formed and these nodes are missing."""
-        self.refusal = refusals.not_ready(", ".join(nodes) or "the first epoch")
+        self.refusal = errors.not_ready(", ".join(nodes) or "the first epoch")
 
     def open(
         self,
@@ -153,7 +153,7 @@ class Gateway:
 
     async def close(self) -> None:
         """Take nothing new; returns once every call has been answered (each has a deadline)."""
-        self.refusal = refusals.shutting_down(self._node)
+        self.refusal = errors.shutting_down(self._node)
         await self._idle.wait()
 
     def submit(
@@ -176,24 +176,24 @@ class Gateway:
         try:
             parsed = Command.FromString(command)
         except DecodeError:
-            refusal = refusals.invalid("the command is not a valid ostraka.v1.Command")
+            refusal = errors.invalid("the command is not a valid ostraka.v1.Command")
             self.tally.count("malformed", refusal)
             answer(refusal)
             return None
         timeout_ms = min(timeout_ms or self._limits.default_timeout_ms, self._limits.timeout_ms_max)
         now = self._clock.now()
         deadline = now + timeout_ms / 1000
-        call = Call(command, parsed, deadline, answer, taken_at=now, forwarded=forwarded, ended=self._ended)
+        call = Call(command, parsed, deadline, answer, received_at=now, forwarded=forwarded, ended=self._ended)
         call.is_shared |= shared
         if call.is_local_read or (elsewhere and call.is_any_replicas):
             call.waits_until = min(call.deadline, now + self._limits.read_point_wait_ms / 1000)
         problem = validate(call.request, self._limits)
         if problem is not None:
-            refusal = refusals.newer_request(self._node) if has_unknown_fields(parsed) else refused(problem)
+            refusal = errors.newer_request(self._node) if has_unknown_fields(parsed) else refused(problem)
             self.tally.end(call, refusal)
             answer(refusal)
             return None
-        if not call.waits:  # which is not load, and nothing to wait for at the end
+        if not call.is_long_poll:  # which is not load, and nothing to wait for at the end
             self._admission.take(len(command), call.size)
             self._idle.clear()
         if elsewhere and not call.is_any_replicas:
@@ -209,13 +209,13 @@ class Gateway:
             full = self._admission.full(first_bytes, self._clock.now())
             if full is None:
                 return None
-            refusal = refusals.overloaded(f"node {self._node}'s {full}")
+            refusal = errors.overloaded(f"node {self._node}'s {full}")
         self.tally.count("unread", refusal, calls)
         return refusal
 
     def withdraw(self, call: Call) -> None:
         """Cancel a call, here or at the node to which it was forwarded. A write that is not yet proposed is dropped."""
-        call.answer(refusals.withdrawn())
+        call.respond(errors.cancelled())
         self._forwarder.withdraw(call)
 
     def begin(self, call: Call) -> None:
@@ -228,14 +228,14 @@ class Gateway:
         """The group that is asked; None where the call is taken care of already."""
         router = self._router
         assert router is not None
-        call.is_spread = False
+        call.is_cross_shard = False
         if call.kind in TO_A_SHARD:
             return self._group_of_shard(router, call)
         if call.kind is not None and (not router.is_whole or names_position(call)):
             about = reach(call.kind, call.request)
             if about is None and call.kind in PLACED_BY_KEY:
-                call.answer(
-                    refusals.invalid(
+                call.respond(
+                    errors.invalid(
                         "key is empty, but the cluster has several shards: set key to any key of the shard that you "
                         "want to use"
                     )
@@ -244,8 +244,8 @@ class Gateway:
             shards = router.layout.shards if about is None else router.layout.within(*about)
             if about is None and call.kind in MAY_BE_SPREAD:  # it names nothing
                 shards = shards[:1]
-            call.is_spread = len(shards) > 1 and call.kind in MAY_BE_SPREAD
-            if names_position(call) or (len(shards) > 1 and not call.is_spread and not _may_be_done(call)):
+            call.is_cross_shard = len(shards) > 1 and call.kind in MAY_BE_SPREAD
+            if names_position(call) or (len(shards) > 1 and not call.is_cross_shard and not _may_be_done(call)):
                 self._ask_several(call, shards)
                 return None
             number = shards[0].group
@@ -266,38 +266,36 @@ class Gateway:
                 "the request applies to one shard, but the cluster has several: pass a position (see `ostraka "
                 "position`)"
             )
-            call.answer(refusals.invalid(f"{why}, or set `shard` in the gRPC request"))
-        elif group is None and self._clock.now() < call.taken_at + LAYOUT_LAG_S:
+            call.respond(errors.invalid(f"{why}, or set `shard` in the gRPC request"))
+        elif group is None and self._clock.now() < call.received_at + LAYOUT_LAG_S:
             self._park(shard, call)
         elif group is None:
-            call.answer(refusals.no_such_shard(shard))
+            call.respond(errors.no_such_shard(shard))
         return group
 
     def _ask_several(self, call: Call, shards: Sequence[Shard]) -> None:
         """What a call names is in several shards."""
         if call.forwarded and call.is_read:  # whoever passed it on does not know of all of them yet
-            call.answer(
-                refusals.wrong_shard(
-                    "the requested keys now span several shards: refresh the shard layout and try again"
-                )
+            call.respond(
+                errors.wrong_shard("the requested keys now span several shards: refresh the shard layout and try again")
             )
         elif call.kind in BETWEEN_NODES:
-            call.answer(refusals.wrong_shard("a shard was split during the request: try again"))
+            call.respond(errors.wrong_shard("a shard was split during the request: try again"))
         elif call.kind == "gets" and call.request.any_shards:
             SpreadGets(call, shards, self._limits.range_response_bytes_max, self._clock).begin(self.begin)
         elif call.kind in GATHERED:
             self._gathering.begin(call, shards)
         else:
-            call.answer(refusals.several_shards(call.kind or "", [shard.shard for shard in shards]))
+            call.respond(errors.several_shards(call.kind or "", [shard.shard for shard in shards]))
 
     def _ended(self, call: Call, reply: Reply) -> None:
         admission = self._admission
         self._redirectable.discard(call)
-        if not call.waits:
+        if not call.is_long_poll:
             admission.end(len(call.command), call.size)
             if admission.in_flight == 0:
                 self._idle.set()
-        self.tally.end(call, reply, self._clock.now() - call.taken_at)
+        self.tally.end(call, reply, self._clock.now() - call.received_at)
 
     def _route(self, group: Group, call: Call) -> None:
         here = call.is_any_replicas and not group.lost
@@ -308,18 +306,18 @@ class Gateway:
         elif (leader := group.leader_node) is None:
             self.reroute(group, call)
         elif call.forwarded:
-            call.answer(refusals.not_leader(group.shard, leader, self._forwarder.address(leader)))
+            call.respond(errors.not_leader(group.shard, leader, self._forwarder.address(leader)))
         else:
             self._forwarder.forward(call, leader, partial(self.reroute, group), lambda: group.leader_node)
 
     def _carry_out(self, group: Group, call: Call) -> None:
         level = group.machine.level
         if level < HIGHEST and (feature := missing_feature(call, level)) is not None:
-            return call.answer(refusals.needs_upgrade(feature.description, feature.level))
+            return call.respond(errors.needs_upgrade(feature.description, feature.level))
         refusal = None if call.is_read or call.kind in BETWEEN_NODES else self._write_refusal()
         if refusal is not None:
-            call.answer(refusal)
-        elif call.is_spread:
+            call.respond(refusal)
+        elif call.is_cross_shard:
             self._the_transactions.begin(call)
         elif call.kind in BETWEEN_NODES:
             self._carry_out_part(group, call)
@@ -334,9 +332,9 @@ class Gateway:
                 f"the part of the transaction in shard {group.shard}, including what it read in other shards, has "
                 f"{size} bytes"
             )
-            call.answer(refusals.too_large(f"{why} and exceeds paxos.window_bytes ({most}): use a smaller transaction"))
+            call.respond(errors.too_large(f"{why} and exceeds paxos.window_bytes ({most}): use a smaller transaction"))
         elif call.kind == "outcome" and self._the_transactions.may_commit(call.request.attempt, group):
-            call.answer(Reply(outcome=OutcomeResponse(pending=True)))
+            call.respond(Reply(outcome=OutcomeResponse(pending=True)))
         else:
             group.submit(call)
 
@@ -349,30 +347,30 @@ class Gateway:
         """Take a call that the group's replica here surely will not carry out: it waits for a leader, for the known one
         to settle, or goes to the shard that has its keys now."""
         call.expire(self._clock.now())
-        if call.waits and self.refusal is not None:
-            call.answer(self.refusal)
+        if call.is_long_poll and self.refusal is not None:
+            call.respond(self.refusal)
         if group.id == SYSTEM_GROUP:  # whose calls go nowhere else
-            call.answer(refusals.no_leader(group.shard))
-        if call.is_answered:
+            call.respond(errors.no_leader(group.shard))
+        if call.is_done:
             return
         present = self._group_of(call)
         if present is not None and present is not group:
             self._route(present, call)
         elif present is not None and group.leader_node is None and not self._may_wait_for_leader(call):
-            call.answer(refusals.no_leader(group.shard))
+            call.respond(errors.no_leader(group.shard))
         elif present is not None:
             self._park(group.id, call)
 
     def _may_wait_for_leader(self, call: Call) -> bool:
         """Whether to park a call whose shard has no known leader. A call that can go to another node waits only long
         enough to bridge a leader transfer, because this node may be cut off."""
-        if call in self._redirectable and not call.waits:
-            return self._clock.now() < call.taken_at + self._limits.read_point_wait_ms / 1000
-        return not (call.forwarded or call.waits)
+        if call in self._redirectable and not call.is_long_poll:
+            return self._clock.now() < call.received_at + self._limits.read_point_wait_ms / 1000
+        return not (call.forwarded or call.is_long_poll)
 
     def _park(self, group: int, call: Call) -> None:
         if call.is_shared:
-            return call.answer(refusals.must_wait())
+            return call.respond(errors.batch_would_wait())
         self._parked[group].append(call)
         self._admission.parked += call.size
         self._arm_retry()
@@ -397,7 +395,7 @@ class Gateway:
                 continue
             if group is None:
                 call.expire(self._clock.now())
-            if not call.is_answered:
+            if not call.is_done:
                 self.begin(call)
 
 

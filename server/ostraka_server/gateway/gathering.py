@@ -24,15 +24,15 @@ from ostraka.v1.common_pb2 import OVERLOADED, SERIALIZABLE, Position
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import BY_KEY, DESCENDING, RangeRequest, RangeResponse
 from ostraka.v1.lease_pb2 import LeaseInfo
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.lease_responses import KEYS_MAX, PAGE_MAX
+from ostraka_server.commands.bounds import key_bounds
+from ostraka_server.commands.clipping import clipped
 from ostraka_server.disk.log import MAX_GROUPS
 from ostraka_server.gateway.layout import Shard
-from ostraka_server.machine.clipping import clipped
 from ostraka_server.machine.mvcc.range_merge import compares_revisions, keep_values, merge_rows, tell_position
 from ostraka_server.machine.mvcc.range_scan import MESSAGE_BYTES
-from ostraka_server.machine.mvcc.rows import span
 
 PATIENCE_S: Final = 0.5
 """A part for which a node has no room is asked for again for so long: the others of the same call may take it. Not for
@@ -71,7 +71,7 @@ class Gathering:
             reply = failed.reply
         except _HasSplit:
             return self._begin(call)
-        call.answer(reply)
+        call.respond(reply)
 
     async def _ask(self, call: Call, request: Any) -> Any:
         """What a shard answers to its part. Raises _Failed."""
@@ -80,7 +80,7 @@ class Gathering:
         data, patient_until = command.SerializeToString(), min(call.deadline, self._clock.now() + PATIENCE_S)
         while True:
             answered: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
-            part = Call(data, command, call.deadline, answered.set_result, taken_at=call.taken_at)
+            part = Call(data, command, call.deadline, answered.set_result, received_at=call.received_at)
             part.waits_until = call.waits_until
             self._begin(part)
             reply = await answered
@@ -88,7 +88,7 @@ class Gathering:
                 return getattr(reply, kind)
             pause_s = reply.error.detail.retry_after_ms / 1000
             is_full = reply.error.detail.reason == OVERLOADED
-            if not is_full or self._clock.now() + pause_s > patient_until or call.is_answered:
+            if not is_full or self._clock.now() + pause_s > patient_until or call.is_done:
                 raise _Failed(reply)
             await self._clock.sleep(pause_s)
 
@@ -108,7 +108,7 @@ class Gathering:
         request: RangeRequest = call.request
         problem = _problem_of(request, shards)
         if problem:
-            return refusals.invalid(f"the range spans {len(shards)} shards: {problem}")
+            return errors.invalid(f"the range spans {len(shards)} shards: {problem}")
         parts = [_part(request, shard) for shard in _as_told(request, shards)]
         reply = Reply()
         if request.sort_target != BY_KEY and not request.count_only:
@@ -238,7 +238,7 @@ def _problem_of(request: RangeRequest, shards: Sequence[Shard]) -> str:
     """Why they cannot answer together."""
     common = min((shard.revision for shard in shards[1:]), default=0)
     if request.HasField("position"):
-        start, end = span(request.key, request.range_end)
+        start, end = key_bounds(request.key, request.range_end)
         position = request.position
         ascends = all(a.start < b.start for a, b in pairwise(position.parts))
         if len(position.parts) > MAX_GROUPS or not ascends or not all(part.revision for part in position.parts):
@@ -288,7 +288,7 @@ def _as_told(request: RangeRequest, shards: Iterable[Shard]) -> Iterator[Shard]:
 
 def _cuts(request: RangeRequest) -> Sequence[bytes]:
     """Where within its range its position has another revision."""
-    start, end = span(request.key, request.range_end)
+    start, end = key_bounds(request.key, request.range_end)
     return [part.start for part in request.position.parts if start < part.start and (end is None or part.start < end)]
 
 

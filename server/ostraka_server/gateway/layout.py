@@ -15,7 +15,7 @@ from itertools import pairwise
 from google.protobuf.message import DecodeError
 
 from ostraka_server.disk.log import MAX_GROUPS
-from ostraka_server.machine import Domain
+from ostraka_server.machine import KeyRange
 from ostraka_server.wire.layout_pb2 import Layout as StoredLayout
 
 SYSTEM_GROUP = 0
@@ -96,13 +96,13 @@ class Layout:
         return cls(layout.number, shards, layout.allotted)
 
 
-def layout_of(domains: Mapping[int, Domain]) -> Layout:
+def layout_of(domains: Mapping[int, KeyRange]) -> Layout:
     """As the groups' machines have it, by the groups' numbers. One whose machine is not here, or lags, counts with what
     it began with."""
     shards, following = [], [Shard(FIRST_SHARD, FIRST_GROUP, b"", b"")]
     while following:
         shard = following.pop()
-        births = domains[shard.group].births if shard.group in domains else ()
+        births = domains[shard.group].children if shard.group in domains else ()
         end = births[-1].start if births else shard.end
         shards.append(replace(shard, end=end))
         following += [Shard(each.group, each.group, each.start, each.end, each.revision) for each in births]

@@ -19,7 +19,7 @@ class Router:
 
     def refresh(self) -> None:
         """Shards have been split, or their groups have come."""
-        self.layout = layout_of({number: group.machine.domain for number, group in self.groups.items()})
+        self.layout = layout_of({number: group.machine.key_range for number, group in self.groups.items()})
 
     @property
     def is_whole(self) -> bool:

@@ -14,7 +14,7 @@ from typing import Final
 
 from ostraka.clock import Clock, Timer
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.gateway.layout import Shard
 
@@ -45,7 +45,7 @@ class SpreadGets:
     def begin(self, route: Route) -> None:
         """Send every part through `route`."""
         for part in list(self._parts.values()):
-            if not part.is_answered:
+            if not part.is_done:
                 route(part)
 
     def _add(self, group: int, keys: Sequence[bytes]) -> None:
@@ -53,7 +53,7 @@ class SpreadGets:
         command.gets.keys.extend(keys)
         command.gets.takes_columns = call.request.takes_columns
         answer = partial(self._take, group, keys[0] <= call.key <= keys[-1])
-        part = Call(command.SerializeToString(), command, call.deadline, answer, taken_at=call.taken_at)
+        part = Call(command.SerializeToString(), command, call.deadline, answer, received_at=call.received_at)
         part.is_shared, part.waits_until = True, call.waits_until
         self._parts[group] = part
 
@@ -81,10 +81,10 @@ class SpreadGets:
     def _give_up(self) -> None:
         parts, self._parts = self._parts, {}
         for part in parts.values():
-            part.answer(refusals.withdrawn())
+            part.respond(errors.cancelled())
         self._call.is_shared = True  # its keys are counted when they come again
         self._end(
-            refusals.invalid(
+            errors.invalid(
                 "the shards of these keys cannot all respond immediately: send a separate request for each shard"
             )
         )
@@ -92,4 +92,4 @@ class SpreadGets:
     def _end(self, reply: Reply) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._call.answer(reply)
+        self._call.respond(reply)

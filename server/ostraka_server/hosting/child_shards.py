@@ -23,7 +23,7 @@ from ostraka.clock import Clock
 from ostraka_server.disk.store import DamagedStore, StoreError
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.logging_setup import fields
-from ostraka_server.machine import Birth
+from ostraka_server.machine import ChildShard
 
 AGAIN_S = 1.0
 """Between two tries to copy a store."""
@@ -42,7 +42,7 @@ log = logging.getLogger("ostraka.group")
 class Births:
     """One node's."""
 
-    def __init__(self, host: Callable[[Birth], Awaitable[HostedGroup]], clock: Clock) -> None:
+    def __init__(self, host: Callable[[ChildShard], Awaitable[HostedGroup]], clock: Clock) -> None:
         """`host` opens the replica of a shard, if that is not there yet (rule 1)."""
         self._host = host
         self._clock = clock
@@ -52,7 +52,7 @@ class Births:
 
     async def begin(self, parent: HostedGroup) -> None:
         """The parent's replica stands behind a split."""
-        birth = parent.group.machine.domain.births[-1]
+        birth = parent.group.machine.key_range.children[-1]
         async with parent.flusher.standing() as is_whole:
             is_there = is_whole and parent.group.applier.stored_split == birth  # a snapshot may have replaced it
             child = await self._host(birth)
@@ -70,7 +70,7 @@ class Births:
                     self.uncopied.discard(child)
         parent.flusher.hurry()  # then the new shard's rows may go (rule 6)
 
-    async def stand(self, parent: HostedGroup, birth: Birth) -> None:
+    async def stand(self, parent: HostedGroup, birth: ChildShard) -> None:
         """Have the new shard led from here, at once, where this node leads the parent."""
         if parent.group.leads:
             child = (await self._host(birth)).group
@@ -80,7 +80,7 @@ class Births:
                 child.stand()
                 await self._clock.sleep(STAND_S)
 
-    async def await_stores(self, births: Iterable[Birth]) -> None:
+    async def await_stores(self, births: Iterable[ChildShard]) -> None:
         """Return once each of these shards has a store of its own here."""
         for birth in births:
             child = await self._host(birth)

@@ -11,7 +11,7 @@ from typing import Protocol
 
 from ostraka.clock import Clock, WallClock
 from ostraka_server.calls.call import Call
-from ostraka_server.calls.responses import Answers
+from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.config import Config
 from ostraka_server.disk.log import AcceptorLog
 from ostraka_server.disk.store import (
@@ -26,7 +26,7 @@ from ostraka_server.disk.store import (
 )
 from ostraka_server.driver.driver import Driver
 from ostraka_server.logging_setup import fields
-from ostraka_server.machine import Birth, Caches, Machine, births_in
+from ostraka_server.machine import Caches, ChildShard, Machine, children_in
 from ostraka_server.paxos import Durable, PaxosConfig, Replica
 from ostraka_server.runner import Runner
 from ostraka_server.shard.checkpoint.compaction import Compactor
@@ -87,7 +87,7 @@ class Others(Protocol):
     def has_split(self, parent: HostedGroup) -> None:
         """A group has just split off a shard, and stands behind that (`births.py`)."""
 
-    async def await_stores(self, births: Sequence[Birth]) -> None:
+    async def await_stores(self, births: Sequence[ChildShard]) -> None:
         """Return once each of these shards has a store of its own here."""
 
     def refresh(self) -> None:
@@ -147,7 +147,7 @@ class HostedGroup:
         )
         self.reclaimer = Reclaimer(self.group.applier, self.flusher, node.store_runner, clock)
         self._compactor = Compactor(self.group, config.history, clock, node.wall) if compacts else None
-        self.load, self._measured = Load(clock.now()), (self.group.machine, self.group.machine.domain.range)
+        self.load, self._measured = Load(clock.now()), (self.group.machine, self.group.machine.key_range.range)
         driver.add(self)
 
     @classmethod
@@ -180,7 +180,7 @@ class HostedGroup:
 
     def measure(self) -> None:
         """To be called now and then, for `load`. What a machine begins with was no load, nor is what was split off."""
-        measured = self.group.machine, self.group.machine.domain.range
+        measured = self.group.machine, self.group.machine.key_range.range
         if self._measured != measured:
             self._measured, self.load = measured, Load(self._node.clock.now())
         self.load.measure(self.group.machine.revision, self.group.stats.keys_read, self._node.clock.now())
@@ -233,7 +233,7 @@ class HostedGroup:
                 "snapshot not received: check this node's disk", extra=fields(group=self.group.id, why=str(error))
             )
             return False
-        await self._node.others.await_stores(births_in(records, self._descriptor.group))
+        await self._node.others.await_stores(children_in(records, self._descriptor.group))
         installed = await self._installer.install(image, slot)
         self._node.others.refresh()
         return installed
@@ -309,7 +309,7 @@ class HostedGroup:
             ),
             members=descriptor.members,
             machine=machine,
-            answers=Answers(
+            answers=ReplyBuilder(
                 cluster=node.cluster,
                 shard=descriptor.shard,
                 node=config.node,

@@ -1,16 +1,6 @@
 """The pure, deterministic state machine of one shard. Start with `Machine`; DESIGN.md explains the design."""
 
-from ostraka_server.machine.entry import UnknownEntry
-from ostraka_server.machine.key_range import Birth, Domain, births_in
-from ostraka_server.machine.lease.handlers import Leasing, standing
-from ostraka_server.machine.lease.locks import Change, Claim, Lock, LockChange, Locks
-from ostraka_server.machine.machine import Machine
-from ostraka_server.machine.mvcc.cache import Cache, Caches
-from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, DELETE_PREV_BYTES_MAX
-from ostraka_server.machine.mvcc.range_scan import RangeScan, ScanBudget, needs_scan, read
-from ostraka_server.machine.mvcc.rows import Base, Rows
-from ostraka_server.machine.reach import reach
-from ostraka_server.machine.results import (
+from ostraka_server.commands.results import (
     AnswerLost,
     CompactResult,
     DeleteResult,
@@ -18,26 +8,36 @@ from ostraka_server.machine.results import (
     NumbersResult,
     PutResult,
     RangeResult,
-    Refused,
+    Rejected,
     Result,
 )
-from ostraka_server.machine.validation import Limits, validate
+from ostraka_server.commands.validation import Limits, validate
+from ostraka_server.machine.entry import UnknownEntry
+from ostraka_server.machine.key_range import ChildShard, KeyRange, children_in
+from ostraka_server.machine.lease.handlers import Lessor, lock_status
+from ostraka_server.machine.lease.locks import Change, Claim, Lock, LockChange, Locks
+from ostraka_server.machine.machine import Machine
+from ostraka_server.machine.mvcc.cache import Cache, Caches
+from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, DELETE_PREV_BYTES_MAX
+from ostraka_server.machine.mvcc.range_scan import RangeScan, ScanBudget, needs_scan, read
+from ostraka_server.machine.mvcc.rows import Base, Rows
+from ostraka_server.machine.reach import reach
 
 __all__ = [
     "DELETE_BYTES_MAX",
     "DELETE_PREV_BYTES_MAX",
     "AnswerLost",
     "Base",
-    "Birth",
     "Cache",
     "Caches",
     "Change",
+    "ChildShard",
     "Claim",
     "CompactResult",
     "DeleteResult",
-    "Domain",
     "Done",
-    "Leasing",
+    "KeyRange",
+    "Lessor",
     "Limits",
     "Lock",
     "LockChange",
@@ -47,15 +47,15 @@ __all__ = [
     "PutResult",
     "RangeResult",
     "RangeScan",
-    "Refused",
+    "Rejected",
     "Result",
     "Rows",
     "ScanBudget",
     "UnknownEntry",
-    "births_in",
+    "children_in",
+    "lock_status",
     "needs_scan",
     "reach",
     "read",
-    "standing",
     "validate",
 ]

@@ -18,7 +18,7 @@ class UnknownEntry(UnknownLevel):
         super().__init__(f"slot {slot} of the log holds {what}")
 
 
-class Opened(NamedTuple):
+class DecodedEntry(NamedTuple):
     """A decoded entry.
 
     It has the feature level, the proposal time by the leader's wall clock and in group time, the serialized commands in
@@ -33,10 +33,10 @@ class Opened(NamedTuple):
     ballot: tuple[int, int] = (0, 0)
 
 
-_NO_OP = Opened(Level.FIRST, 0, 0, ())
+_NO_OP = DecodedEntry(Level.FIRST, 0, 0, ())
 
 
-def opened(slot: int, payload: bytes) -> Opened:
+def decode_entry(slot: int, payload: bytes) -> DecodedEntry:
     """Decode the entry decided for `slot`. A no-op has no commands. Raises UnknownEntry."""
     if not payload:
         return _NO_OP
@@ -47,4 +47,6 @@ def opened(slot: int, payload: bytes) -> Opened:
     if not Level.FIRST <= entry.format <= HIGHEST:
         raise UnknownEntry(slot, f"an entry of feature level {entry.format}")
     split = entry.split if entry.HasField("split") else None
-    return Opened(entry.format, entry.wall_ms, entry.group_ms, entry.commands, split, (entry.round, entry.proposer))
+    return DecodedEntry(
+        entry.format, entry.wall_ms, entry.group_ms, entry.commands, split, (entry.round, entry.proposer)
+    )

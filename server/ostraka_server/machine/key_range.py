@@ -4,7 +4,7 @@ Rule 1. The replica that applies a write or serves a read checks key ownership a
 layout that was known when the call arrived does not count.
 Rule 2. A split is one entry. The parent keeps the keys below the split key. The child starts from the parent's state
 after that entry, with the same history, sessions, leases and locks.
-Rule 3. With the next entry, each shard drops the other's leases and locks (`Leasing.divide`). The other's rows become
+Rule 3. With the next entry, each shard drops the other's leases and locks (`Lessor.divide`). The other's rows become
 invisible, and are removed from the store in the background.
 Rule 4. A shard number is never reused. The system group allocates it (`gateway/layout.py`).
 """
@@ -15,15 +15,15 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from ostraka.v1 import common_pb2
+from ostraka_server.commands.results import Rejected
 from ostraka_server.machine.reach import reach
 from ostraka_server.machine.records import MalformedRecord, decoded
-from ostraka_server.machine.results import Refused
 from ostraka_server.wire.record_pb2 import Domain as Record
 
 _NAME = b"domain"
 
 
-class Birth(NamedTuple):
+class ChildShard(NamedTuple):
     """A child shard with the keys [start, end), created by the entry at `slot`. An `end` of b"" means unbounded."""
 
     slot: int
@@ -34,17 +34,17 @@ class Birth(NamedTuple):
     """The revision of both shards at the split. They share all history up to it."""
 
 
-def births_in(records: Mapping[bytes, bytes], group: int) -> tuple[Birth, ...]:
+def children_in(records: Mapping[bytes, bytes], group: int) -> tuple[ChildShard, ...]:
     """Return the child shards of `group` from its records. Raises MalformedRecord."""
     record = decoded(Record, records.get(_NAME, b""))
-    return _births(record) if record.group in (0, group) else ()  # Otherwise the records are its parent's.
+    return _children(record) if record.group in (0, group) else ()  # Otherwise the records are its parent's.
 
 
-def _births(record: Any) -> tuple[Birth, ...]:
-    return tuple(Birth(each.slot, each.group, each.start, each.end, each.revision) for each in record.births)
+def _children(record: Any) -> tuple[ChildShard, ...]:
+    return tuple(ChildShard(each.slot, each.group, each.start, each.end, each.revision) for each in record.births)
 
 
-class Domain:
+class KeyRange:
     """The shard's key range and its splits. Implements `records.Part`."""
 
     def __init__(self, group: int) -> None:
@@ -54,23 +54,23 @@ class Domain:
         """The key range. An `end` of b"" means unbounded."""
         self.is_whole = True
         """Whether the shard holds all keys. Callers test this first, because it makes range checks unnecessary."""
-        self.births: tuple[Birth, ...] = ()
+        self.children: tuple[ChildShard, ...] = ()
         self.began = self.parent = 0
         """The parent's slot after which this shard started, and the parent's number. Both are 0 for the first shard."""
         self._changed = False
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
         record = decoded(Record, records.get(_NAME, b""))
-        births = _births(record)
+        children = _children(record)
         if record.group in (0, self.group):
-            self.start, self.end, self.births = record.start, record.end, births
+            self.start, self.end, self.children = record.start, record.end, children
             self.began, self.parent = record.began, record.parent
         else:
-            birth = next((each for each in births if each.group == self.group), None)
-            if birth is None:
+            child = next((each for each in children if each.group == self.group), None)
+            if child is None:
                 raise MalformedRecord(f"the checkpoint of shard {self.group} has the key range of shard {record.group}")
-            self.start, self.end, self.births = birth.start, birth.end, ()
-            self.began, self.parent, self._changed = birth.slot, record.group, True
+            self.start, self.end, self.children = child.start, child.end, ()
+            self.began, self.parent, self._changed = child.slot, record.group, True
         self.is_whole = not (self.start or self.end)
 
     def changed(self) -> Mapping[bytes, bytes | None]:
@@ -78,8 +78,8 @@ class Domain:
             return {}
         self._changed = False
         record = Record(group=self.group, start=self.start, end=self.end, began=self.began, parent=self.parent)
-        for birth in self.births:
-            record.births.add(**birth._asdict())
+        for child in self.children:
+            record.births.add(**child._asdict())
         return {_NAME: record.SerializeToString()}
 
     @property
@@ -89,17 +89,17 @@ class Domain:
 
     def has_divided(self, slot: int) -> bool:
         """Return whether the entry at `slot`, which must be the last one applied, split the shard."""
-        return bool(self.births) and self.births[-1].slot == slot
+        return bool(self.children) and self.children[-1].slot == slot
 
     @property
     def divided_at(self) -> int:
         """The slot of the latest split that involved this shard, or 0 if there was none."""
-        return self.births[-1].slot if self.births else self.began
+        return self.children[-1].slot if self.children else self.began
 
     @property
     def other(self) -> int:
         """The other shard that resulted from that split."""
-        return self.births[-1].group if self.births else self.parent
+        return self.children[-1].group if self.children else self.parent
 
     def has(self, key: bytes) -> bool:
         """Return whether the key belongs to this shard."""
@@ -107,14 +107,14 @@ class Domain:
 
     def split(self, slot: int, group: int, at: bytes, revision: int) -> bool:
         """Move the keys from `at` on to a new shard. Return False if the split is invalid."""
-        taken = {self.group, self.parent, *(birth.group for birth in self.births)}
+        taken = {self.group, self.parent, *(child.group for child in self.children)}
         if group in taken or at <= self.start or not self.has(at):
             return False
-        self.births = (*self.births, Birth(slot, group, at, self.end, revision))
+        self.children = (*self.children, ChildShard(slot, group, at, self.end, revision))
         self.end, self.is_whole, self._changed = at, False, True
         return True
 
-    def refuse(self, kind: str, request: Any) -> Refused | None:
+    def refuse(self, kind: str, request: Any) -> Rejected | None:
         """Return an error if the request is not entirely within this shard, or else None."""
         if self.is_whole or (about := reach(kind, request)) is None:
             return None
@@ -122,14 +122,14 @@ class Domain:
         if self.start <= start and (not self.end or (end is not None and end <= self.end)):
             return None
         if (end is not None and end <= self.start) or (self.end and start >= self.end):
-            return Refused(
+            return Rejected(
                 common_pb2.WRONG_SHARD,
                 f"the requested keys or locks are not in shard {self.group}: refresh the shard layout and try again",
             )
         bounds = (
             f"from {self.start!r} on" if not self.end else f"from {self.start!r} up to, but not including, {self.end!r}"
         )
-        return Refused(
+        return Rejected(
             common_pb2.INVALID,
             f"the request names keys or locks in several shards, but shard {self.group} holds only those "
             f"{bounds}: send a separate request for each shard",

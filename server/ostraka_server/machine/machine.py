@@ -15,35 +15,18 @@ from ostraka.v1.exchange_pb2 import BatchRequest, Command
 from ostraka.v1.kv_pb2 import CompactRequest, DeleteRequest, LeasedPutRequest, PutRequest, PutsRequest, TxnRequest
 from ostraka.v1.lock_pb2 import FencedRequest
 from ostraka.v1.session_pb2 import CloseRequest, RegisterRequest
-from ostraka_server.levels import Level
-from ostraka_server.machine.entry import opened
-from ostraka_server.machine.key_range import Domain
-from ostraka_server.machine.lease.handlers import KINDS, Leasing
-from ostraka_server.machine.lease.leases import LEASES_MAX
-from ostraka_server.machine.mvcc.cache import Cache
-from ostraka_server.machine.mvcc.deleting import rows_to_delete
-from ostraka_server.machine.mvcc.history import History
-from ostraka_server.machine.mvcc.layers import Layers, RowsAt
-from ostraka_server.machine.mvcc.revision_times import RevisionTimes
-from ostraka_server.machine.mvcc.rows import Base, Rows, row_put
-from ostraka_server.machine.records import Records
-from ostraka_server.machine.results import (
+from ostraka_server.commands.results import (
     BatchResult,
     CompactResult,
     DeleteResult,
     Done,
     PutResult,
-    Refused,
+    Rejected,
     Result,
     TxnResult,
 )
-from ostraka_server.machine.sessions import Session, Sessions, is_answer
-from ostraka_server.machine.state_digest import StateDigest
-from ostraka_server.machine.txn.claims import Span, spans
-from ostraka_server.machine.txn.participant import CLAIMED, TRANSACTING, Transacting
-from ostraka_server.machine.txn.staging import Staging
-from ostraka_server.machine.txn_validation import needs_leases
-from ostraka_server.machine.validation import (
+from ostraka_server.commands.txn_validation import needs_leases
+from ostraka_server.commands.validation import (
     refuse_batch,
     refuse_client,
     refuse_fenced,
@@ -53,6 +36,23 @@ from ostraka_server.machine.validation import (
     refuse_shape,
     refuse_transaction_shape,
 )
+from ostraka_server.levels import Level
+from ostraka_server.machine.entry import decode_entry
+from ostraka_server.machine.key_range import KeyRange
+from ostraka_server.machine.lease.handlers import KINDS, Lessor
+from ostraka_server.machine.lease.leases import LEASES_MAX
+from ostraka_server.machine.mvcc.cache import Cache
+from ostraka_server.machine.mvcc.deleting import rows_to_delete
+from ostraka_server.machine.mvcc.history import History
+from ostraka_server.machine.mvcc.layers import Layers, RowsAt
+from ostraka_server.machine.mvcc.revision_times import RevisionTimes
+from ostraka_server.machine.mvcc.rows import Base, Rows, row_put
+from ostraka_server.machine.records import Records
+from ostraka_server.machine.sessions import Session, Sessions, is_answer
+from ostraka_server.machine.state_digest import StateDigest
+from ostraka_server.machine.txn.claims import Span, spans
+from ostraka_server.machine.txn.participant import CLAIMED, TRANSACTING, Participant
+from ostraka_server.machine.txn.staging import Staging
 from ostraka_server.values import Delta, MachineState, Row
 from ostraka_server.wire.entry_pb2 import Split
 
@@ -63,22 +63,22 @@ class Machine:
     def __init__(self, base: Base, state: MachineState, *, group: int = 1, cache: Cache | None = None) -> None:
         """`base` is the group's own checkpoint or, directly after a split, the checkpoint of its parent."""
         self._layers = Layers(base, cache or Cache())
-        self.domain = Domain(group)
+        self.key_range = KeyRange(group)
         """The shard's key range. Callers must not modify it."""
         self._history, self._times, self._sessions = History(), RevisionTimes(), Sessions()
-        self.staging = Staging(self.domain)
+        self.staging = Staging(self.key_range)
         """The staged parts of cross-shard transactions. Callers must not modify them."""
-        self.leasing = Leasing(self._layers, self.domain, self.staging.claims, lambda: self._level)
+        self.lessor = Lessor(self._layers, self.key_range, self.staging.claims, lambda: self._level)
         """The leases and locks. Callers must not modify them."""
-        self._transacting = Transacting(group, self._layers, self.leasing, self.staging, self.rows_at)
-        leases, locks = self.leasing.leases, self.leasing.locks
+        self._participant = Participant(group, self._layers, self.lessor, self.staging, self.rows_at)
+        leases, locks = self.lessor.leases, self.lessor.locks
         self._records = Records(
-            base.records(), (self.domain, self._history, self._times, self._sessions, leases, locks, self.staging)
+            base.records(), (self.key_range, self._history, self._times, self._sessions, leases, locks, self.staging)
         )
         self._applied_slot, self._revision, self._digest, self._level = state
         self._flushed_slot = self._flushing_slot = state.applied_slot
         self._flushed_compact_revision = self._flushing_compact_revision = self._history.compact_revision
-        self._flushed_range = self._flushing_range = self.domain.range
+        self._flushed_range = self._flushing_range = self.key_range.range
 
     @property
     def applied_slot(self) -> int:
@@ -112,23 +112,23 @@ class Machine:
         unusable.
         """
         assert slot == self._applied_slot + 1, f"slot {slot} after slot {self._applied_slot}"
-        level, wall_ms, group_ms, commands, split, ballot = opened(slot, payload)
+        level, wall_ms, group_ms, commands, split, ballot = decode_entry(slot, payload)
         digest = StateDigest(self._digest, slot)
         if level > self._level:
             previous, self._level = self._level, level
             digest.raise_level(level)
             if previous < Level.LEASES <= level:
-                self.leasing.begin(wall_ms, digest)
-        before, domain = self._revision, self.domain
-        self.leasing.locks.changes.clear()
-        if not domain.is_whole and slot == domain.divided_at + 1:
-            self.leasing.divide()
+                self.lessor.begin(wall_ms, digest)
+        before, key_range = self._revision, self.key_range
+        self.lessor.locks.changes.clear()
+        if not key_range.is_whole and slot == key_range.divided_at + 1:
+            self.lessor.divide()
             self.staging.divide()
         if self._level >= Level.TRANSACTIONS:
             self.staging.see(ballot)
-            self._transacting.slot = slot
+            self._participant.slot = slot
         if group_ms:
-            self._revision = self.leasing.pass_time(group_ms, before, digest)
+            self._revision = self.lessor.pass_time(group_ms, before, digest)
         results = [self._execute(data, digest) for data in commands]
         if split is not None and self._level >= Level.SHARDS:
             self._split(slot, split, digest)
@@ -138,7 +138,7 @@ class Machine:
         return results
 
     def _split(self, slot: int, split: Split, digest: StateDigest) -> None:
-        if self.domain.split(slot, split.group, split.at, self._revision):
+        if self.key_range.split(slot, split.group, split.at, self._revision):
             digest.split(split.group, split.at)
 
     def _execute(self, data: bytes, digest: StateDigest) -> Result:
@@ -146,11 +146,11 @@ class Machine:
         try:
             command = Command.FromString(data)
         except DecodeError:
-            result = Refused(common_pb2.INVALID, "the command is not a valid protobuf message")
+            result = Rejected(common_pb2.INVALID, "the command is not a valid protobuf message")
         else:
             client = command.client
             result = self._once(client, command, digest) if client else self._perform(command, digest)
-        if type(result) is Refused:
+        if type(result) is Rejected:
             digest.refuse(result.reason)
         return result
 
@@ -169,8 +169,8 @@ class Machine:
         kind = command.WhichOneof("request")
         if kind == "token_floor" and self._level < Level.TOKEN_BASE:
             return _UNKNOWN
-        if not self.domain.is_whole and kind is not None:
-            refused = self.domain.refuse(kind, getattr(command, kind))
+        if not self.key_range.is_whole and kind is not None:
+            refused = self.key_range.refuse(kind, getattr(command, kind))
             if refused is not None:
                 return _SPREAD if self._level >= Level.TRANSACTIONS and kind in _MAY_BE_SPREAD else refused
         if kind == "txn" and self._level < Level.LEASES and needs_leases(command.txn):
@@ -197,23 +197,23 @@ class Machine:
         return self._perform_leasing(kind, command, digest) if self._level >= Level.LEASES else _UNKNOWN
 
     def _transact(self, kind: str, request: Any, digest: StateDigest) -> Result:
-        result, self._revision = TRANSACTING[kind](self._transacting, request, self._revision, digest)
+        result, self._revision = TRANSACTING[kind](self._participant, request, self._revision, digest)
         return result
 
     def _is_claimed(self, kind: str, request: Any) -> bool:
         """Return whether the request conflicts with a claim. The kinds in `TRANSACTING` do their own check."""
-        return kind not in TRANSACTING and self.staging.claims.stand_against(self.wanted(kind, request))
+        return kind not in TRANSACTING and self.staging.claims.conflict_with(self.wanted(kind, request))
 
     def wanted(self, kind: str | None, request: Any) -> Sequence[Span]:
         """Return the spans that a request reads or changes. It must wait for conflicting claims on them."""
-        return [*spans(kind, request), *self.leasing.goes_with(kind, request)]
+        return [*spans(kind, request), *self.lessor.goes_with(kind, request)]
 
     def _perform_leasing(self, kind: str | None, command: Command, digest: StateDigest) -> Result:
         if kind is not None and kind in KINDS:
             request = getattr(command, kind)
             if (refused := refuse_leasing(request)) is not None:
                 return refused
-            result, self._revision = KINDS[kind](self.leasing, request, self._revision, digest)
+            result, self._revision = KINDS[kind](self.lessor, request, self._revision, digest)
             return result
         if kind == "leased_put":
             return refuse_leased_put(command.leased_put) or self._put_leased(command.leased_put, digest)
@@ -225,18 +225,18 @@ class Machine:
 
     def _perform_fenced(self, request: FencedRequest, digest: StateDigest) -> Result:
         """Execute the write if all of its fences hold."""
-        if (refused := self.leasing.refuse_fences(request)) is not None:
+        if (refused := self.lessor.refuse_fences(request)) is not None:
             return refused
         return self._perform(cast(Command, request), digest)  # It has the same field names as a Command.
 
     def _perform_batch(self, request: BatchRequest, digest: StateDigest) -> BatchResult:
         results = [self._perform(each, digest) for each in request.commands]
         for result in results:
-            if type(result) is Refused:
+            if type(result) is Rejected:
                 digest.refuse(result.reason)
         return BatchResult(self._revision, cast(Sequence[Any], results))
 
-    def _register(self, request: RegisterRequest, digest: StateDigest) -> Done | Refused:
+    def _register(self, request: RegisterRequest, digest: StateDigest) -> Done | Rejected:
         return self._sessions.register(request.client, digest) or Done(self._revision)
 
     def _close(self, request: CloseRequest, digest: StateDigest) -> Done:
@@ -244,7 +244,7 @@ class Machine:
         return Done(self._revision)
 
     def _put(self, request: PutRequest, digest: StateDigest) -> PutResult:
-        self.leasing.leases.detach((request.key,))
+        self.lessor.leases.detach((request.key,))
         return self._write(request, digest)
 
     def _write(self, request: PutRequest, digest: StateDigest) -> PutResult:
@@ -256,27 +256,27 @@ class Machine:
         digest.put(row)
         return PutResult(revision, prev if request.prev_kv else None)
 
-    def _put_leased(self, request: LeasedPutRequest, digest: StateDigest) -> PutResult | Refused:
-        leases = self.leasing.leases
+    def _put_leased(self, request: LeasedPutRequest, digest: StateDigest) -> PutResult | Rejected:
+        leases = self.lessor.leases
         if request.ttl_ms and leases.is_free(request.lease) and len(leases) < LEASES_MAX:
             digest.lease(request.lease, leases.grant(request.lease, request.ttl_ms, of_key=True).deadline_ms)
-        lease = self.leasing.lease_for(request)
-        if isinstance(lease, Refused):
+        lease = self.lessor.lease_for(request)
+        if isinstance(lease, Rejected):
             return lease
         result = self._write(request.put, digest)
-        self.leasing.attach(request.put, lease, digest)
+        self.lessor.attach(request.put, lease, digest)
         return result
 
     def _put_many(self, request: PutsRequest, digest: StateDigest) -> PutResult:
         rows = self._layers.put_many(request.keys, request.values, self._revision)
         self._revision += len(rows)
         digest.put_many(rows)
-        self.leasing.leases.detach(request.keys)
+        self.lessor.leases.detach(request.keys)
         return PutResult(self._revision, None)
 
-    def _delete(self, request: DeleteRequest, digest: StateDigest) -> DeleteResult | Refused:
+    def _delete(self, request: DeleteRequest, digest: StateDigest) -> DeleteResult | Rejected:
         found = rows_to_delete(self._layers, request)
-        if isinstance(found, Refused):
+        if isinstance(found, Rejected):
             return found
         rows = found.rows
         if rows:
@@ -284,14 +284,14 @@ class Machine:
             digest.delete(self._revision, rows)
             for row in rows:
                 self._layers.delete(row, self._revision)
-            self.leasing.leases.detach(row.key for row in rows)
+            self.lessor.leases.detach(row.key for row in rows)
         return DeleteResult(self._revision, len(rows), rows if request.prev_kv else ())
 
-    def read_transaction(self, request: TxnRequest) -> TxnResult | Refused:
+    def read_transaction(self, request: TxnRequest) -> TxnResult | Rejected:
         """Execute a read-only transaction on the current state."""
-        return self._transacting.read(request, self._revision)
+        return self._participant.read(request, self._revision)
 
-    def _compact(self, request: CompactRequest, digest: StateDigest) -> CompactResult | Refused:
+    def _compact(self, request: CompactRequest, digest: StateDigest) -> CompactResult | Rejected:
         revision = request.revision
         refused = self._history.compact(revision, self._revision)
         if refused is not None:
@@ -309,7 +309,7 @@ class Machine:
         """The current rows."""
         return self._layers
 
-    def rows_at(self, revision: int) -> Rows | Refused:
+    def rows_at(self, revision: int) -> Rows | Rejected:
         """Return the rows at `revision` (0 for the current rows), or an error if it is compacted or in the future."""
         if revision in (0, self._revision):
             return self._layers
@@ -340,9 +340,9 @@ class Machine:
         """The shard's key range as stored in the checkpoint. Rows outside it belong to other shards."""
         return self._flushed_range
 
-    def has_answered(self, client: int, sequence: int) -> bool:
+    def has_result(self, client: int, sequence: int) -> bool:
         """Return whether the session has a saved result, successful or not, for this sequence number."""
-        return self._sessions.has_answered(client, sequence)
+        return self._sessions.has_result(client, sequence)
 
     @property
     def sessions(self) -> int:
@@ -379,7 +379,7 @@ class Machine:
             return None
         frozen = self._layers.begin_flush(self._applied_slot)
         self._flushing_slot = self._applied_slot
-        self._flushing_compact_revision, self._flushing_range = self._history.compact_revision, self.domain.range
+        self._flushing_compact_revision, self._flushing_range = self._history.compact_revision, self.key_range.range
         past = frozen.past(self._flushing_compact_revision)
         state = MachineState(self._applied_slot, self._revision, self._digest, self._level)
         return Delta(frozen.rows, past, self._records.changed(), state)
@@ -391,6 +391,6 @@ class Machine:
         self._flushed_compact_revision, self._flushed_range = self._flushing_compact_revision, self._flushing_range
 
 
-_UNKNOWN = Refused(common_pb2.INVALID, "the command carries no write that is known here")
+_UNKNOWN = Rejected(common_pb2.INVALID, "the command carries no write that is known here")
 _MAY_BE_SPREAD = frozenset(("txn", "delete", "fenced", "stage", "commit", "resolve"))
-_SPREAD = Refused(common_pb2.WRONG_SHARD, "some of the requested keys or locks are not in this shard: try again")
+_SPREAD = Rejected(common_pb2.WRONG_SHARD, "some of the requested keys or locks are not in this shard: try again")

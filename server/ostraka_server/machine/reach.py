@@ -14,8 +14,8 @@ from ostraka.v1.kv_pb2 import Operation, TxnRequest
 from ostraka.v1.lease_pb2 import LeasesRequest
 from ostraka.v1.lock_pb2 import FencedRequest, LocksRequest
 from ostraka.v1.transaction_pb2 import Attempt, Part
-from ostraka_server.machine.mvcc.rows import span
-from ostraka_server.machine.txn_validation import pieces
+from ostraka_server.commands.bounds import key_bounds
+from ostraka_server.commands.txn_validation import pieces
 
 
 class Reach(NamedTuple):
@@ -51,7 +51,7 @@ def _of_name(request: Any) -> Reach | None:
 
 
 def _of_range(request: Any) -> Reach:
-    return Reach(*span(request.key, request.range_end))
+    return Reach(*key_bounds(request.key, request.range_end))
 
 
 def _of_many(request: Any) -> Reach | None:
@@ -70,7 +70,7 @@ def _of_locks(request: LocksRequest) -> Reach | None:
 
 
 def _of_txn(request: TxnRequest) -> Reach | None:
-    return _together(Reach(*span(each.key, getattr(each, "range_end", b""))) for each in pieces(request))
+    return _together(Reach(*key_bounds(each.key, getattr(each, "range_end", b""))) for each in pieces(request))
 
 
 def reach_of_part(part: Part) -> Reach | None:
@@ -79,7 +79,7 @@ def reach_of_part(part: Part) -> Reach | None:
         *(each for check in part.checks for each in (*check.compares, *check.partial)),
         *map(_piece, part.operations),
     ]
-    return _together(Reach(*span(each.key, getattr(each, "range_end", b""))) for each in named)
+    return _together(Reach(*key_bounds(each.key, getattr(each, "range_end", b""))) for each in named)
 
 
 def _piece(operation: Operation) -> Any:

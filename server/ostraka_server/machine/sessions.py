@@ -21,9 +21,9 @@ from typing import NamedTuple, cast
 
 from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import Command
+from ostraka_server.commands.result_codec import fill_answer, read_answer
+from ostraka_server.commands.results import AnswerLost, Rejected, Result, StagedResult, content_bytes
 from ostraka_server.machine.records import decoded, named
-from ostraka_server.machine.result_codec import fill_answer, read_answer
-from ostraka_server.machine.results import AnswerLost, Refused, Result, StagedResult, content_bytes
 from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.wire.record_pb2 import Session as Record
 
@@ -48,16 +48,16 @@ ANSWER_BYTES = 250
 PREFIX = b"session/"
 """The name prefix of session records."""
 
-_UNKNOWN = Refused(
+_UNKNOWN = Rejected(
     common_pb2.EXPIRED,
     "the client is not registered with this shard, or its session was evicted: register a new client id",
 )
-_PASSED = Refused(
+_PASSED = Rejected(
     common_pb2.EXPIRED,
     "the sequence is below an answered_below that this client has sent, so its response is no longer kept: use a "
     "higher sequence for a new write",
 )
-_TOO_FAR = Refused(
+_TOO_FAR = Rejected(
     common_pb2.INVALID,
     f"the sequence is {SESSION_WINDOW} or more above answered_below: wait for earlier responses and raise "
     "answered_below",
@@ -105,15 +105,15 @@ class Sessions:
         """Return the number of registered clients."""
         return len(self._table)
 
-    def has_answered(self, client: int, sequence: int) -> bool:
+    def has_result(self, client: int, sequence: int) -> bool:
         """Return whether a result is currently saved for this write."""
         session = self._table.get(client)
         return session is not None and sequence in session.answers
 
-    def register(self, client: int, digest: StateDigest) -> Refused | None:
+    def register(self, client: int, digest: StateDigest) -> Rejected | None:
         """Register a client, or return an error if the id is in use. `client` must not be 0."""
         if client in self._table:
-            return Refused(common_pb2.INVALID, "this client id is already registered: register a new random id")
+            return Rejected(common_pb2.INVALID, "this client id is already registered: register a new random id")
         self._uses += 1
         self._table[client] = Session(self._uses)
         digest.registered(client)
@@ -202,12 +202,12 @@ def is_answer(command: Command, result: Result) -> bool:
     If it is not, the client may send the same write again: to the shard that has its keys, after the claims have been
     released, or in another attempt of a cross-shard transaction.
     """
-    if type(result) is Refused:
+    if type(result) is Rejected:
         return result.reason not in _FOR_NOW and not command.HasField("commit")
     return type(result) is not StagedResult
 
 
-def is_never_done(command: Command, refusal: Refused) -> bool:
+def is_never_done(command: Command, refusal: Rejected) -> bool:
     """Return whether no attempt of this write had or will have an effect, because all get this saved error.
 
     An expired session knows nothing about other attempts.

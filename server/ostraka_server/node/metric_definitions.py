@@ -150,19 +150,19 @@ OF_GROUP: tuple[Metric[Group], ...] = (
         G, "ostraka_group_compact_revision", "Oldest revision that can be read.", lambda g: g.machine.compact_revision
     ),
     Metric(G, "ostraka_group_history_revisions", "Number of revisions that can be read.", history),
-    Metric(G, "ostraka_group_leases", "Active leases.", lambda g: len(g.machine.leasing.leases)),
+    Metric(G, "ostraka_group_leases", "Active leases.", lambda g: len(g.machine.lessor.leases)),
     Metric(
         C,
         "ostraka_group_expired_leases_total",
         "Leases that have expired. Resets when a snapshot is installed.",
-        lambda g: g.machine.leasing.expired,
+        lambda g: g.machine.lessor.expired,
     ),
-    Metric(G, "ostraka_group_locks_held", "Locks that are currently held.", lambda g: g.machine.leasing.locks.held),
+    Metric(G, "ostraka_group_locks_held", "Locks that are currently held.", lambda g: g.machine.lessor.locks.held),
     Metric(
         G,
         "ostraka_group_lock_waiters",
         "Clients that are waiting for a lock.",
-        lambda g: g.machine.leasing.locks.waiting,
+        lambda g: g.machine.lessor.locks.waiting,
     ),
     Metric(
         C,

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Mapping, Sequence
 
 from ostraka.background import Background
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.cluster.layout_publisher import LayoutPublisher
 from ostraka_server.config import Config
@@ -25,7 +25,7 @@ from ostraka_server.hosting.child_shards import Births
 from ostraka_server.hosting.hosted_group import Descriptor, HostedGroup, NodeParts
 from ostraka_server.levels import UnknownLevel
 from ostraka_server.logging_setup import fields
-from ostraka_server.machine import Birth, Caches
+from ostraka_server.machine import Caches, ChildShard
 from ostraka_server.node.surroundings import Surroundings
 from ostraka_server.paxos.formation import Announcement, members_of
 from ostraka_server.shard.divergence import DigestCheck
@@ -106,7 +106,7 @@ class Replicas:
 
     async def open(self) -> None:
         """Open every group. Raises StoreError for what the disk holds."""
-        self._gateway.refusal = refusals.loading()
+        self._gateway.refusal = errors.loading()
         for number in sorted({*SHARDS, *self.log.groups}):
             await self._open(number)
         self.router = Router(self.groups)
@@ -157,7 +157,7 @@ class Replicas:
                     tasks.create_task(self.transactions.run())
                 for hosted in list(self.hosted.values()):
                     tasks.create_task(hosted.run())
-                    tasks.create_task(self._host_all(hosted.group.machine.domain.births))
+                    tasks.create_task(self._host_all(hosted.group.machine.key_range.children))
                     if hosted.group.applier.stands:
                         self.has_split(hosted)
                 try:
@@ -175,7 +175,7 @@ class Replicas:
 
     async def _end_calls(self) -> None:
         """A node that ends waits for its disk, which may take long: it takes no call then, and keeps its deadlines."""
-        self._gateway.refusal = refusals.shutting_down(self._members.identity.node)
+        self._gateway.refusal = errors.shutting_down(self._members.identity.node)
         while True:
             await self._clock.sleep(EXPIRY_STEP_S)
             for group in list(self.groups.values()):
@@ -190,9 +190,9 @@ class Replicas:
         assert self._tasks is not None, "nothing is applied before"
         self.refresh()
         self._tasks.create_task(self._births.begin(parent))
-        self._tasks.create_task(self._births.stand(parent, parent.group.machine.domain.births[-1]))
+        self._tasks.create_task(self._births.stand(parent, parent.group.machine.key_range.children[-1]))
 
-    async def await_stores(self, births: Sequence[Birth]) -> None:
+    async def await_stores(self, births: Sequence[ChildShard]) -> None:
         await self._births.await_stores(births)
 
     def refresh(self) -> None:
@@ -200,7 +200,7 @@ class Replicas:
         self.router.refresh()
         self.publisher.look()
 
-    async def _host(self, birth: Birth) -> HostedGroup:
+    async def _host(self, birth: ChildShard) -> HostedGroup:
         """The replica of a shard that was split off, opened now if it is not there."""
         async with self._hosting:
             if birth.group not in self.hosted:
@@ -211,7 +211,7 @@ class Replicas:
                 self._gateway.follow(hosted.group)
         return self.hosted[birth.group]
 
-    async def _host_all(self, births: Sequence[Birth]) -> None:
+    async def _host_all(self, births: Sequence[ChildShard]) -> None:
         for birth in births:
             await self._host(birth)
 

@@ -14,7 +14,7 @@ from math import inf
 
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.logging_setup import fields
-from ostraka_server.machine import Birth, Change, LockChange, Machine, Result
+from ostraka_server.machine import Change, ChildShard, LockChange, Machine, Result
 from ostraka_server.metrics.histogram import Histogram, quadrupling, seconds
 from ostraka_server.shard.pace import Pace
 from ostraka_server.shard.proposals import ENTRY_COMMANDS_MAX
@@ -160,7 +160,7 @@ class Applier:
         self._on_lost = on_lost
         self._on_split = on_split
         self._wake = wake
-        self.stands = machine.domain.has_divided(machine.applied_slot)
+        self.stands = machine.key_range.has_divided(machine.applied_slot)
         """Whether it waits behind a split: the state after it is what the new shard begins with."""
         self._backlog = Backlog(machine.applied_slot)
         self.sampled_digests: dict[int, bytes | None] = {}
@@ -180,10 +180,10 @@ class Applier:
         return None if self.lost else self._backlog.unread(self.decided_through)
 
     @property
-    def stored_split(self) -> Birth | None:
+    def stored_split(self) -> ChildShard | None:
         """The split whose state the store holds: its new shard may be begun from that."""
         slot = self.machine.applied_slot - self.machine.unflushed_entries
-        return next((birth for birth in self.machine.domain.births if birth.slot == slot), None)
+        return next((birth for birth in self.machine.key_range.children if birth.slot == slot), None)
 
     @property
     def lags(self) -> bool:
@@ -281,6 +281,6 @@ class Applier:
         if entry.slot in self.sampled_digests:
             self.sampled_digests[entry.slot] = self.machine.digest
         self._on_applied(entry, results)
-        if self.machine.domain.has_divided(entry.slot):
+        if self.machine.key_range.has_divided(entry.slot):
             self.stands = True
             self._on_split()

@@ -11,11 +11,11 @@ from math import inf
 
 from ostraka.clock import WallClock
 from ostraka.v1.common_pb2 import CLAIMED
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 from ostraka_server.calls.call import LEASING_READS, Call
-from ostraka_server.calls.responses import Answers, needs_other_shards
+from ostraka_server.calls.responses import ReplyBuilder, needs_other_shards
 from ostraka_server.disk.store import DamagedStore
-from ostraka_server.machine import Machine, Refused, Result
+from ostraka_server.machine import Machine, Rejected, Result
 from ostraka_server.paxos import Ready, Replica
 from ostraka_server.paxos.messages import Message, Send
 from ostraka_server.shard.applier import Applier, GroupStats
@@ -42,7 +42,7 @@ class Group:
         replica: Replica,
         members: dict[ReplicaId, str],
         machine: Machine,
-        answers: Answers,
+        answers: ReplyBuilder,
         host: GroupHost,
         now: Callable[[], float],
         first_nonce: int,
@@ -123,7 +123,7 @@ class Group:
 
     def submit(self, call: Call) -> None:
         """Take a call of this group, for the next turn."""
-        if call.waits:
+        if call.is_long_poll:
             attended = self.waiting
             if self._leasing.wait(call):  # what is yet to happen needs no read point
                 return None if attended else self._host.wake()  # so that its deadline is seen
@@ -154,17 +154,17 @@ class Group:
 
     def read_locally(self, call: Call) -> None:
         """Answer a read from this replica's own state, however old. One that meets damage goes elsewhere."""
-        if call.waits and not self._leasing.are_on:
+        if call.is_long_poll and not self._leasing.are_on:
             return self._host.reroute(call)
-        if call.kind is not None and self.machine.domain.refuse(call.kind, call.request) is not None:  # since a split
+        if call.kind is not None and self.machine.key_range.refuse(call.kind, call.request) is not None:
             return self._host.reroute(call)
-        if call.waits and self._leasing.wait(call):
+        if call.is_long_poll and self._leasing.wait(call):
             return None
         self.stats.reads += 1
         if self._claimed.holds_back(call, self.machine):
             return None
         if call.kind in LEASING_READS:
-            return call.answer(self._leasing.answer(call))
+            return call.respond(self._leasing.answer(call))
         try:
             if not self._local.read(call, self.machine):
                 self._host.wake()
@@ -311,7 +311,7 @@ class Group:
             self.replica.install(machine.applied_slot, now)
         self.applier.go_on_with(machine)
         for call in self._proposals.forget(machine.applied_slot):
-            call.answer(refusals.outcome_unknown(self.shard))
+            call.respond(errors.outcome_unknown(self.shard))
         self._answer_reads()
 
     # Inside
@@ -359,16 +359,16 @@ class Group:
     def _answer_writes(self, calls: Sequence[Call], results: Sequence[Result]) -> None:
         ballot_round = self.replica.ballot.round
         for call, result in zip(calls, results, strict=True):
-            if call.is_answered:
+            if call.is_done:
                 continue
             if needs_other_shards(call, result):
                 self._host.reroute(call)
-            elif not (type(result) is Refused and result.reason == CLAIMED and self._claimed.add(call, self.machine)):
-                call.answer(self._answers.to_write(call, result, self.machine, ballot_round))
+            elif not (type(result) is Rejected and result.reason == CLAIMED and self._claimed.add(call, self.machine)):
+                call.respond(self._answers.to_write(call, result, self.machine, ballot_round))
 
     def _has_split(self) -> None:
         self._host.has_split()
-        self._reroute((*self._leasing.let_go(self.machine.domain), *self._local.give_up(), *self._claimed.give_up()))
+        self._reroute((*self._leasing.let_go(self.machine.key_range), *self._local.give_up(), *self._claimed.give_up()))
         self._tell_decided(self._now())  # so that the others have the new shard, too
 
     def _tell_decided(self, now: float) -> None:
@@ -382,7 +382,7 @@ class Group:
         for call in self._reads.pending.take_ready(self.machine.applied_slot):
             if self.lost:
                 self._host.reroute(call)
-            elif not call.is_answered:
+            elif not call.is_done:
                 self.read_locally(call)
 
     def _go_on_behind_claims(self) -> None:

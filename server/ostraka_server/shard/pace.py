@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError
 
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.calls.call import deletes_ranges
-from ostraka_server.machine.entry import opened
+from ostraka_server.machine.entry import decode_entry
 from ostraka_server.values import Entry
 
 APPLY_S = 0.05
@@ -55,7 +55,7 @@ class Pace:
 
 def _deletes_ranges(entry: Entry) -> bool:
     try:
-        commands = list(map(Command.FromString, opened(entry.slot, entry.payload).commands))
+        commands = list(map(Command.FromString, decode_entry(entry.slot, entry.payload).commands))
     except DecodeError:  # which the machine refuses
         return False
     return any(map(deletes_ranges, commands))

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from math import inf
 
 from ostraka.v1.exchange_pb2 import Command
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.machine import Machine
@@ -111,14 +111,14 @@ class Proposals:
         size = ended = 0
         while self._queue and len(calls) < ENTRY_COMMANDS_MAX:
             call = self._queue[0]
-            if not call.is_answered:
+            if not call.is_done:
                 size += len(call.command) + _COMMAND_FRAME_BYTES
                 size += self._entry_bytes_max if call.deletes_ranges else 0  # for what it may take when applied
                 ended += self._ended_bytes(call)
                 if calls and (size > self._entry_bytes_max or ended > ENDED_BYTES_MAX):
                     break
                 if call.kind in ("puts", "batch") and ended > ENDED_BYTES_MAX:
-                    call.answer(refusals.too_large(_ENDS_TOO_MUCH))
+                    call.respond(errors.too_large(_ENDS_TOO_MUCH))
                     size = ended = 0
                 else:
                     calls.append(call)
@@ -195,7 +195,7 @@ class Proposals:
     def take_queued(self) -> list[Call]:
         """Give up what is queued, for someone else to take: this replica does not lead."""
         self._take_lazy()
-        queued = [call for call in self._queue if not call.is_answered]
+        queued = [call for call in self._queue if not call.is_done]
         self._queue.clear()
         return queued
 
@@ -203,12 +203,12 @@ class Proposals:
         """Answer the calls whose deadline has passed, truthfully; forget the queued ones that have their answer."""
         for call in self._queue:
             if call.deadline <= now:
-                call.answer(refusals.deadline(surely_not_done=True))
-        self._queue = deque(call for call in self._queue if not call.is_answered)
+                call.respond(errors.deadline(surely_not_done=True))
+        self._queue = deque(call for call in self._queue if not call.is_done)
         for batches in self._proposed.values():
             for call in (call for batch in batches for call in batch.calls):
                 if call.deadline <= now:
-                    call.answer(refusals.deadline(surely_not_done=False))
+                    call.respond(errors.deadline(surely_not_done=False))
 
 
 def ended_by(call: Call, machine: Machine) -> Iterator[int]:
@@ -220,4 +220,4 @@ def ended_by(call: Call, machine: Machine) -> Iterator[int]:
             row = None
         yield 0 if row is None else len(row.value)
     if call.needs_leases:
-        yield from (machine.leasing.ended_bytes(*part) for part in call.parts)
+        yield from (machine.lessor.ended_bytes(*part) for part in call.parts)

@@ -132,7 +132,7 @@ class Overview:
 
     def _locks(self) -> dict[str, object]:
         """Describe the locks according to this node's replicas, which cover every shard."""
-        parts = [group.machine.leasing for group in self.view.groups.values()]
+        parts = [group.machine.lessor for group in self.view.groups.values()]
         held = [
             (len(lock.queue), leasing.leases.time_ms - holder.held_ms, lock.name, holder.by)
             for leasing in parts

@@ -73,7 +73,7 @@ class Model:
     def check(self):
         self._node.settle()
         machines = [group.machine for group in self._node.groups.values()]
-        there = {key for key in self._keys if any(each.domain.has(key) and each.get(key) for each in machines)}
+        there = {key for key in self._keys if any(each.key_range.has(key) and each.get(key) for each in machines)}
         assert there == {key for key, lease in self._keys.items() if lease not in self._revoked}
         assert all(self._locks)
         assert not any(lease.lost for lease in self._leases if lease not in self._revoked)

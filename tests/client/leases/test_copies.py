@@ -30,7 +30,7 @@ class Holding:
         """Those that are there, in the shards that are."""
         self.cluster.node.settle()  # leases end by the clock
         machines = [group.machine for group in self.cluster.node.groups.values()]
-        return [key for key in (b"a", b"n", b"z") if any(m.domain.has(key) and m.get(key) for m in machines)]
+        return [key for key in (b"a", b"n", b"z") if any(m.key_range.has(key) and m.get(key) for m in machines)]
 
     async def pass_time(self, seconds: float) -> None:
         for _ in range(int(seconds * 10)):

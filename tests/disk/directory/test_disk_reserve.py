@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import Reason
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 from ostraka_server.disk.directory.disk_reserve import CHECK_INTERVAL_S, DiskReserve, free_bytes
 from tests.client.virtual_time import VirtualClock, virtual_time
 from tests.gateway.test_gateway import Entrance, reason
@@ -98,7 +98,7 @@ def test_free_space_is_what_the_file_system_says(tmp_path: Path) -> None:
 async def test_a_leader_refuses_writes_and_answers_reads(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     entrance.data.lead()
-    entrance.refusal = refusals.disk_low("/data", 1, 2)
+    entrance.refusal = errors.disk_low("/data", 1, 2)
     assert reason(entrance.submit(put())) == Reason.OVERLOADED
     replies = entrance.submit(get())
     entrance.data.turn()
@@ -111,7 +111,7 @@ async def test_a_leader_refuses_writes_and_answers_reads(clock: VirtualClock) ->
 async def test_a_node_that_does_not_lead_passes_writes_on(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     entrance.led_by_2()
-    entrance.refusal = refusals.disk_low("/data", 1, 2)
+    entrance.refusal = errors.disk_low("/data", 1, 2)
     assert entrance.submit(put()) == []
     assert len(entrance.forwarder.forwarded) == 1
 

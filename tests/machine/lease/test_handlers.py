@@ -14,11 +14,11 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import LeasedPutRequest, Operation, PutRequest, TxnRequest
 from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, Fence, FencedRequest, ProclaimRequest, ReleaseRequest
+from ostraka_server.commands.results import BatchResult, DeleteResult, NumbersResult, PutResult, TxnResult
 from ostraka_server.levels import Level
-from ostraka_server.machine import Machine, Refused, Result, standing
-from ostraka_server.machine.lease import handlers as leasing
+from ostraka_server.machine import Machine, Rejected, Result, lock_status
+from ostraka_server.machine.lease import handlers as lessor
 from ostraka_server.machine.lease.locks import PAST_MAX
-from ostraka_server.machine.results import BatchResult, DeleteResult, NumbersResult, PutResult, TxnResult
 from tests import audit
 from tests.machine.bases import DictBase, apply, empty, flush
 from tests.machine.commands import batch, delete, entry, numbered, put, puts, register, scan
@@ -106,7 +106,7 @@ class Modelled(RuleBasedStateMachine):
     def _learn_tokens(self) -> None:
         for name, lock in self.model.locks.items():
             if lock.holder and (name, lock.grants) not in self.tokens:
-                token = self.machine.leasing.locks.token(name)
+                token = self.machine.lessor.locks.token(name)
                 assert token > max((each for (of, _), each in self.tokens.items() if of == name), default=0)
                 self.tokens[name, lock.grants] = token
 
@@ -129,23 +129,23 @@ class Modelled(RuleBasedStateMachine):
 
     @invariant()
     def all_is_as_in_the_model(self) -> None:
-        leasing = self.machine.leasing
-        assert {lease.id: (lease.deadline_ms, lease.lock) for lease in leasing.leases.after(0)} == {
+        lessor = self.machine.lessor
+        assert {lease.id: (lease.deadline_ms, lease.lock) for lease in lessor.leases.after(0)} == {
             name: (lease.deadline_ms, lease.lock) for name, lease in self.model.leases.items()
         }
-        assert {key: leasing.leases.attached.get(key, 0) for key in self.model.keys} == self.model.keys
+        assert {key: lessor.leases.attached.get(key, 0) for key in self.model.keys} == self.model.keys
         assert {key for key in (b"a", b"b", b"c") if self.machine.get(key)} == set(self.model.keys)
         for name, lock in self.model.locks.items():
-            found = leasing.locks.get(name)
+            found = lessor.locks.get(name)
             queue = [] if found is None else list(found.queue)
             assert queue == list(lock.queue)
-            held = {owner for owner in range(6) if standing(leasing, name, owner).token}
+            held = {owner for owner in range(6) if lock_status(lessor, name, owner).token}
             assert held == ({lock.holder} if lock.holder else set())
 
 
 def _told(result: Result) -> Any:
     """As the model says it."""
-    if isinstance(result, Refused):
+    if isinstance(result, Rejected):
         return result.reason
     if isinstance(result, NumbersResult):
         numbers = list(result.numbers)
@@ -202,7 +202,7 @@ def test_each_command_of_a_batch_stands_for_itself_and_all_are_answered_again() 
 def test_what_may_take_or_answer_much_is_not_for_a_batch_and_costs_all(command: Command) -> None:
     machine = at_level(Level.LEASES)
     (refused,) = apply(machine, entry(batch(put(b"k"), command)))
-    assert isinstance(refused, Refused) and refused.reason == common_pb2.INVALID
+    assert isinstance(refused, Rejected) and refused.reason == common_pb2.INVALID
     assert "send it separately" in refused.message
     assert machine.revision == 1
 
@@ -211,31 +211,31 @@ def test_what_may_take_or_answer_much_is_not_for_a_batch_and_costs_all(command: 
 def test_below_their_level_they_are_as_unknown_as_to_an_older_release(command: Command) -> None:
     machine = at_level(Level.RECORDED)
     (refused,) = apply(machine, entry(command, level=Level.RECORDED))
-    assert isinstance(refused, Refused) and refused.message == "the command carries no write that is known here"
+    assert isinstance(refused, Rejected) and refused.message == "the command carries no write that is known here"
     assert machine.revision == 1
 
 
 def test_a_transaction_with_leases_is_as_unknown_below_their_level() -> None:
     command = Command(txn=TxnRequest(then=[Operation(leased_put=leased(b"k", 1, 100).leased_put)]))
     (refused,) = apply(at_level(Level.RECORDED), entry(command, level=Level.RECORDED))
-    assert isinstance(refused, Refused) and refused.message == "the command carries no write that is known here"
+    assert isinstance(refused, Rejected) and refused.message == "the command carries no write that is known here"
 
 
 def test_leases_that_run_out_together_end_a_few_an_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     machine = at_level(Level.LEASES, *(leased(b"%d" % lease, lease, 100) for lease in range(1, 6)))
-    of_one = next(machine.leasing.leases.after(0)).size
+    of_one = next(machine.lessor.leases.after(0)).size
     assert of_one > 0
-    monkeypatch.setattr(leasing, "DELETE_BYTES_MAX", 2 * of_one)
+    monkeypatch.setattr(lessor, "DELETE_BYTES_MAX", 2 * of_one)
     left = []
     for _ in range(4):
         apply(machine, entry(group_ms=1_000, level=Level.LEASES))
-        left.append(len(list(machine.leasing.leases.after(0))))
+        left.append(len(list(machine.lessor.leases.after(0))))
     assert left == [3, 1, 0, 0]
 
 
 def test_a_lease_takes_as_many_keys_as_are_deleted_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     machine = at_level(Level.LEASES, leased(b"1", 1, 100))
-    monkeypatch.setattr(leasing, "DELETE_BYTES_MAX", 2 * next(machine.leasing.leases.after(0)).size)
+    monkeypatch.setattr(lessor, "DELETE_BYTES_MAX", 2 * next(machine.lessor.leases.after(0)).size)
     results = [apply(machine, entry(leased(key, 1)))[0] for key in (b"2", b"3")]
     assert [_told(result) for result in results] == ["put", common_pb2.TOO_LARGE]
 
@@ -263,7 +263,7 @@ def test_after_each_command_memory_is_as_a_restart_would_have_it(length: int) ->
     machine = at_level(Level.LEASES)
     for command in HISTORY[:length]:
         (result,) = apply(machine, entry(command))
-        assert not isinstance(result, Refused)
+        assert not isinstance(result, Rejected)
     assert audit.of_machine(machine) == []
 
 
@@ -273,10 +273,10 @@ def test_locks_are_listed_in_order_with_who_held_them_last() -> None:
     apply(machine, entry(group_ms=1_000, level=Level.LEASES))
 
     def names(prefix: bytes, after: bytes) -> list[bytes]:
-        return [lock.name for lock in machine.leasing.locks.all(prefix, after)]
+        return [lock.name for lock in machine.lessor.locks.all(prefix, after)]
 
     assert (names(b"", b""), names(b"a", b""), names(b"a", b"a1")) == ([b"a1", b"a2", b"b"], [b"a1", b"a2"], [b"a2"])
-    lost = {lock.name: [claim.lost for claim in lock.past] for lock in machine.leasing.locks.all(b"", b"")}
+    lost = {lock.name: [claim.lost for claim in lock.past] for lock in machine.lessor.locks.all(b"", b"")}
     assert lost == {b"a1": [False], b"a2": [True], b"b": [True]}
 
 
@@ -290,24 +290,24 @@ def test_holders_and_waiters_are_counted() -> None:
         release(b"", 5),
     ):
         apply(machine, entry(command))
-        counts.append((machine.leasing.locks.held, machine.leasing.locks.waiting))
+        counts.append((machine.lessor.locks.held, machine.lessor.locks.waiting))
     assert counts == [(1, 0), (1, 1), (2, 1), (2, 0), (2, 0)]
 
 
 def test_only_the_holder_shows_another_value() -> None:
     machine = at_level(Level.LEASES, acquire(b"door", 3))
-    token = machine.leasing.locks.token(b"door")
+    token = machine.lessor.locks.token(b"door")
 
     def proclaim(name: bytes, token: int) -> Result:
         command = Command(proclaim=ProclaimRequest(name=name, token=token, value=b"here"))
         return apply(machine, entry(command))[0]
 
     for name, other in ((b"door", token + 1), (b"door", 0), (b"gate", token), (b"gate", 0)):
-        assert isinstance(proclaim(name, other), Refused)
-    assert not isinstance(proclaim(b"door", token), Refused)
-    assert next(iter(machine.leasing.locks.all(b"", b""))).holder.value == b"here"
+        assert isinstance(proclaim(name, other), Rejected)
+    assert not isinstance(proclaim(b"door", token), Rejected)
+    assert next(iter(machine.lessor.locks.all(b"", b""))).holder.value == b"here"
     apply(machine, entry(release(b"door", 3)))
-    assert isinstance(proclaim(b"door", token), Refused) and isinstance(proclaim(b"door", 0), Refused)
+    assert isinstance(proclaim(b"door", token), Rejected) and isinstance(proclaim(b"door", 0), Rejected)
 
 
 def transaction(*puts: Command) -> Command:
@@ -316,21 +316,21 @@ def transaction(*puts: Command) -> Command:
 
 def test_puts_of_a_transaction_go_with_their_leases_or_none_takes_effect(monkeypatch: pytest.MonkeyPatch) -> None:
     machine = at_level(Level.LEASES, *(leased(b"%d" % lease, lease, 100) for lease in (1, 2)))
-    leases, revision = machine.leasing.leases, machine.revision
+    leases, revision = machine.lessor.leases, machine.revision
     (refused,) = apply(machine, entry(transaction(leased(b"k", 1), leased(b"l", 9))))
-    assert isinstance(refused, Refused) and refused.reason == common_pb2.NO_SUCH_LEASE
+    assert isinstance(refused, Rejected) and refused.reason == common_pb2.NO_SUCH_LEASE
     assert machine.revision == revision and b"k" not in leases.attached
     (done,) = apply(machine, entry(transaction(leased(b"k", 1), leased(b"l", 2))))
     assert isinstance(done, TxnResult) and done.succeeded
     assert leases.attached == {b"1": 1, b"2": 2, b"k": 1, b"l": 2}
-    monkeypatch.setattr(leasing, "DELETE_BYTES_MAX", 2 * next(iter(leases.after(0))).size - 1)
+    monkeypatch.setattr(lessor, "DELETE_BYTES_MAX", 2 * next(iter(leases.after(0))).size - 1)
     (refused,) = apply(machine, entry(transaction(leased(b"m", 1), leased(b"n", 1))))
-    assert isinstance(refused, Refused) and refused.reason == common_pb2.TOO_LARGE, "each would fit by itself"
+    assert isinstance(refused, Rejected) and refused.reason == common_pb2.TOO_LARGE, "each would fit by itself"
 
 
 def test_the_last_holders_of_a_lock_are_remembered_the_latest_first() -> None:
     machine = at_level(Level.LEASES)
     for owner in range(1, PAST_MAX + 3):
         apply(machine, entry(acquire(b"door", owner), release(b"door", owner)))
-    (lock,) = machine.leasing.locks.all(b"", b"")
+    (lock,) = machine.lessor.locks.all(b"", b"")
     assert [claim.owner for claim in lock.past] == list(range(PAST_MAX + 2, 2, -1))

@@ -27,7 +27,7 @@ def shard(level, wall_ms=NOW_MS):
 def next_token(machine):
     owner = next(OWNERS)
     apply(machine, entry(Command(acquire={"name": b"door", "owner": owner, "ttl_ms": 1000})))
-    token = machine.leasing.locks.token(b"door")
+    token = machine.lessor.locks.token(b"door")
     apply(machine, entry(Command(release={"name": b"door", "owner": owner})))
     return token
 

@@ -10,7 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import RangeRequest
-from ostraka_server.machine import CompactResult, Machine, Refused, Result, Rows, read
+from ostraka_server.machine import CompactResult, Machine, Rejected, Result, Rows, read
 from ostraka_server.machine.mvcc.cache import Cache
 from ostraka_server.values import Delta, Row
 from tests import audit
@@ -26,7 +26,7 @@ COMMANDS = st.one_of(
 
 def at(machine: Machine, revision: int) -> Rows:
     rows = machine.rows_at(revision)
-    assert not isinstance(rows, Refused), rows
+    assert not isinstance(rows, Rejected), rows
     return rows
 
 
@@ -107,7 +107,7 @@ class WholeCopies(RuleBasedStateMachine):
         if before < revision <= current:
             assert result == CompactResult(current)
         else:
-            assert isinstance(result, Refused)
+            assert isinstance(result, Rejected)
             assert result.reason == (common_pb2.COMPACTED if revision <= before else common_pb2.FUTURE_REVISION)
 
     @rule()
@@ -131,7 +131,7 @@ class WholeCopies(RuleBasedStateMachine):
     def all_else_is_refused(self) -> None:
         for revision in (self.machine.compact_revision - 1, self.machine.revision + 1):
             if revision > 0:
-                assert isinstance(self.machine.rows_at(revision), Refused)
+                assert isinstance(self.machine.rows_at(revision), Rejected)
 
 
 TestHistory = WholeCopies.TestCase
@@ -152,7 +152,7 @@ def test_the_compacted_revision_itself_can_be_read(compacted: int) -> None:
     apply(machine, entry(*(put(b"a", b"%d" % number) for number in range(2, 6))))
     apply(machine, entry(compact(compacted)))
     refused = machine.rows_at(compacted - 1)
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, Rejected)
     assert (refused.reason, refused.compact_revision) == (common_pb2.COMPACTED, compacted)
     row = at(machine, compacted).get(b"a")
     assert row is not None and row.value == b"%d" % compacted
@@ -162,7 +162,7 @@ def test_what_was_given_up_already_is_told_without_a_contradiction() -> None:
     machine = empty()
     apply(machine, entry(put(b"a"), compact(2)))
     (refused,) = apply(machine, entry(compact(2)))
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, Rejected)
     assert (refused.reason, refused.compact_revision) == (common_pb2.COMPACTED, 2)
     assert (
         refused.message == "the history before revision 2 has already been compacted: the oldest readable revision is 2"
@@ -173,7 +173,7 @@ def test_a_revision_to_come_is_refused_as_such() -> None:
     machine = empty()
     apply(machine, entry(put(b"a")))
     refused = machine.rows_at(3)
-    assert isinstance(refused, Refused) and refused.reason == common_pb2.FUTURE_REVISION
+    assert isinstance(refused, Rejected) and refused.reason == common_pb2.FUTURE_REVISION
 
 
 def test_what_compaction_has_made_garbage_is_not_written() -> None:

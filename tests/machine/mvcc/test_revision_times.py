@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ostraka.v1 import common_pb2
-from ostraka_server.machine import Machine, Refused
+from ostraka_server.machine import Machine, Rejected
 from ostraka_server.machine.mvcc.revision_times import POINTS_MAX, RevisionTimes
 from tests.machine.bases import DictBase, apply, empty, flush
 from tests.machine.commands import compact, entry, put
@@ -121,8 +121,8 @@ def test_before_the_first_moment_that_is_left_all_is_compacted() -> None:
         revision = machine.revision_at(unix_ms)
         assert revision == expected
         rows = machine.rows_at(revision)
-        assert isinstance(rows, Refused) == (revision < 4)
-        if isinstance(rows, Refused):
+        assert isinstance(rows, Rejected) == (revision < 4)
+        if isinstance(rows, Rejected):
             assert rows.reason == common_pb2.COMPACTED
 
 

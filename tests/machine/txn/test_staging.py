@@ -21,9 +21,9 @@ from ostraka.v1.transaction_pb2 import (
     Staged,
     StageRequest,
 )
+from ostraka_server.commands.results import CommitResult, OutcomeResult, StagedResult
 from ostraka_server.levels import HIGHEST, Level
-from ostraka_server.machine import Machine, Refused
-from ostraka_server.machine.results import CommitResult, OutcomeResult, StagedResult
+from ostraka_server.machine import Machine, Rejected
 from ostraka_server.machine.txn.claims import of_key
 from ostraka_server.wire.entry_pb2 import Entry
 from tests import audit
@@ -147,11 +147,11 @@ def test_nobody_passes_a_claim_until_it_goes(command):
     shard = Shard(put(b"b", b"before"), register(7))
     shard.does(stage(put(b"b", b"after")))
     (refused,) = shard.does(command)
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, Rejected)
     assert refused.reason == common_pb2.CLAIMED
     shard.does(resolve())
     (done,) = shard.does(command)
-    assert not isinstance(done, Refused)
+    assert not isinstance(done, Rejected)
 
 
 def test_what_is_only_read_may_be_read_by_others_and_not_written():
@@ -227,17 +227,17 @@ def test_leases_and_locks_last_as_long_as_a_transaction_counts_on_them():
         Command(grant=GrantRequest(lease=5, ttl_ms=1000)),
         Command(acquire=AcquireRequest(name=b"l", owner=6, ttl_ms=1000)),
     )
-    token = shard.machine.leasing.locks.token(b"l")
+    token = shard.machine.lessor.locks.token(b"l")
     (staged,) = shard.does(stage(leased(b"b", 5), compares=[Compare(key=b"l", held=token)]))
     shard.does(time_ms=5000)
     (refused,) = shard.does(Command(release=ReleaseRequest(name=b"l", owner=6)))
     assert refused.reason == common_pb2.CLAIMED
-    assert shard.machine.leasing.locks.token(b"l") == token
+    assert shard.machine.lessor.locks.token(b"l") == token
     shard.does(resolve(staged))
     assert shard.value(b"b") == b""
     shard.does(time_ms=6000)
     assert shard.value(b"b") is None
-    assert shard.machine.leasing.locks.token(b"l") == 0
+    assert shard.machine.lessor.locks.token(b"l") == 0
 
 
 def test_keys_may_swap_the_leases_that_came_with_them():
@@ -273,7 +273,7 @@ def test_a_lease_goes_along_with_a_staged_put_that_is_split_off_from_all_else_of
     shard.does(resolve(staged, key=b"b"))
     child.does(resolve(staged, key=b"z"))
     assert child.value(b"z") == b"new"
-    assert shard.machine.leasing.leases.get(1).also == (CHILD,)
+    assert shard.machine.lessor.leases.get(1).also == (CHILD,)
     assert audit.of_machine(child.machine) == []
 
 
@@ -285,7 +285,7 @@ def test_a_lease_ends_that_staged_puts_have_filled_beyond_its_limit(level, left)
     shard.does(*(resolve(part, of=each) for part, each in zip(staged, attempts, strict=True)))
     for time_ms in (5000, 5001):
         shard.does(time_ms=time_ms)
-    assert len(shard.machine.leasing.leases) == left
+    assert len(shard.machine.lessor.leases) == left
 
 
 def test_a_part_without_claims_fares_alike_in_a_split_whether_or_not_the_replica_has_restarted():
@@ -307,7 +307,7 @@ def test_a_lease_that_is_overdue_keeps_claims_off_all_its_keys_until_it_ends():
     shard.does(stage(compares=[Compare(key=b"a", version=1)]))
 
     def is_kept_off(key):
-        return shard.machine.leasing.overdue.stand_against([of_key(key, writes=False)])
+        return shard.machine.lessor.overdue.conflict_with([of_key(key, writes=False)])
 
     assert not is_kept_off(b"a")
     shard.does(time_ms=1000)

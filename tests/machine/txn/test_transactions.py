@@ -9,8 +9,8 @@ import pytest
 from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import CompactRequest, Compare, GetRequest, RangeRequest
-from ostraka_server.machine import DeleteResult, Machine, PutResult, RangeResult, Refused
-from ostraka_server.machine.results import ReadResult, TxnResult
+from ostraka_server.commands.results import ReadResult, TxnResult
+from ostraka_server.machine import DeleteResult, Machine, PutResult, RangeResult, Rejected
 from ostraka_server.machine.txn import evaluation as transaction
 from ostraka_server.machine.txn.evaluation import TXN_RESPONSE_BYTES_MAX
 from ostraka_server.values import Row
@@ -170,7 +170,7 @@ def test_an_answer_that_is_too_large_changes_nothing(machine: Machine) -> None:
         [put(b"large%d" % number, prev_kv=True) for number in range(3)],
     ):
         (refused,) = apply(machine, entry(txn(then=[MARK, *reads])))
-        assert isinstance(refused, Refused) and refused.reason == common_pb2.TOO_LARGE
+        assert isinstance(refused, Rejected) and refused.reason == common_pb2.TOO_LARGE
         assert str(TXN_RESPONSE_BYTES_MAX) in refused.message
     assert (machine.revision, machine.get(b"mark")) == (before, None)
     assert machine.digest != digest, "a refusal is an effect as well"
@@ -199,7 +199,7 @@ def test_what_would_look_at_too_many_rows_changes_nothing(monkeypatch: pytest.Mo
         txn(compare, then=[MARK, txn(compare)]),
     ):
         (refused,) = apply(machine, entry(refused_one))
-        assert isinstance(refused, Refused) and refused.reason == common_pb2.TOO_LARGE
+        assert isinstance(refused, Rejected) and refused.reason == common_pb2.TOO_LARGE
         assert "TXN_ROWS_MAX" in refused.message
     assert (machine.revision, machine.get(b"mark")) == (before, None)
     assert len(done(machine, txn(compare, then=[MARK, limited])).results) == 2
@@ -209,7 +209,7 @@ def test_what_would_look_at_too_many_rows_changes_nothing(monkeypatch: pytest.Mo
 def test_a_revision_of_the_future_refuses_the_whole_transaction(machine: Machine) -> None:
     """Also the one that it is about to make itself."""
     (refused,) = apply(machine, entry(txn(then=[MARK, Command(get=GetRequest(key=b"a", revision=5))])))
-    assert isinstance(refused, Refused) and refused.reason == common_pb2.FUTURE_REVISION
+    assert isinstance(refused, Rejected) and refused.reason == common_pb2.FUTURE_REVISION
     assert (machine.revision, machine.get(b"mark")) == (4, None)
 
 
@@ -226,7 +226,7 @@ def test_an_older_revision_can_be_read_unless_it_is_compacted(machine: Machine) 
     assert second == ReadResult(4, 3, RangeResult([row], False, 1))
     apply(machine, entry(Command(compact=CompactRequest(revision=4))))
     (refused,) = apply(machine, entry(txn(then=[MARK, old[1]])))
-    assert isinstance(refused, Refused) and refused.reason == common_pb2.COMPACTED
+    assert isinstance(refused, Rejected) and refused.reason == common_pb2.COMPACTED
     assert refused.compact_revision == 4
     assert (machine.revision, machine.get(b"mark")) == (5, None)
 
@@ -234,7 +234,7 @@ def test_an_older_revision_can_be_read_unless_it_is_compacted(machine: Machine) 
 def test_what_a_transaction_replaces_is_history(machine: Machine) -> None:
     done(machine, txn(then=[put(b"a", b"3"), delete(b"b"), put(b"c")]))
     before = machine.rows_at(4)
-    assert not isinstance(before, Refused)
+    assert not isinstance(before, Rejected)
     assert [before.get(key) for key in (b"a", b"b", b"c")] == [Row(b"a", b"1", 2, 4, 2), Row(b"b", b"2", 3, 3, 1), None]
 
 

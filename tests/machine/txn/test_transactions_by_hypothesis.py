@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import Compare, DeleteRequest, GetRequest, Operation, PutRequest, RangeRequest, TxnRequest
-from ostraka_server.machine import RangeResult, Refused
-from ostraka_server.machine.results import ReadResult, TxnResult
-from ostraka_server.machine.txn_validation import written_twice
+from ostraka_server.commands.results import ReadResult, TxnResult
+from ostraka_server.commands.txn_validation import written_twice
+from ostraka_server.machine import RangeResult, Rejected
 from ostraka_server.values import Row
 from tests.machine.bases import apply, empty, ranged
 from tests.machine.commands import entry, put
@@ -167,7 +167,7 @@ def test_it_does_what_is_plainly_done(history: list[tuple[bytes, bytes]], reques
     (result,) = apply(machine, entry(Command(txn=request)))
     if written_twice(request) is not None:
         event("refused")
-        assert isinstance(result, Refused)
+        assert isinstance(result, Rejected)
         return
     assert result == plain.run(request)
     assert machine.revision == plain.revision

@@ -10,7 +10,7 @@ import pytest
 from ostraka.v1.common_pb2 import BOUNDED, LINEARIZABLE, SERIALIZABLE, Reason
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import BY_MOD_REVISION, BY_VALUE, DESCENDING, RangeRequest
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.machine import Machine
 from ostraka_server.paxos import messages as m
@@ -128,7 +128,7 @@ def test_who_does_not_want_the_answer_any_more_costs_nothing_more() -> None:
     call = asked(script)
     script.turn()
     assert script.group.pending_reads == 1
-    call.answer(refusals.withdrawn())
+    call.respond(errors.cancelled())
     assert not script.group.read_on()
     assert script.group.pending_reads == 0
 

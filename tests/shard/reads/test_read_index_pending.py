@@ -47,7 +47,7 @@ def test_each_read_waits_for_its_own_point() -> None:
 def test_what_cannot_be_confirmed_goes_elsewhere_unless_it_was_answered() -> None:
     reads, (waiting, withdrawn) = gathered(2)
     reads.ask(0.0)
-    withdrawn.answer(Reply())
+    withdrawn.respond(Reply())
     assert reads.failed(1) == [waiting]
     assert len(reads) == 0
 
@@ -81,6 +81,6 @@ def test_reads_that_have_their_answer_are_not_kept() -> None:
     reads.ask(0.0)
     reads.confirmed(1, 10**6)  # the store is stuck, the slot is never applied
     for call in calls:
-        call.answer(Reply())
+        call.respond(Reply())
     reads.expire(0.0)
     assert reads.take_ready(10**6) == []

@@ -17,7 +17,7 @@ def queued() -> tuple[Machine, LockWaits]:
     machine, waits = empty(), LockWaits(lambda call: Reply())
     door = [AcquireRequest(name=b"door", owner=owner, ttl_ms=60_000) for owner in (3, 4)]
     apply(machine, entry(*(Command(acquire=each) for each in door), level=Level.LEASES))
-    waits.begin(machine.leasing.locks, 0.0)
+    waits.begin(machine.lessor.locks, 0.0)
     return machine, waits
 
 
@@ -34,7 +34,7 @@ def test_who_never_waits_is_taken_out_of_the_queue_after_a_while() -> None:
 
 def test_who_waits_is_not_and_has_as_long_to_come_again() -> None:
     machine, waits = queued()
-    assert waits.take(call(deadline=10.0), machine.leasing.locks)
+    assert waits.take(call(deadline=10.0), machine.lessor.locks)
     assert waits.absent_at is None and not waits.take_absent(9.0)
     waits.expire(10.0)
     assert waits.absent_at == 10.0 + ABSENT_S

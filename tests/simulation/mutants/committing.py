@@ -17,7 +17,7 @@ from ostraka_server.machine import Machine
 from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.machine.txn.claims import Claims, Span
 from ostraka_server.machine.txn.evaluation import write_again
-from ostraka_server.machine.txn.participant import Answer, Transacting
+from ostraka_server.machine.txn.participant import Answer, Participant
 from ostraka_server.machine.txn.staging import Stage, Staging
 from ostraka_server.machine.txn.workspace import Workspace
 from ostraka_server.shard.waits import claim_waits
@@ -67,9 +67,9 @@ def reads_pass_claims() -> Patches:
 
 def _claiming(less: Callable[[Span], Span | None]) -> Patches:
     """A part claims less than it names."""
-    original = Transacting._stage
+    original = Participant._stage
 
-    def stage(self: Transacting, request: StageRequest, revision: int, digest: StateDigest) -> Answer:
+    def stage(self: Participant, request: StageRequest, revision: int, digest: StateDigest) -> Answer:
         answer = original(self, request, revision, digest)
         if self.slot >= WAKES_AT:
             for each in self._staging.of(request.attempt):
@@ -88,9 +88,9 @@ def reads_not_claimed() -> Patches:
 
 def writes_pass_claims() -> Patches:
     """A transaction within one shard changes what another one has staged there."""
-    original = Transacting._transact
+    original = Participant._transact
 
-    def transact(self: Transacting, request: TxnRequest, revision: int, digest: StateDigest) -> Answer:
+    def transact(self: Participant, request: TxnRequest, revision: int, digest: StateDigest) -> Answer:
         claims = self._staging.claims
         if self.slot >= WAKES_AT:
             self._staging.claims = Claims()
@@ -103,9 +103,9 @@ def writes_pass_claims() -> Patches:
 
 def dropped_parts_done() -> Patches:
     """What ends an attempt that was not committed does what it has staged."""
-    original = Transacting._resolve
+    original = Participant._resolve
 
-    def resolve(self: Transacting, request: ResolveRequest, revision: int, digest: StateDigest) -> Answer:
+    def resolve(self: Participant, request: ResolveRequest, revision: int, digest: StateDigest) -> Answer:
         if not request.staged and self.slot >= WAKES_AT:
             named = [Staged(group=each.group, slot=each.slot) for each in self._staging.of(request.attempt)]
             request = ResolveRequest(attempt=request.attempt, staged=named)
@@ -116,9 +116,9 @@ def dropped_parts_done() -> Patches:
 
 def parts_done_when_staged() -> Patches:
     """A part takes effect with its stage, whatever becomes of the transaction."""
-    original = Transacting._stage
+    original = Participant._stage
 
-    def stage(self: Transacting, request: StageRequest, revision: int, digest: StateDigest) -> Answer:
+    def stage(self: Participant, request: StageRequest, revision: int, digest: StateDigest) -> Answer:
         result, revision = original(self, request, revision, digest)
         for each in self._staging.of(request.attempt) if self.slot >= WAKES_AT else ():
             workspace = Workspace(self._layers, revision)

@@ -10,12 +10,12 @@ from unittest.mock import patch
 from ostraka.v1.common_pb2 import LINEARIZABLE, Position
 from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse
 from ostraka_server.calls.call import Call
+from ostraka_server.commands.results import Rejected
 from ostraka_server.gateway import gathering
 from ostraka_server.gateway.gathering import Gathering
 from ostraka_server.hosting.child_shards import Births
 from ostraka_server.hosting.hosted_group import HostedGroup
-from ostraka_server.machine import Birth, Domain
-from ostraka_server.machine.results import Refused
+from ostraka_server.machine import ChildShard, KeyRange
 from ostraka_server.machine.sessions import Sessions
 from ostraka_server.paxos import Replica
 from ostraka_server.shard.checkpoint.flusher import Flusher
@@ -23,17 +23,17 @@ from ostraka_server.shard.reads.quorum_reads import Highest, QuorumReads
 from tests.simulation.mutants.mutant import WAKES_AT, Patches, decided_through, method, sleeping
 
 
-def _divided_at(domain: Domain) -> int:
+def _divided_at(domain: KeyRange) -> int:
     return domain.divided_at
 
 
 def foreign_keys_served() -> Patches:
     """Whoever routed a request is believed to have known better."""
 
-    def refuse(self: Domain, kind: str, request: Any) -> Refused | None:
+    def refuse(self: KeyRange, kind: str, request: Any) -> Rejected | None:
         return None
 
-    return [method(Domain, "refuse", refuse, _divided_at)]
+    return [method(KeyRange, "refuse", refuse, _divided_at)]
 
 
 def snapshots_overtake_splits() -> Patches:
@@ -41,7 +41,7 @@ def snapshots_overtake_splits() -> Patches:
 
     original = Births.await_stores
 
-    async def await_stores(self: Births, births: Iterable[Birth]) -> None:
+    async def await_stores(self: Births, births: Iterable[ChildShard]) -> None:
         await original(self, [birth for birth in births if birth.slot < WAKES_AT])
 
     return [patch.object(Births, "await_stores", await_stores)]
@@ -54,7 +54,7 @@ def sessions_stay_behind() -> Patches:
     def begin(self: HostedGroup, parent: HostedGroup) -> None:
         original(self, parent)
         machine = self.group.machine
-        if machine.domain.began >= WAKES_AT:
+        if machine.key_range.began >= WAKES_AT:
             machine._sessions.__dict__.update(Sessions().__dict__)
 
     return [patch.object(HostedGroup, "begin", begin)]
@@ -65,7 +65,7 @@ def borrowers_flushed() -> Patches:
 
     def is_barred(self: Flusher) -> bool:
         applier = self._applier
-        return applier.store_stays or (applier.borrows and applier.machine.domain.began < WAKES_AT)
+        return applier.store_stays or (applier.borrows and applier.machine.key_range.began < WAKES_AT)
 
     return [patch.object(Flusher, "_is_barred", property(is_barred))]
 

@@ -24,7 +24,7 @@ from ostraka_server.disk.log import LogCorrupt
 from ostraka_server.disk.store import DamagedStore, MemoryFactory, Owner, StoreError
 from ostraka_server.disk.store import Store as OpenStore
 from ostraka_server.gateway.layout import FIRST_GROUP, SHARDS
-from ostraka_server.machine import Refused
+from ostraka_server.machine import Rejected
 from tests.machine.bases import empty, ranged
 from tests.simulation.stack.cluster import Cluster, KiB, run
 from tests.simulation.stack.decay import Decay, Target, draw
@@ -138,7 +138,7 @@ class Rot:
         """Most of it was flushed before the damage."""
         for revision in self._random.sample(sorted(self._past), min(PAST_CHECKED, len(self._past))):
             rows = node.up.group.machine.rows_at(revision)
-            assert not isinstance(rows, Refused), f"{case}: revision {revision} is refused on {node.name}"
+            assert not isinstance(rows, Rejected), f"{case}: revision {revision} is refused on {node.name}"
             with rows.scan(b"", None, values=True) as found:
                 was = {row.key: row.value for row in found}
             assert was == self._past[revision], f"{case}: revision {revision} is lost on {node.name}"

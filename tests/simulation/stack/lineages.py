@@ -23,7 +23,7 @@ from ostraka.checking.witness import (
 )
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.gateway.layout import FIRST_GROUP
-from ostraka_server.machine.entry import opened
+from ostraka_server.machine.entry import decode_entry
 from tests.simulation.stack.judgement import Seen
 from tests.simulation.stack.once import Once
 from tests.simulation.stack.translation import requested
@@ -69,7 +69,7 @@ class Lineages:
             chosen = self._watch.groups[number].agreement.chosen
             for slot in range(first, through + 1):
                 keys = self._keys(number, slot - 1)
-                for data in opened(slot, chosen[slot].payload).commands:
+                for data in decode_entry(slot, chosen[slot].payload).commands:
                     command = Command.FromString(data)
                     if once.takes_effect(command, foreign=is_foreign(command, keys)):
                         yield from requested(command)

@@ -24,7 +24,7 @@ from ostraka.checking.witness import (
 from ostraka.errors import AnswerLost, OstrakaError, OutcomeUnknown
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.gateway.layout import FIRST_GROUP
-from ostraka_server.machine.entry import opened
+from ostraka_server.machine.entry import decode_entry
 from tests.simulation.faults import Fault
 from tests.simulation.stack import judgement, transactions
 from tests.simulation.stack.cluster import Cluster, SimulatedClient
@@ -175,7 +175,7 @@ class Load:
     def _decided(self) -> Iterator[Request]:
         once, agreement = Once(), self._cluster.watch.groups[FIRST_GROUP].agreement
         for slot in range(1, agreement.chosen_through + 1):
-            for data in opened(slot, agreement.chosen[slot].payload).commands:
+            for data in decode_entry(slot, agreement.chosen[slot].payload).commands:
                 command = Command.FromString(data)
                 if once.takes_effect(command):
                     self._cluster.trace.count("put with others", len(command.puts.keys))

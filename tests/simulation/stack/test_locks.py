@@ -84,7 +84,7 @@ def test_waiters_are_served_in_order_through_three_leader_kills():
 
 
 def _waiters(cluster):
-    return cluster.must_lead.up.group.machine.leasing.locks.waiting
+    return cluster.must_lead.up.group.machine.lessor.locks.waiting
 
 
 @pytest.mark.parametrize("how", ["cancelled", "killed", "killed with the leader"])

@@ -111,7 +111,7 @@ def first_renewal_delayed(cluster, *, request_s=0.0, answer_s=0.0):
 
 async def cancel_once_applied(cluster, call):
     """Of a call that shortens the only lease."""
-    (lease,) = cluster.must_lead.up.group.machine.leasing.leases.after(0)
+    (lease,) = cluster.must_lead.up.group.machine.lessor.leases.after(0)
     before, task = lease.deadline_ms, asyncio.create_task(call)
     while lease.deadline_ms >= before:
         await cluster.sleep(0.00002)

@@ -23,7 +23,7 @@ def delay_renewals(cluster, seconds):
         if not Command.FromString(call.command).HasField("renew"):
             return submit(call)
         received.append(call)
-        clock.call_at(clock.now() + seconds, lambda: call.is_answered or submit(call))
+        clock.call_at(clock.now() + seconds, lambda: call.is_done or submit(call))
 
     group.submit = submit_later
     return received

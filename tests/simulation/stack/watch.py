@@ -13,7 +13,7 @@ from typing import Any
 
 from ostraka_server.driver.codec import ReplicaMessage
 from ostraka_server.gateway.layout import SHARDS
-from ostraka_server.machine import Birth, Machine
+from ostraka_server.machine import ChildShard, Machine
 from ostraka_server.node.replicas import Replicas
 from ostraka_server.paxos import Ready
 from ostraka_server.paxos.messages import Promise
@@ -55,7 +55,7 @@ class Watch:
     def __init__(self, trace: Trace, members: int) -> None:
         self._quorum = members // 2 + 1
         self.groups = {group: GroupWatch(Agreement(self._quorum)) for group in SHARDS}
-        self.births: dict[int, tuple[int, Birth]] = {}
+        self.births: dict[int, tuple[int, ChildShard]] = {}
         """Of each shard that was split off, its parent and what the parent says of it."""
         self.distrusted: dict[str, None] = {}
         """Nodes that run, or will, on a disk that has forgotten something. What they say counts for nothing."""
@@ -168,11 +168,11 @@ class Watch:
         machine = group.machine
         apply(entry)
         self._check_state(group, machine)
-        for birth in machine.domain.births[-1:]:
+        for birth in machine.key_range.children[-1:]:
             if birth.slot == entry.slot:
                 self._check_birth(group.id, birth)
 
-    def _check_birth(self, parent: int, birth: Birth) -> None:
+    def _check_birth(self, parent: int, birth: ChildShard) -> None:
         """No two shards have one number."""
         self.groups.setdefault(birth.group, GroupWatch(Agreement(self._quorum, birth.slot)))
         if self.births.setdefault(birth.group, (parent, birth)) != (parent, birth):

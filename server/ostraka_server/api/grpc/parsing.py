@@ -11,7 +11,7 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from ostraka.v1.exchange_pb2 import Error
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 
 Deserializer = Callable[[bytes], Any]
 
@@ -24,7 +24,7 @@ class Malformed:
 
     def error(self) -> Error:
         """What to refuse it with."""
-        return refusals.invalid(f"the request is not a valid {self._expected} message").error
+        return errors.invalid(f"the request is not a valid {self._expected} message").error
 
 
 def lenient(deserialize: Deserializer, expected: str = "") -> Deserializer:

@@ -8,7 +8,7 @@ from typing import Any
 
 from ostraka_server.api.grpc.errors import refuse
 from ostraka_server.api.grpc.handlers import Context, Handler, replaced
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 
 
 class RpcLimit:
@@ -42,5 +42,5 @@ class RpcLimit:
 
     async def _begin(self, context: Context) -> None:
         if self._running >= self._rpcs_max:
-            await refuse(context, refusals.overloaded(f"this node's rpcs_max ({self._rpcs_max})").error)
+            await refuse(context, errors.overloaded(f"this node's rpcs_max ({self._rpcs_max})").error)
         self._running += 1

@@ -18,7 +18,7 @@ from ostraka.v1.common_pb2 import Reason, ResponseHeader
 from ostraka.v1.exchange_pb2 import Error, Reply
 from ostraka_server.api.grpc.errors import refuse
 from ostraka_server.api.grpc.handlers import timeout_s
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 from ostraka_server.coordination.txn.listing import Unfinished
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.layout import SYSTEM_GROUP, Shard
@@ -207,20 +207,20 @@ class ClusterService(ClusterServicer):
         router = await self._router(context)
         group = router.group_of_shard(request.shard)
         if group is None:
-            await self._refuse(context, refusals.no_such_shard(request.shard))
+            await self._refuse(context, errors.no_such_shard(request.shard))
         target = next((id_ for id_, node in group.members.items() if node == request.node), None)
         if target is None:
-            await self._refuse(context, refusals.no_such_node(request.node))
+            await self._refuse(context, errors.no_such_node(request.node))
         timeout = timeout_s(context, TRANSFER_TIMEOUT_S)
         if group.replica.leader != target and not group.leads:
             return await self._pass_on(TRANSFER_LEADER, group, request, timeout, context)
         gives_shard = group.replica.leader != target and group.id != SYSTEM_GROUP and not router.is_whole
         failure = await transfer(group, target, self._clock, self._clock.now() + ANSWERED_AT * timeout)
         if failure is TransferFailure.BUSY:
-            await self._refuse(context, refusals.transfer_busy(request.shard, failure.value))
+            await self._refuse(context, errors.transfer_busy(request.shard, failure.value))
         if failure is not None:
             is_definite = failure is TransferFailure.NOT_CAUGHT_UP
-            refusal = refusals.transfer_failed(request.shard, request.node, failure.value, surely_not_done=is_definite)
+            refusal = errors.transfer_failed(request.shard, request.node, failure.value, surely_not_done=is_definite)
             await self._refuse(context, refusal)
         if gives_shard:
             self._spreader.drain()
@@ -232,16 +232,16 @@ class ClusterService(ClusterServicer):
         if not request.key and not request.shard:
             await self._refuse(
                 context,
-                refusals.invalid(
+                errors.invalid(
                     "key and shard are both unset: pass the first key of the new shard, or the shard to split"
                 ),
             )
         shard = router.layout.shard_of(request.key) if request.key else router.shard(request.shard)
         if shard is None:
-            await self._refuse(context, refusals.no_such_shard(request.shard))
+            await self._refuse(context, errors.no_such_shard(request.shard))
         group = router.groups.get(shard.group)
         if group is None:
-            await self._refuse(context, refusals.no_leader(shard.shard))
+            await self._refuse(context, errors.no_leader(shard.shard))
         if request.key == (shard.start or b"\0"):
             return pb.SplitResponse(header=self._header(), shard=shard.shard, key=shard.start)
         if not group.leads:
@@ -257,9 +257,9 @@ class ClusterService(ClusterServicer):
         await self._router(context)
         goal, missing = self._upgrade.goal, self._upgrade.missing
         if missing:
-            await self._refuse(context, refusals.not_upgraded(goal, missing))
+            await self._refuse(context, errors.upgrade_blocked(goal, missing))
         if not await self._upgrade.finish(self._clock.now() + timeout_s(context, FINISH_TIMEOUT_S)):
-            await self._refuse(context, refusals.deadline(surely_not_done=False))
+            await self._refuse(context, errors.deadline(surely_not_done=False))
         return pb.FinishUpgradeResponse(header=self._header(), feature_level=goal)
 
     async def _pass_on(
@@ -272,14 +272,14 @@ class ClusterService(ClusterServicer):
     ) -> Response:
         leader = group.leader_node
         if leader is None:
-            await self._refuse(context, refusals.no_leader(group.shard))
+            await self._refuse(context, errors.no_leader(group.shard))
         address = next(member.client_address for member in self._view.members if member.node == leader)
         if request.forwarded:
-            await self._refuse(context, refusals.not_leader(group.shard, leader, address))
+            await self._refuse(context, errors.not_leader(group.shard, leader, address))
         request.forwarded = True
         began = self._clock.now()
         if (obstacle := await self._check_leader(address, min(CHECK_TIMEOUT_S, timeout_s / 2))) is not None:
-            reply = refusals.connection_lost(leader, surely_not_done=True)
+            reply = errors.connection_lost(leader, surely_not_done=True)
             reply.error.message += f" ({obstacle})"
             await self._refuse(context, reply)
         timeout_s -= self._clock.now() - began
@@ -306,7 +306,7 @@ class ClusterService(ClusterServicer):
         """Where shards are; refused while the cluster is being formed."""
         router = self._gateway.router
         if router is None:
-            await self._refuse(context, self._gateway.refusal or refusals.not_ready("the first epoch"))
+            await self._refuse(context, self._gateway.refusal or errors.not_ready("the first epoch"))
         return router
 
     def _header(self) -> ResponseHeader:
@@ -334,7 +334,7 @@ def _forwarding_error(leader: str, error: Error) -> Error:
     if error.detail.reason or error.detail.surely_not_done:
         return error
     if error.code in (Status.UNAVAILABLE, Status.CANCELLED):  # The caller's own connection is intact.
-        return refusals.connection_lost(leader, surely_not_done=False).error
+        return errors.connection_lost(leader, surely_not_done=False).error
     if error.code == Status.FAILED_PRECONDITION:  # Older releases give no reason for a failed transfer.
         return to_wire(Status.FAILED_PRECONDITION, error.message, reason=Reason.DEADLINE)
     return error

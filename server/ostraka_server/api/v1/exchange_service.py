@@ -29,7 +29,7 @@ from ostraka_server.api.grpc.errors import refuse
 from ostraka_server.api.grpc.orca import Load
 from ostraka_server.api.grpc.parsing import Malformed, lenient
 from ostraka_server.api.v1.intake import Intake
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 from ostraka_server.calls.call import READS, Call
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import Gateway
@@ -102,15 +102,15 @@ class _Session:
         if call_id in self._calls:
             return self._tell(
                 call_id,
-                refusals.invalid(f"call id {call_id} is in use on this stream: give each call in flight a unique id"),
+                errors.invalid(f"call id {call_id} is in use on this stream: give each call in flight a unique id"),
             )
         if len(self._calls) >= (most := self._limits.calls_per_stream_max):
-            return self._tell(call_id, refusals.overloaded(f"this stream's calls_per_stream_max ({most})"))
+            return self._tell(call_id, errors.overloaded(f"this stream's calls_per_stream_max ({most})"))
         answer = partial(self._answered, call_id)
         submitted = self._gateway.submit(
             call.command, call.timeout_ms, answer, forwarded=call.forwarded, elsewhere=call.elsewhere
         )
-        if submitted is not None and not submitted.is_answered:
+        if submitted is not None and not submitted.is_done:
             self._calls[call_id] = submitted
 
     def _tell(self, call_id: int, refusal: Reply) -> None:
@@ -128,7 +128,7 @@ class _Session:
         data = reply.SerializeToString()
         if self.unsent_bytes and (full := self._no_room_for(reply, len(data))) is not None:
             self._service.replies_dropped += 1
-            told = refusals.overloaded(full)
+            told = errors.overloaded(full)
             told.id = call_id
             data = told.SerializeToString()
         self._send(data)
@@ -138,7 +138,7 @@ class _Session:
         self._count(len(data))
         self._wake.set()
         if self.unsent_bytes > self._limits.unsent_bytes_per_stream_max:
-            self._cut(refusals.unread(self._limits.unsent_bytes_per_stream_max))
+            self._cut(errors.responses_unread(self._limits.unsent_bytes_per_stream_max))
 
     def retire(self) -> None:
         """Ask the client to make another stream, and to leave this one."""
@@ -147,7 +147,7 @@ class _Session:
 
     def outlive(self) -> None:
         """The client stayed, though it was asked to leave."""
-        self._cut(refusals.outlived(self._limits.connection_age_grace_ms))
+        self._cut(errors.stream_expired(self._limits.connection_age_grace_ms))
 
     def _cut(self, why: Reply) -> None:
         if not self._over and self._reader is not None:
@@ -241,7 +241,7 @@ class ExchangeService:
     async def exchange(self, _: Any, context: grpc.aio.ServicerContext[Any, Any]) -> None:
         """Until the client half-closes (then what is under way is still answered) or the stream breaks."""
         if self.streams >= self._limits.streams_max:
-            await refuse(context, refusals.overloaded(f"this node's streams_max ({self._limits.streams_max})").error)
+            await refuse(context, errors.overloaded(f"this node's streams_max ({self._limits.streams_max})").error)
         self.streams += 1
         try:
             await self._serve(context)
@@ -272,7 +272,7 @@ class ExchangeService:
                 if isinstance(frame, Malformed):
                     return Reply(error=frame.error())
                 if max(len(frame.calls), len(frame.cancel)) > FRAME_CALLS_MAX:
-                    return refusals.too_large(
+                    return errors.too_large(
                         f"a frame has more than {FRAME_CALLS_MAX} calls or cancellations: divide them among several "
                         "frames"
                     )

@@ -11,7 +11,7 @@ from google.protobuf.message import DecodeError, Message
 
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 from ostraka_server.calls.call import BETWEEN_NODES, Call
 from ostraka_server.driver.errands import Errand, ErrandDone, ErrandMessage
 from ostraka_server.gateway.router import Router
@@ -90,21 +90,21 @@ class Asking:
         if group is not None and leader is not None and not group.leads:
             self._send(group, leader, data, deadline, answered)
             return await answered
-        call = Call(data, command, deadline, partial(_end, answered), taken_at=self._clock.now(), forwarded=is_part)
+        call = Call(data, command, deadline, partial(_end, answered), received_at=self._clock.now(), forwarded=is_part)
         self.begin(call)
         try:
             return await answered
         except asyncio.CancelledError:
-            call.answer(refusals.withdrawn())
+            call.respond(errors.cancelled())
             raise
 
     async def _led(self, kind: str, request: Any, deadline: float) -> Group | Reply:
         """The group that has all that a part is about, once a leader is known; or why there is none."""
         while (group := self._group_of(kind, request)) is not None and group.replica.leader is None:
             if self._clock.now() + PAUSE_S > deadline:
-                return refusals.no_leader(group.shard)
+                return errors.no_leader(group.shard)
             await self._clock.sleep(PAUSE_S)
-        return group or refusals.wrong_shard("a shard was split during the request: try again")
+        return group or errors.wrong_shard("a shard was split during the request: try again")
 
     def hear(self, group: Group, sender: ReplicaId, message: ErrandMessage) -> None:
         """Another node asks, or answers."""
@@ -120,8 +120,8 @@ class Asking:
         command, now = _decoded(Command, message.command), self._clock.now()
         deadline = now + message.timeout_ms / 1000
         if command.WhichOneof("request") not in BETWEEN_NODES:
-            return answer(refusals.invalid("an internal RPC can carry only a step of a cross-shard transaction"))
-        self.begin(Call(message.command, command, deadline, answer, taken_at=now, forwarded=True))
+            return answer(errors.invalid("an internal RPC can carry only a step of a cross-shard transaction"))
+        self.begin(Call(message.command, command, deadline, answer, received_at=now, forwarded=True))
 
     def _group_of(self, kind: str, request: Any) -> Group | None:
         """None where that is in several shards by now."""
@@ -150,5 +150,5 @@ class Asking:
         for nonce, (answered, group, leader, until) in list(self._waiting.items()):
             if self._clock.now() >= until + LOOK_S or group.replica.leader != leader:
                 del self._waiting[nonce]
-                _end(answered, refusals.outcome_unknown(group.shard))
+                _end(answered, errors.outcome_unknown(group.shard))
         self._look_later()

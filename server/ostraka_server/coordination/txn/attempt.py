@@ -21,7 +21,7 @@ from ostraka.v1.transaction_pb2 import (
     StageRequest,
     StageResponse,
 )
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.coordination.txn.asking import Asking
 from ostraka_server.coordination.txn.plan import Keys, Plan
@@ -134,7 +134,7 @@ class Try:
         return CommitRequest(attempt=self.attempt, part=part, waits=self._waits, start=key, end=end)
 
     async def _commit(self) -> Reply | Again:
-        if self._call.is_answered:  # nobody wants it any more
+        if self._call.is_done:  # nobody wants it any more
             return Again.MOVED
         plan, call = self._plan, self._call
         request, others = self._of_anchor(), self._put_down()
@@ -142,7 +142,7 @@ class Try:
             why = (
                 f"the transaction's response would exceed {TXN_RESPONSE_BYTES_MAX} bytes: read less in one transaction"
             )
-            return await self._confirm(refusals.too_large(why))
+            return await self._confirm(errors.too_large(why))
         if not call.is_read:  # else it is carried out anew when it comes again
             request.staged.extend(self.staged.values())
             request.others.CopyFrom(others)
@@ -195,7 +195,7 @@ class Try:
             token = reply.locks.locks[0].holder.token if reply.locks.locks else 0
             if token != fence.token:
                 break
-        return refusals.fenced(f"lock {fence.name!r} is not held with token {fence.token}", token)
+        return errors.fenced(f"lock {fence.name!r} is not held with token {fence.token}", token)
 
 
 def _after(reply: Reply) -> Reply | Again:

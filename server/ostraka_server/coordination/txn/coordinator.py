@@ -12,7 +12,7 @@ from ostraka.clock import Clock, Timer
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.lease_pb2 import GrantRequest
 from ostraka.v1.transaction_pb2 import Attempt
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.coordination.txn.asking import Asking
 from ostraka_server.coordination.txn.attempt import Again, Try
@@ -93,7 +93,7 @@ class Coordinator:
         try:
             await self._carry_out(call)
         except Exception:
-            call.answer(refusals.outcome_unknown(0))
+            call.respond(errors.outcome_unknown(0))
             raise
         finally:
             self._watches.pop(task).cancel()
@@ -107,8 +107,8 @@ class Coordinator:
         """Stop the work on a call that timed out or was cancelled, whatever its parts wait for (rules X11, X12)."""
         if max(due, self._clock.now()) >= call.deadline:  # a timer may fire slightly early
             this = self._tries.get(call)
-            call.answer(refusals.deadline(surely_not_done=this is None or not this.commits))
-        if call.is_answered:
+            call.respond(errors.deadline(surely_not_done=this is None or not this.commits))
+        if call.is_done:
             task.cancel()
         else:
             self._watch_later(call, task)
@@ -117,24 +117,24 @@ class Coordinator:
         request, about = as_transaction(call), reach(call.kind or "", call.request)
         assert about is not None, "it is about several shards"
         if (refusal := await self._grant(call)) is not None:
-            return call.answer(refusal)
+            return call.respond(refusal)
         guesses: Sequence[bool] = ()
         waits = False
-        while not call.is_answered:
+        while not call.is_done:
             group = self._router.group_of(about.start)
             shards = [Keys(each.start, each.end, each.revision) for each in self._router.layout.within(*about)]
             if group is None or not group.leads:
                 self.stats.ended["passed on"] += 1
                 return self._asking.begin(call)
             if problem := problem_of(request, shards):
-                return call.answer(refusals.invalid(f"the transaction spans {len(shards)} shards: {problem}"))
+                return call.respond(errors.invalid(f"the transaction spans {len(shards)} shards: {problem}"))
             attempt = self._next_attempt(group, about.start)
             this = Try(self._asking, call, Plan(request, guesses, shards), attempt, waits=waits)
             ended = await self._run(call, this, group)
             released = self._release(this)
             if isinstance(ended, Reply):
                 self._count(call, this, failed=ended.HasField("error"))
-                return call.answer(ended)
+                return call.respond(ended)
             self.stats.repeated[ended.name.lower()] += 1
             guesses, waits = this.guesses, waits or ended is Again.CLAIMED
             if ended is Again.MOVED:  # somebody may be down
@@ -148,10 +148,10 @@ class Coordinator:
         self._tries[call] = this
         self._active.add(name_of(this.attempt))
         try:
-            came_before = anchor.machine.has_answered(call.parsed.client, call.parsed.sequence)
+            came_before = anchor.machine.has_result(call.parsed.client, call.parsed.sequence)
             return (await this.ask_again() if came_before else None) or await this.run()
         except asyncio.CancelledError:
-            if call.is_answered:  # otherwise the process is ending
+            if call.is_done:  # otherwise the process is ending
                 self._count(call, this, failed=not this.committed)
                 self._release(this)
             raise
@@ -181,7 +181,7 @@ class Coordinator:
     def _count(self, call: Call, this: Try, *, failed: bool) -> None:
         what = "in doubt" if this.in_doubt else "refused" if failed else "committed"
         self.stats.ended[what] += 1
-        self.stats.seconds.observe(self._clock.now() - call.taken_at)
+        self.stats.seconds.observe(self._clock.now() - call.received_at)
 
     def _next_attempt(self, group: Group, anchor: bytes) -> Attempt:
         self._number += 1

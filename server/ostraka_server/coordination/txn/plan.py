@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 
 from ostraka.v1.kv_pb2 import Compare, Operation, OperationResponse, RangeRequest, TxnRequest, TxnResponse
 from ostraka.v1.transaction_pb2 import Part
-from ostraka_server.machine.clipping import clipped, clipped_operation
+from ostraka_server.commands.clipping import clipped, clipped_operation
+from ostraka_server.commands.txn_validation import pieces
 from ostraka_server.machine.mvcc.range_merge import compares_revisions, keep_values, merge_rows, tell_position
-from ostraka_server.machine.txn_validation import pieces
 
 _ANY, _ALL_HOLD, _SOME_FAIL = Part.Check.ANY, Part.Check.ALL_HOLD, Part.Check.SOME_FAIL
 

@@ -56,7 +56,7 @@ class Resolver:
                 if group.lost or not group.replica.serving:
                     continue
                 staging = group.machine.staging
-                if group.machine.domain.divided_at == group.machine.applied_slot:
+                if group.machine.key_range.divided_at == group.machine.applied_slot:
                     group.own.go_on()
                 for name, commit in list(staging.commits.items()):
                     since[name] = self._since.get(name, now)
@@ -64,7 +64,7 @@ class Resolver:
                 for name, stage in list(staging.stages.items()):
                     since[name] = self._since.get(name, now)
                     if now - since[name] >= ORPHANED_S:
-                        self._begin(name, self._ask_after(stage, Keys(*group.machine.domain.range)))
+                        self._begin(name, self._ask_after(stage, Keys(*group.machine.key_range.range)))
             self._since = since
 
     def unfinished(self) -> list[Unfinished]:

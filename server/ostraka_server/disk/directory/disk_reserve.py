@@ -14,7 +14,7 @@ from pathlib import Path
 
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 from ostraka_server.logging_setup import fields
 from ostraka_server.runner import Runner
 
@@ -88,7 +88,7 @@ class DiskReserve:
         was_low, is_low = self.refusal is not None, self.free_bytes < self.needed_bytes
         self.refusal = None
         if is_low:
-            self.refusal = refusals.disk_low(str(self._directory), self.free_bytes, self.needed_bytes)
+            self.refusal = errors.disk_low(str(self._directory), self.free_bytes, self.needed_bytes)
         if is_low != was_low:
             details = fields(directory=str(self._directory), free=self.free_bytes, needed=self.needed_bytes)
             if is_low:

@@ -13,14 +13,14 @@ from ostraka.v1 import common_pb2
 from ostraka.v1.kv_pb2 import LeasedPutRequest, PutRequest
 from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, FencedRequest, ProclaimRequest, ReleaseRequest, TokenFloorRequest
+from ostraka_server.commands.results import NumbersResult, Rejected
 from ostraka_server.levels import Level
-from ostraka_server.machine.key_range import Domain
+from ostraka_server.machine.key_range import KeyRange
 from ostraka_server.machine.lease.leases import LEASES_MAX, Lease, Leases, held_bytes
 from ostraka_server.machine.lease.locks import WAITERS_MAX, Claim, Lock, Locks, generation_at, token_base_at
 from ostraka_server.machine.lease.overdue import Overdue
 from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX
 from ostraka_server.machine.mvcc.layers import Layers
-from ostraka_server.machine.results import NumbersResult, Refused
 from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.machine.txn.claims import Claims, Span, of_key, of_lease, of_lock
 from ostraka_server.values import Row
@@ -31,14 +31,14 @@ ENDED_MAX = 1000
 POSTPONED_MS = 100
 """An expired lease is extended by this much, repeatedly, while a cross-shard transaction depends on it."""
 
-Answer = tuple[NumbersResult | Refused, int]
+Answer = tuple[NumbersResult | Rejected, int]
 """A result, and the shard's revision after the command."""
 
 
-class Leasing:
+class Lessor:
     """The leases and locks of one shard."""
 
-    def __init__(self, layers: Layers, domain: Domain, claims: Claims, level: Callable[[], int]) -> None:
+    def __init__(self, layers: Layers, key_range: KeyRange, claims: Claims, level: Callable[[], int]) -> None:
         """A lease does not end while `claims` depend on it. `level` returns the shard's feature level."""
         self.leases = Leases(self._is_claimed)
         self.overdue = Overdue(self.leases, _goes_with)
@@ -46,7 +46,7 @@ class Leasing:
         self.expired = 0
         """The number of leases that have expired since this machine was created."""
         self._layers = layers
-        self._domain = domain
+        self._key_range = key_range
         self._claims = claims
         self._level = level
 
@@ -64,18 +64,18 @@ class Leasing:
         An explicitly granted lease stays in both shards, and each records the other, because keys may still be attached
         to it in either.
         """
-        leases, locks, domain = self.leases, self.locks, self._domain
-        keys = [key for key in leases.attached if not domain.has(key)]
+        leases, locks, key_range = self.leases, self.locks, self._key_range
+        keys = [key for key in leases.attached if not key_range.has(key)]
         parted = dict.fromkeys(leases.attached[key] for key in keys)
         for each in leases.after(0):
             if not (each.of_key or each.lock) or self._is_claimed(each.id):
                 parted[each.id] = None
         leases.detach(keys)
-        holders = locks.let_go([name for name in locks.names if not domain.has(name)])
+        holders = locks.let_go([name for name in locks.names if not key_range.has(name)])
         for lease in parted.keys() - holders:
-            leases.part(lease, domain.other, had_lock=False)
+            leases.part(lease, key_range.other, had_lock=False)
         for owner in holders:
-            leases.part(owner, domain.other, had_lock=True)
+            leases.part(owner, key_range.other, had_lock=True)
 
     def pass_time(self, time_ms: int, revision: int, digest: StateDigest) -> int:
         """Advance the group time and end the leases that have expired. Return the new revision."""
@@ -87,7 +87,7 @@ class Leasing:
             if size + lease.size > DELETE_BYTES_MAX and (ended or self._level() < Level.CLAIMED_LEASES):
                 break
             ended, size = ended + 1, size + lease.size
-            if self._claims and self._claims.stand_against(_goes_with(lease)):
+            if self._claims and self._claims.conflict_with(_goes_with(lease)):
                 leases.renew(lease, POSTPONED_MS, add=True)
                 self.overdue.add(lease)
                 continue
@@ -100,7 +100,7 @@ class Leasing:
     def _is_claimed(self, lease: int) -> bool:
         if not self._claims or self._level() < Level.CLAIMED_LEASES:
             return False
-        return self._claims.stand_against((of_lease(lease, writes=True),))
+        return self._claims.conflict_with((of_lease(lease, writes=True),))
 
     # Support for puts, deletes and transactions
 
@@ -108,7 +108,7 @@ class Leasing:
         """Return the id of the lease that the row's key is attached to, or 0."""
         return self.leases.attached.get(row.key, 0)
 
-    def lease_for(self, request: LeasedPutRequest, more: int = 0) -> Lease | Refused:
+    def lease_for(self, request: LeasedPutRequest, more: int = 0) -> Lease | Rejected:
         """Return the put's lease if it has capacity for the key plus `more` bytes, or else an error."""
         lease = self.leases.get(request.lease)
         if lease is None:
@@ -116,14 +116,14 @@ class Leasing:
         size = held_bytes(request.put.key, request.put.value)
         return _TOO_MANY_KEYS if lease.size + more + size > DELETE_BYTES_MAX else lease
 
-    def refuse_fences(self, request: FencedRequest) -> Refused | None:
+    def refuse_fences(self, request: FencedRequest) -> Rejected | None:
         """Return an error for the first fence whose lock is not held with its token, or else None."""
         for fence in request.fences:
             token = self.locks.token(fence.name)
             if token != fence.token:
                 now = f"it is now held with token {token}" if token else "nobody holds it now"
                 why = f"lock {fence.name!r} is not held with token {fence.token}: {now}"
-                return Refused(common_pb2.FENCED, why, token=token)
+                return Rejected(common_pb2.FENCED, why, token=token)
         return None
 
     def ended_bytes(self, kind: str | None, request: Any) -> int:
@@ -162,9 +162,9 @@ class Leasing:
         digest.lease(lease.id, lease.deadline_ms)
         return NumbersResult(revision, (lease.deadline_ms - self.leases.time_ms, lease.id)), revision
 
-    def _refuse_lease(self, lease: int) -> Refused | None:
+    def _refuse_lease(self, lease: int) -> Rejected | None:
         if not self.leases.is_free(lease):
-            return Refused(
+            return Rejected(
                 common_pb2.INVALID,
                 f"lease id {lease} is in use or has just expired: choose a different lease or owner id",
             )
@@ -176,7 +176,7 @@ class Leasing:
             lease = self.leases.get(each)
             left.append(0 if lease is None else self.leases.renew(lease, request.ttl_ms, add=request.add))
             if lease is not None:
-                if request.shards and not self._domain.is_whole:
+                if request.shards and not self._key_range.is_whole:
                     self.leases.name_others(lease, request.shards)
                 digest.lease(lease.id, lease.deadline_ms)
         return NumbersResult(revision, (*left, *self._elsewhere(request.leases))), revision
@@ -218,15 +218,15 @@ class Leasing:
 
     def _queue(
         self, lock: Lock, request: AcquireRequest, revision: int, digest: StateDigest
-    ) -> NumbersResult | Refused:
+    ) -> NumbersResult | Rejected:
         owner = request.owner
         if owner not in lock.queue:
             if not self.leases.is_free(owner):
-                return Refused(
+                return Rejected(
                     common_pb2.INVALID, f"owner {owner} is already in use as a lease id: choose a different owner"
                 )
             if len(lock.queue) >= WAITERS_MAX:
-                return Refused(
+                return Rejected(
                     common_pb2.TOO_LARGE,
                     f"lock {lock.name!r} already has the maximum of {WAITERS_MAX} waiters: try again later",
                 )
@@ -255,7 +255,7 @@ class Leasing:
         lock, token = self.locks.get(request.name), self.locks.token(request.name)
         if lock is None or lock.holder is None or not token or token != request.token:
             why = f"lock {request.name!r} is not held with token {request.token}"
-            return Refused(common_pb2.FENCED, why, token=token), revision
+            return Rejected(common_pb2.FENCED, why, token=token), revision
         revision += 1
         self.locks.proclaim(lock, lock.holder, request.value, revision)
         digest.lock(lock.name, b"proclaimed", revision, token)
@@ -290,7 +290,7 @@ def _goes_with(lease: Lease) -> Iterable[Span]:
         yield of_key(key, writes=True)
 
 
-class Standing(NamedTuple):
+class LockStatus(NamedTuple):
     """The status of one owner with respect to a lock."""
 
     token: int
@@ -300,14 +300,14 @@ class Standing(NamedTuple):
     """The position in the queue, starting at 1, or 0 if the owner is not waiting."""
 
 
-def standing(leasing: Leasing, name: bytes, owner: int) -> Standing:
+def lock_status(lessor: Lessor, name: bytes, owner: int) -> LockStatus:
     """Return the current status of an owner with respect to a lock."""
-    lock, lease = leasing.locks.get(name), leasing.leases.get(owner)
+    lock, lease = lessor.locks.get(name), lessor.leases.get(owner)
     if lock is None:
-        return Standing(0, 0, 0)
+        return LockStatus(0, 0, 0)
     if lease is not None and lock.holder is not None and lock.holder.owner == owner:
-        return Standing(lock.holder.token, lease.deadline_ms - leasing.leases.time_ms, 0)
-    return Standing(0, 0, place_of(lock, owner) if owner in lock.queue else 0)
+        return LockStatus(lock.holder.token, lease.deadline_ms - lessor.leases.time_ms, 0)
+    return LockStatus(0, 0, place_of(lock, owner) if owner in lock.queue else 0)
 
 
 def place_of(lock: Lock, owner: int) -> int:
@@ -315,30 +315,30 @@ def place_of(lock: Lock, owner: int) -> int:
     return next(place for place, each in enumerate(lock.queue, 1) if each == owner)
 
 
-def no_such_lease(lease: int) -> Refused:
+def no_such_lease(lease: int) -> Rejected:
     """Build the error for a lease that was never granted or has ended."""
-    return Refused(
+    return Rejected(
         common_pb2.NO_SUCH_LEASE, f"lease {lease} does not exist: it was never granted, has expired or was revoked"
     )
 
 
-_TOO_MANY_KEYS = Refused(
+_TOO_MANY_KEYS = Rejected(
     common_pb2.TOO_LARGE,
     f"the keys attached to this lease would need more than {DELETE_BYTES_MAX} bytes of memory to delete when it "
     "ends (about 20,000 keys of 128 bytes): attach further keys to another lease",
 )
-_TOO_MANY_LEASES = Refused(
+_TOO_MANY_LEASES = Rejected(
     common_pb2.TOO_LARGE,
     f"the shard already has the maximum of {LEASES_MAX} leases: revoke unused leases, or attach several keys to one "
     "lease",
 )
 
-KINDS: Final[Mapping[str, Callable[[Leasing, Any, int, StateDigest], Answer]]] = {
-    "grant": Leasing._grant,
-    "renew": Leasing._renew,
-    "revoke": Leasing._revoke,
-    "acquire": Leasing._acquire,
-    "release": Leasing._release,
-    "proclaim": Leasing._proclaim,
-    "token_floor": Leasing._raise_token_floor,
+KINDS: Final[Mapping[str, Callable[[Lessor, Any, int, StateDigest], Answer]]] = {
+    "grant": Lessor._grant,
+    "renew": Lessor._renew,
+    "revoke": Lessor._revoke,
+    "acquire": Lessor._acquire,
+    "release": Lessor._release,
+    "proclaim": Lessor._proclaim,
+    "token_floor": Lessor._raise_token_floor,
 }

@@ -16,13 +16,11 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable, Mapping
 from heapq import heapify, heappop, heappush, heapreplace
 
+from ostraka_server.commands.validation import TTL_MS_MAX
 from ostraka_server.machine.mvcc.overlay import PAST_OVERHEAD_BYTES, ROW_OVERHEAD_BYTES
 from ostraka_server.machine.records import MalformedRecord, decoded, named
 from ostraka_server.wire.record_pb2 import GroupTime, Leased
 from ostraka_server.wire.record_pb2 import Lease as Record
-
-TTL_MS_MIN = 100
-TTL_MS_MAX = 366 * 24 * 3600 * 1000
 
 LEASES_MAX = 1_000_000
 """The maximum number of leases in a shard. Each lease, and each attached key, takes about 400 bytes of memory."""

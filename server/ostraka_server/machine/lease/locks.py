@@ -41,9 +41,6 @@ HOUR_MS = 3_600_000
 FIRST_HOUR = 490_896
 """The start of 2026, in hours since the Unix epoch."""
 
-TOKEN_FLOOR_LIMIT = 1 << 63
-"""A floor must be lower than this, which leaves room for tokens in 64 bits."""
-
 TOKEN_BASE = b"token base"
 """The name of the record."""
 

@@ -45,14 +45,14 @@ class Overdue:
                 self._unclaim(each)
         return left
 
-    def stand_against(self, wanted: Iterable[Span]) -> bool:
+    def conflict_with(self, wanted: Iterable[Span]) -> bool:
         """Return whether claiming these spans would postpone an overdue lease again."""
         for lease in self.prune():
             if self._sizes.get(lease.id) != lease.size:
                 self._unclaim(lease.id)
                 self._claimed[lease.id], self._sizes[lease.id] = list(self._goes_with(lease)), lease.size
                 self._claims.add(lease.id.to_bytes(8), self._claimed[lease.id])
-        return self._claims.stand_against(wanted)
+        return self._claims.conflict_with(wanted)
 
     def _unclaim(self, lease: int) -> None:
         self._sizes.pop(lease, None)

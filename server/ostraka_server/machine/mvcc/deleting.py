@@ -10,10 +10,11 @@ from typing import NamedTuple
 
 from ostraka.v1 import common_pb2
 from ostraka.v1.kv_pb2 import DeleteRequest
+from ostraka_server.commands.bounds import key_bounds
+from ostraka_server.commands.results import Rejected
 from ostraka_server.machine.mvcc.overlay import PAST_OVERHEAD_BYTES, ROW_OVERHEAD_BYTES
 from ostraka_server.machine.mvcc.range_scan import answer_bytes
-from ostraka_server.machine.mvcc.rows import Rows, span
-from ostraka_server.machine.results import Refused
+from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.values import Row
 
 DELETE_BYTES_MAX = 16 << 20
@@ -34,7 +35,7 @@ class ToDelete(NamedTuple):
     size: int
 
 
-def rows_to_delete(rows: Rows, request: DeleteRequest, bytes_max: int = DELETE_BYTES_MAX) -> ToDelete | Refused:
+def rows_to_delete(rows: Rows, request: DeleteRequest, bytes_max: int = DELETE_BYTES_MAX) -> ToDelete | Rejected:
     """Return the rows that the request deletes, or an error if they need more than `bytes_max` bytes."""
     if not request.range_end:
         row = rows.get(request.key)
@@ -42,7 +43,7 @@ def rows_to_delete(rows: Rows, request: DeleteRequest, bytes_max: int = DELETE_B
             return ToDelete((), 0)
         return ToDelete((row,), _held_bytes(row)) if _held_bytes(row) <= bytes_max else _TOO_MANY
     several, size, answer_size = [], 0, 0
-    with rows.scan(*span(request.key, request.range_end), values=True) as each:
+    with rows.scan(*key_bounds(request.key, request.range_end), values=True) as each:
         for row in each:
             size += _held_bytes(row)
             answer_size += answer_bytes(row) if request.prev_kv else 0
@@ -58,12 +59,12 @@ def _held_bytes(row: Row) -> int:
     return ROW_OVERHEAD_BYTES + PAST_OVERHEAD_BYTES + len(row.key) + len(row.value)
 
 
-_TOO_LONG = Refused(
+_TOO_LONG = Rejected(
     common_pb2.TOO_LARGE,
     f"the deleted keys and values to return exceed {DELETE_PREV_BYTES_MAX} bytes: delete a smaller range, or do "
     "not set prev_kv",
 )
-_TOO_MANY = Refused(
+_TOO_MANY = Rejected(
     common_pb2.TOO_LARGE,
     f"the keys to delete in one request need more than {DELETE_BYTES_MAX} bytes of memory (about 20,000 keys of "
     "128 bytes): read a page of keys, delete the range that it covers, and repeat until no keys are left",

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from ostraka.v1 import common_pb2
+from ostraka_server.commands.results import Rejected
 from ostraka_server.machine.records import decoded
-from ostraka_server.machine.results import Refused
 from ostraka_server.wire.record_pb2 import Compacted
 
 _NAME = b"compacted"
@@ -31,13 +31,13 @@ class History:
         self._changed = False
         return {_NAME: Compacted(revision=self.compact_revision).SerializeToString()}
 
-    def refuse_read(self, revision: int, current: int) -> Refused | None:
+    def refuse_read(self, revision: int, current: int) -> Rejected | None:
         """Return an error if a shard at revision `current` cannot be read at `revision`, or else None."""
         if revision > current:
             return _future(revision, current)
         return self._refused(f"revision {revision} has been compacted") if revision < self.compact_revision else None
 
-    def compact(self, revision: int, current: int) -> Refused | None:
+    def compact(self, revision: int, current: int) -> Rejected | None:
         """Discard the history before `revision`, or return an error. The rules are those of etcd."""
         if revision > current:
             return _future(revision, current)
@@ -46,11 +46,11 @@ class History:
         self.compact_revision, self._changed = revision, True
         return None
 
-    def _refused(self, what: str) -> Refused:
+    def _refused(self, what: str) -> Rejected:
         oldest = self.compact_revision
-        return Refused(common_pb2.COMPACTED, f"{what}: the oldest readable revision is {oldest}", oldest)
+        return Rejected(common_pb2.COMPACTED, f"{what}: the oldest readable revision is {oldest}", oldest)
 
 
-def _future(revision: int, current: int) -> Refused:
+def _future(revision: int, current: int) -> Rejected:
     message = f"revision {revision} does not exist yet: the shard is at revision {current}"
-    return Refused(common_pb2.FUTURE_REVISION, message)
+    return Rejected(common_pb2.FUTURE_REVISION, message)

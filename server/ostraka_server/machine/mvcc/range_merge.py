@@ -8,8 +8,8 @@ from math import inf
 from typing import Final
 
 from ostraka.v1.kv_pb2 import BY_CREATE_REVISION, BY_MOD_REVISION, BY_VALUE, DESCENDING, RangeRequest, RangeResponse
+from ostraka_server.commands.bounds import key_bounds
 from ostraka_server.machine.mvcc.range_scan import MESSAGE_BYTES, ORDERS
-from ostraka_server.machine.mvcc.rows import span
 
 _FILTERS: Final = ("min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision")
 
@@ -37,7 +37,7 @@ def tell_position(
     whole.staleness_ms = max(each.staleness_ms for each in found)
     whole.read_revision = max(each.read_revision for each in found)
     whole.count = sum(each.count for each in found)
-    whole.position.end = span(request.key, request.range_end)[1] or b""
+    whole.position.end = key_bounds(request.key, request.range_end)[1] or b""
     for part, each in zip(parts, found, strict=True):
         whole.position.parts.add(start=part.key, revision=each.read_revision)
 

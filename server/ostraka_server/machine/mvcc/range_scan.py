@@ -22,8 +22,9 @@ from ostraka.v1.kv_pb2 import (
     RangeRequest,
     SortTarget,
 )
-from ostraka_server.machine.mvcc.rows import Rows, span
-from ostraka_server.machine.results import RangeResult
+from ostraka_server.commands.bounds import key_bounds
+from ostraka_server.commands.results import RangeResult
+from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.values import Row
 
 MESSAGE_BYTES = 40
@@ -114,7 +115,7 @@ def read(rows: Rows, request: RangeRequest, bytes_max: int) -> RangeResult:
         found = RangeScan(request, bytes_max).advance(rows, ScanBudget(_UNLIMITED))
         assert found is not None, "the budget is never spent"
         return found
-    start, end = span(request.key, request.range_end)
+    start, end = key_bounds(request.key, request.range_end)
     backwards = request.sort_order == DESCENDING
     with rows.scan(start, end, values=not request.keys_only, descending=backwards) as each:
         page, more = _first_page(each, request.limit, bytes_max)
@@ -143,7 +144,7 @@ class RangeScan:
     def __init__(self, request: RangeRequest, bytes_max: int) -> None:
         """The request must be well-formed (`refuse_shape`). Its revision is ignored."""
         self._request = request
-        self._rest: tuple[bytes, bytes | None] | None = span(request.key, request.range_end)
+        self._rest: tuple[bytes, bytes | None] | None = key_bounds(request.key, request.range_end)
         """The part of the range that has been neither scanned nor counted."""
         self._seen = 0
         self._page = _page(request, bytes_max)

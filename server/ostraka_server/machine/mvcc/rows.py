@@ -12,16 +12,6 @@ from typing import Final, Protocol
 
 from ostraka_server.values import Row, row_of
 
-FROM_KEY_ON = b"\0"
-"""The `range_end` that selects every key from the start key on."""
-
-
-def span(key: bytes, range_end: bytes) -> tuple[bytes, bytes | None]:
-    """Convert an etcd-style key and range end to `[start, end)`. An empty range end selects the single key."""
-    if not range_end:
-        return key, key + b"\0"  # No key sorts between these two.
-    return key, None if range_end == FROM_KEY_ON else range_end
-
 
 def row_put(key: bytes, value: bytes, prev: Row | None, revision: int) -> Row:
     """Return the row that a put at `revision` creates. `prev` is the key's previous row, if it existed."""

@@ -17,8 +17,8 @@ from ostraka.v1.exchange_pb2 import BatchRequest
 from ostraka.v1.kv_pb2 import Compare, DeleteRequest, Operation, PutRequest, TxnRequest
 from ostraka.v1.lock_pb2 import FencedRequest
 from ostraka.v1.transaction_pb2 import Part
-from ostraka_server.machine.mvcc.rows import span
-from ostraka_server.machine.txn_validation import pieces
+from ostraka_server.commands.bounds import key_bounds
+from ostraka_server.commands.txn_validation import pieces
 
 _KEY, _LEASE, _LOCK = b"k", b"e", b"n"
 
@@ -72,7 +72,7 @@ def of_lease(lease: int, *, writes: bool) -> Span:
 
 
 def _of_range(key: bytes, range_end: bytes, *, writes: bool) -> Span:
-    start, end = span(key, range_end)
+    start, end = key_bounds(key, range_end)
     return Span(_KEY + start, bytes((_KEY[0] + 1,)) if end is None else _KEY + end, writes)
 
 
@@ -189,7 +189,7 @@ class Claims:
                 if not held:
                     del self._ones[each.start]
 
-    def stand_against(self, wanted: Iterable[Span], *, but: bytes = b"") -> bool:
+    def conflict_with(self, wanted: Iterable[Span], *, but: bytes = b"") -> bool:
         """Return whether `wanted` conflicts with a claim, ignoring holders whose names start with `but`."""
         return any(
             each.meets(claim) and not (but and holder.startswith(but))

@@ -21,22 +21,23 @@ from ostraka.v1.kv_pb2 import (
     TxnRequest,
 )
 from ostraka.v1.transaction_pb2 import Part
-from ostraka_server.machine.lease.handlers import Leasing
-from ostraka_server.machine.lease.leases import held_bytes
-from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, ToDelete, rows_to_delete
-from ostraka_server.machine.mvcc.range_scan import BudgetExceeded, RangeScan, ScanBudget, answer_bytes
-from ostraka_server.machine.mvcc.rows import Rows, span
-from ostraka_server.machine.results import (
+from ostraka_server.commands.bounds import key_bounds
+from ostraka_server.commands.results import (
     DeleteResult,
     OperationResult,
     PutResult,
     RangeResult,
     ReadResult,
-    Refused,
+    Rejected,
     TxnResult,
 )
+from ostraka_server.commands.txn_validation import OPERATORS
+from ostraka_server.machine.lease.handlers import Lessor
+from ostraka_server.machine.lease.leases import held_bytes
+from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, ToDelete, rows_to_delete
+from ostraka_server.machine.mvcc.range_scan import BudgetExceeded, RangeScan, ScanBudget, answer_bytes
+from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.machine.txn.workspace import Workspace
-from ostraka_server.machine.txn_validation import OPERATORS
 from ostraka_server.values import Row
 
 TXN_RESPONSE_BYTES_MAX = 3 << 20
@@ -64,19 +65,19 @@ _FIELDS: dict[str, Callable[[Row], bytes | int]] = {
 }
 """The row fields that a compare can test. Leases and lock tokens are handled separately."""
 
-_RowsAt = Callable[[int], Rows | Refused]
+_RowsAt = Callable[[int], Rows | Rejected]
 """A function that returns the rows at a revision."""
 
 
-def execute(request: TxnRequest, workspace: Workspace, rows_at: _RowsAt, leasing: Leasing) -> TxnResult | Refused:
+def execute(request: TxnRequest, workspace: Workspace, rows_at: _RowsAt, lessor: Lessor) -> TxnResult | Rejected:
     """Execute a well-formed transaction in a new workspace.
 
     `rows_at` provides historical rows. After an error the workspace may hold partial writes, and must not be committed.
     """
     try:
         budget = ScanBudget(TXN_ROWS_MAX)
-        outcomes = list(_outcomes(request, workspace, budget, leasing, rows_at))
-        return _Execution(workspace, rows_at, leasing, budget, outcomes).run(request)
+        outcomes = list(_outcomes(request, workspace, budget, lessor, rows_at))
+        return _Execution(workspace, rows_at, lessor, budget, outcomes).run(request)
     except _Refusal as refusal:
         return refusal.refused
     except BudgetExceeded:
@@ -94,13 +95,13 @@ class PartDone(NamedTuple):
     results: Sequence[OperationResult] | None
 
 
-def execute_part(part: Part, workspace: Workspace, rows_at: _RowsAt, leasing: Leasing) -> PartDone | Refused:
+def execute_part(part: Part, workspace: Workspace, rows_at: _RowsAt, lessor: Lessor) -> PartDone | Rejected:
     """Execute one shard's part of a cross-shard transaction. See `execute`."""
     budget = ScanBudget(TXN_ROWS_MAX)
     try:
         held = [
-            all(_holds(each, workspace, budget, leasing, rows_at) for each in check.compares)
-            and all(_holds(each, workspace, budget, leasing, rows_at, of_nothing=True) for each in check.partial)
+            all(_holds(each, workspace, budget, lessor, rows_at) for each in check.compares)
+            and all(_holds(each, workspace, budget, lessor, rows_at, of_nothing=True) for each in check.partial)
             for check in part.checks
         ]
         if any(
@@ -108,14 +109,14 @@ def execute_part(part: Part, workspace: Workspace, rows_at: _RowsAt, leasing: Le
             for check, holds in zip(part.checks, held, strict=True)
         ):
             return PartDone(held, None)
-        return PartDone(held, _Execution(workspace, rows_at, leasing, budget).do_all(part.operations))
+        return PartDone(held, _Execution(workspace, rows_at, lessor, budget).do_all(part.operations))
     except _Refusal as refusal:
         return refusal.refused
     except BudgetExceeded:
         return _TOO_MUCH
 
 
-def write_again(writes: Iterable[Operation], workspace: Workspace, leasing: Leasing) -> None:
+def write_again(writes: Iterable[Operation], workspace: Workspace, lessor: Lessor) -> None:
     """Replay the writes of a staged part. They were validated at staging, and the claims have kept them valid."""
     for write in writes:
         kind = write.WhichOneof("request")
@@ -126,7 +127,7 @@ def write_again(writes: Iterable[Operation], workspace: Workspace, leasing: Leas
         elif kind == "put":
             workspace.put(write.put.key, write.put.value)
         else:
-            put, lease = write.leased_put.put, leasing.leases.get(write.leased_put.lease)
+            put, lease = write.leased_put.put, lessor.leases.get(write.leased_put.lease)
             if lease is not None:
                 workspace.leased.append((put, lease))
                 workspace.put(put.key, put.value)
@@ -136,7 +137,7 @@ def write_again(writes: Iterable[Operation], workspace: Workspace, leasing: Leas
 
 
 class _Refusal(Exception):
-    def __init__(self, refused: Refused) -> None:
+    def __init__(self, refused: Rejected) -> None:
         self.refused = refused
 
 
@@ -145,13 +146,13 @@ class _Execution:
         self,
         workspace: Workspace,
         rows_at: _RowsAt,
-        leasing: Leasing,
+        lessor: Lessor,
         budget: ScanBudget,
         outcomes: Iterable[bool] = (),
     ) -> None:
         """`outcomes` are the results of the compares, in the order in which `_outcomes` yields them."""
         self._budget = budget
-        self._leasing = leasing
+        self._lessor = lessor
         self._outcomes = iter(outcomes)
         self._workspace = workspace
         self._rows_at = rows_at
@@ -207,15 +208,15 @@ class _Execution:
 
     def _put_leased(self, request: LeasedPutRequest) -> PutResult:
         more = sum(held_bytes(put.key, put.value) for put, lease in self._workspace.leased if lease.id == request.lease)
-        lease = self._leasing.lease_for(request, more)
-        if isinstance(lease, Refused):
+        lease = self._lessor.lease_for(request, more)
+        if isinstance(lease, Rejected):
             raise _Refusal(lease)
         self._workspace.leased.append((request.put, lease))
         return self._put(request.put)
 
     def _delete(self, request: DeleteRequest) -> DeleteResult:
         found = rows_to_delete(self._workspace, request, self._deletes_left)
-        if isinstance(found, Refused):
+        if isinstance(found, Rejected):
             raise _Refusal(found)
         rows, self._deletes_left = found.rows, self._deletes_left - found.size
         if request.prev_kv:
@@ -226,7 +227,7 @@ class _Execution:
 
     def _rows(self, revision: int) -> Rows:
         rows = self._rows_at(revision) if revision else self._workspace
-        if isinstance(rows, Refused):
+        if isinstance(rows, Rejected):
             raise _Refusal(rows)
         return rows
 
@@ -243,7 +244,7 @@ _ALL_HOLD, _SOME_FAIL = Part.Check.ALL_HOLD, Part.Check.SOME_FAIL
 
 _ANY_SIZE = 1 << 62
 
-_TOO_MUCH = Refused(
+_TOO_MUCH = Rejected(
     common_pb2.TOO_LARGE,
     f"the ranges and compares of the transaction would scan more than TXN_ROWS_MAX ({TXN_ROWS_MAX}) rows: use "
     "smaller ranges, set without_count if you do not need the count, or read outside the transaction",
@@ -252,18 +253,16 @@ _TOO_MUCH = Refused(
 
 def _too_large() -> _Refusal:
     message = f"the transaction's response would exceed {TXN_RESPONSE_BYTES_MAX} bytes: read less in one transaction"
-    return _Refusal(Refused(common_pb2.TOO_LARGE, message))
+    return _Refusal(Rejected(common_pb2.TOO_LARGE, message))
 
 
-def _outcomes(
-    request: TxnRequest, rows: Rows, budget: ScanBudget, leasing: Leasing, rows_at: _RowsAt
-) -> Iterator[bool]:
+def _outcomes(request: TxnRequest, rows: Rows, budget: ScanBudget, lessor: Lessor, rows_at: _RowsAt) -> Iterator[bool]:
     """Yield whether the compares are true, for this transaction and each selected nested one, in execution order."""
-    succeeded = all(_holds(compare, rows, budget, leasing, rows_at) for compare in request.compares)
+    succeeded = all(_holds(compare, rows, budget, lessor, rows_at) for compare in request.compares)
     yield succeeded
     for operation in _chosen(request, succeeded):
         if operation.HasField("txn"):
-            yield from _outcomes(operation.txn, rows, budget, leasing, rows_at)
+            yield from _outcomes(operation.txn, rows, budget, lessor, rows_at)
 
 
 def _chosen(request: TxnRequest, succeeded: bool) -> Sequence[Operation]:
@@ -271,7 +270,7 @@ def _chosen(request: TxnRequest, succeeded: bool) -> Sequence[Operation]:
 
 
 def _holds(
-    compare: Compare, rows: Rows, budget: ScanBudget, leasing: Leasing, rows_at: _RowsAt, *, of_nothing: bool = False
+    compare: Compare, rows: Rows, budget: ScanBudget, lessor: Lessor, rows_at: _RowsAt, *, of_nothing: bool = False
 ) -> bool:
     """Return whether a well-formed compare is true for every key in its range.
 
@@ -282,30 +281,30 @@ def _holds(
     assert target is not None, "refuse_shape let it pass"
     wanted, related = getattr(compare, target), OPERATORS[compare.operator]
     if target == "held":
-        return related(leasing.locks.token(compare.key), wanted)
+        return related(lessor.locks.token(compare.key), wanted)
     if target == "unchanged_since":
         return _is_unchanged(compare, rows, budget, rows_at(wanted))
-    field = _FIELDS.get(target) or leasing.lease_of
+    field = _FIELDS.get(target) or lessor.lease_of
 
     def test(row: Row | None) -> bool:
         return related(field(row), wanted) if row is not None else target != "value" and related(0, wanted)
 
     if not compare.range_end:
         return test(rows.get(compare.key))
-    with rows.scan(*span(compare.key, compare.range_end), values=target == "value") as each:
+    with rows.scan(*key_bounds(compare.key, compare.range_end), values=target == "value") as each:
         found = budget.within(each)
         first = next(found, None)
         return (of_nothing if first is None and of_nothing else test(first)) and all(map(test, found))
 
 
-def _is_unchanged(compare: Compare, rows: Rows, budget: ScanBudget, then: Rows | Refused) -> bool:
+def _is_unchanged(compare: Compare, rows: Rows, budget: ScanBudget, then: Rows | Rejected) -> bool:
     """Return whether the range has the same rows as at the compare's revision.
 
     The result is False if that revision cannot be read, because the answer is then unknown.
     """
-    if isinstance(then, Refused):
+    if isinstance(then, Rejected):
         return False
-    start, end = span(compare.key, compare.range_end)
+    start, end = key_bounds(compare.key, compare.range_end)
     with rows.scan(start, end, values=False) as each:
         if any(row.mod_revision > compare.unchanged_since for row in budget.within(each)):
             return False

@@ -11,24 +11,24 @@ from typing import Any, Final
 from ostraka.v1 import common_pb2
 from ostraka.v1.kv_pb2 import TxnRequest
 from ostraka.v1.transaction_pb2 import CommitRequest, ForgetRequest, OutcomeRequest, ResolveRequest, StageRequest
-from ostraka_server.machine.lease.handlers import Leasing
-from ostraka_server.machine.mvcc.layers import Layers
-from ostraka_server.machine.mvcc.rows import Rows
-from ostraka_server.machine.results import (
+from ostraka_server.commands.results import (
     CommitResult,
     Done,
     OutcomeResult,
-    Refused,
+    Rejected,
     Result,
     StagedResult,
     TxnResult,
 )
+from ostraka_server.commands.validation import refuse_part
+from ostraka_server.machine.lease.handlers import Lessor
+from ostraka_server.machine.mvcc.layers import Layers
+from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.machine.txn.claims import of_part, spans
 from ostraka_server.machine.txn.evaluation import execute, execute_part, write_again
 from ostraka_server.machine.txn.staging import Stage, Staging, name_of
 from ostraka_server.machine.txn.workspace import Workspace
-from ostraka_server.machine.validation import refuse_part
 
 Answer = tuple[Result, int]
 """A result, and the shard's revision after the command."""
@@ -36,30 +36,30 @@ Answer = tuple[Result, int]
 _WRITES = frozenset(("put", "delete", "leased_put"))
 
 
-class Transacting:
+class Participant:
     """Executes the transaction commands of one shard."""
 
     def __init__(
-        self, group: int, layers: Layers, leasing: Leasing, staging: Staging, rows_at: Callable[[int], Rows | Refused]
+        self, group: int, layers: Layers, lessor: Lessor, staging: Staging, rows_at: Callable[[int], Rows | Rejected]
     ) -> None:
         self._group = group
         self._layers = layers
-        self._leasing = leasing
+        self._lessor = lessor
         self._staging = staging
         self._rows_at = rows_at
         self.slot = 0
         """The slot of the entry that is being applied."""
 
-    def read(self, request: TxnRequest, revision: int) -> TxnResult | Refused:
+    def read(self, request: TxnRequest, revision: int) -> TxnResult | Rejected:
         """Execute a read-only transaction."""
-        return execute(request, Workspace(self._layers, revision), self._rows_at, self._leasing)
+        return execute(request, Workspace(self._layers, revision), self._rows_at, self._lessor)
 
     def _transact(self, request: TxnRequest, revision: int, digest: StateDigest) -> Answer:
-        if (claims := self._staging.claims) and claims.stand_against(spans("txn", request)):
+        if (claims := self._staging.claims) and claims.conflict_with(spans("txn", request)):
             return CLAIMED, revision
         workspace = Workspace(self._layers, revision)
-        result = execute(request, workspace, self._rows_at, self._leasing)
-        if isinstance(result, Refused):
+        result = execute(request, workspace, self._rows_at, self._lessor)
+        if isinstance(result, Rejected):
             return result, revision
         return result, self._write(workspace, digest, succeeded=result.succeeded)
 
@@ -69,9 +69,9 @@ class Transacting:
         workspace.commit(self._layers, digest)
         named = {lease.id for _, lease in workspace.leased}
         for put, lease in workspace.leased:
-            self._leasing.attach(put, lease, digest, spared=named)
+            self._lessor.attach(put, lease, digest, spared=named)
         leased = {put.key for put, _ in workspace.leased}
-        self._leasing.leases.detach(key for key in workspace.changed if key not in leased)
+        self._lessor.leases.detach(key for key in workspace.changed if key not in leased)
         return workspace.revision
 
     def _stage(self, request: StageRequest, revision: int, digest: StateDigest) -> Answer:
@@ -79,11 +79,11 @@ class Transacting:
         if (refused := refuse_part(part)) is not None:
             return refused, revision
         wanted = tuple(of_part(part))
-        if claims and claims.stand_against(wanted, but=name_of(attempt)):
+        if claims and claims.conflict_with(wanted, but=name_of(attempt)):
             return CLAIMED, revision
         workspace = Workspace(self._layers, revision)
-        done = execute_part(part, workspace, self._rows_at, self._leasing)
-        if isinstance(done, Refused):
+        done = execute_part(part, workspace, self._rows_at, self._lessor)
+        if isinstance(done, Rejected):
             return done, revision
         if done.results is None:
             return StagedResult(revision, 0, 0, done.held, ()), revision
@@ -102,11 +102,11 @@ class Transacting:
         if (refused := refuse_part(request.part)) is not None:
             return refused, revision
         claims = self._staging.claims
-        if claims and claims.stand_against(of_part(request.part), but=name_of(attempt)):
+        if claims and claims.conflict_with(of_part(request.part), but=name_of(attempt)):
             return CLAIMED, revision
         workspace = Workspace(self._layers, revision)
-        done = execute_part(request.part, workspace, self._rows_at, self._leasing)
-        if isinstance(done, Refused):
+        done = execute_part(request.part, workspace, self._rows_at, self._lessor)
+        if isinstance(done, Rejected):
             return done, revision
         if done.results is None:
             return StagedResult(revision, 0, 0, done.held, ()), revision
@@ -121,7 +121,7 @@ class Transacting:
         for stage in self._staging.of(request.attempt):
             if (stage.group, stage.slot) in committed:
                 workspace = Workspace(self._layers, revision)
-                write_again(stage.writes, workspace, self._leasing)
+                write_again(stage.writes, workspace, self._lessor)
                 revision = self._write(workspace, digest)
             digest.stage(b"ended", stage.name)
             self._staging.end(stage)
@@ -138,19 +138,19 @@ class Transacting:
         return Done(revision), revision
 
 
-CLAIMED = Refused(
+CLAIMED = Rejected(
     common_pb2.CLAIMED,
     "an unfinished cross-shard transaction holds keys, locks or leases that the request needs: try again",
 )
-_DEPOSED = Refused(
+_DEPOSED = Rejected(
     common_pb2.NOT_LEADER, "the coordinator of the transaction is no longer the leader: retry the transaction"
 )
 
-TRANSACTING: Final[Mapping[str, Callable[[Transacting, Any, int, StateDigest], Answer]]] = {
-    "txn": Transacting._transact,
-    "stage": Transacting._stage,
-    "commit": Transacting._commit,
-    "resolve": Transacting._resolve,
-    "outcome": Transacting._tell_outcome,
-    "forget": Transacting._forget,
+TRANSACTING: Final[Mapping[str, Callable[[Participant, Any, int, StateDigest], Answer]]] = {
+    "txn": Participant._transact,
+    "stage": Participant._stage,
+    "commit": Participant._commit,
+    "resolve": Participant._resolve,
+    "outcome": Participant._tell_outcome,
+    "forget": Participant._forget,
 }

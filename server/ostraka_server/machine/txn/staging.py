@@ -12,8 +12,8 @@ from struct import Struct
 
 from ostraka.v1.kv_pb2 import Operation
 from ostraka.v1.transaction_pb2 import Attempt, Staged
-from ostraka_server.machine.clipping import clipped_operation
-from ostraka_server.machine.key_range import Domain
+from ostraka_server.commands.clipping import clipped_operation
+from ostraka_server.machine.key_range import KeyRange
 from ostraka_server.machine.records import decoded, named
 from ostraka_server.machine.txn.claims import Claims, Span
 from ostraka_server.wire.record_pb2 import Commit as CommitRecord
@@ -60,7 +60,7 @@ class Commit:
 class Staging:
     """The staged parts and commit records of one shard. Implements `records.Part`."""
 
-    def __init__(self, domain: Domain) -> None:
+    def __init__(self, key_range: KeyRange) -> None:
         self.claims = Claims()
         """The claims of all staged parts. Callers must not modify them."""
         self.stages: dict[bytes, Stage] = {}
@@ -68,7 +68,7 @@ class Staging:
         """`stages` and `commits` are keyed by id, oldest first. Callers must not modify them."""
         self._of: dict[bytes, list[Stage]] = {}
         """The staged parts by attempt id. An attempt nearly always has just one."""
-        self._domain = domain
+        self._key_range = key_range
         self._ballot: Ballot = (0, 0)
         self._changed: dict[bytes, None] = {}
 
@@ -76,7 +76,7 @@ class Staging:
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
         ballot = decoded(HighestBallot, records.get(BALLOT, b""))
-        if ballot.group == self._domain.group:
+        if ballot.group == self._key_range.group:
             self._ballot = ballot.round, ballot.replica
         stages = []
         for _, data in named(records, STAGE):
@@ -97,7 +97,7 @@ class Staging:
     def _record(self, name: bytes) -> bytes | None:
         if name == BALLOT:
             round_, replica = self._ballot
-            return HighestBallot(group=self._domain.group, round=round_, replica=replica).SerializeToString()
+            return HighestBallot(group=self._key_range.group, round=round_, replica=replica).SerializeToString()
         if name.startswith(COMMIT):
             commit = self.commits.get(name[len(COMMIT) :])
             if commit is None:
@@ -124,7 +124,7 @@ class Staging:
 
         A later leader may already have reported the attempt as aborted.
         """
-        return attempt.group == self._domain.group and (attempt.round, attempt.replica) == self._ballot
+        return attempt.group == self._key_range.group and (attempt.round, attempt.replica) == self._ballot
 
     def stage(self, stage: Stage) -> None:
         """Store a staged part and take its claims."""
@@ -163,7 +163,7 @@ class Staging:
 
     def divide(self) -> None:
         """Drop the claims, writes and commit records that belong to the other shard after a split."""
-        start, end = self._domain.range
+        start, end = self._key_range.range
         for stage in list(self.stages.values()):
             self.end(stage)
             writes = (clipped_operation(each, start, end) for each in stage.writes)
@@ -172,7 +172,7 @@ class Staging:
             if stage.claimed:
                 self.stage(stage)
         for name, commit in list(self.commits.items()):
-            if not self._domain.has(commit.attempt.anchor):
+            if not self._key_range.has(commit.attempt.anchor):
                 del self.commits[name]
                 self._changed[COMMIT + name] = None
 

@@ -19,10 +19,10 @@ from math import ceil, inf
 
 from ostraka.v1.common_pb2 import BOUNDED
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 from ostraka_server.calls.call import READS, Call
-from ostraka_server.calls.responses import Answers, refused, state_of
-from ostraka_server.machine import Machine, RangeScan, Refused, Rows, ScanBudget
+from ostraka_server.calls.responses import ReplyBuilder, refused, state_of
+from ostraka_server.machine import Machine, RangeScan, Rejected, Rows, ScanBudget
 from ostraka_server.paxos import Replica
 from ostraka_server.shard.applier import GroupStats
 from ostraka_server.shard.reads.read_index import PendingReads
@@ -35,7 +35,7 @@ PAGES_MAX = 4
 class LongRead:
     """One read, on its way."""
 
-    def __init__(self, call: Call, answers: Answers) -> None:
+    def __init__(self, call: Call, answers: ReplyBuilder) -> None:
         self.call = call
         self.as_of = -inf
         """The state that is read has all that was acknowledged by then, on the node's clock."""
@@ -46,7 +46,7 @@ class LongRead:
     def go_on(self, machine: Machine, budget: ScanBudget, *, as_of: float, ballot_round: int) -> Reply | None:
         """Look at what the budget allows; the reply, once all was seen. `as_of`: of the machine's present state."""
         rows = self._rows(machine, as_of)
-        if isinstance(rows, Refused):
+        if isinstance(rows, Rejected):
             return refused(rows)
         assert self._scan is not None, "it has begun"
         found = self._scan.advance(rows, budget)
@@ -65,11 +65,11 @@ class LongRead:
         """Hold nothing; begin anew with the next step."""
         self._scan = None
 
-    def _rows(self, machine: Machine, as_of: float) -> Rows | Refused:
+    def _rows(self, machine: Machine, as_of: float) -> Rows | Rejected:
         request = self.call.request
         if self._scan is not None:
             rows = machine.rows_at(self._read_revision)
-            if not isinstance(rows, Refused) or request.revision or request.at_unix_ms:
+            if not isinstance(rows, Rejected) or request.revision or request.at_unix_ms:
                 return rows
         self._scan = self._answers.walk(request)
         self._revision, self.as_of = machine.revision, as_of
@@ -82,7 +82,7 @@ class LocalReads:
 
     def __init__(
         self,
-        answers: Answers,
+        answers: ReplyBuilder,
         pending: PendingReads,
         replica: Replica,
         now: Callable[[], float],
@@ -111,7 +111,7 @@ class LocalReads:
                 f"min_revision is {request.min_revision}, but this replica of the shard is at revision "
                 f"{machine.revision}: retry, or pass a revision that this shard has returned"
             )
-            call.answer(refusals.future_revision(message))
+            call.respond(errors.future_revision(message))
         elif call.needs_scan:
             self._new.append(LongRead(call, self._answers))
             return False
@@ -141,9 +141,9 @@ class LocalReads:
         """Answer the reads whose deadline has passed, and forget all that have their answer."""
         for read in self._all():
             if read.call.deadline <= now:
-                read.call.answer(refusals.deadline(surely_not_done=True))
+                read.call.respond(errors.deadline(surely_not_done=True))
         for reads in (self._new, self._under_way, self._waiting):
-            left = [read for read in reads if not read.call.is_answered]
+            left = [read for read in reads if not read.call.is_done]
             reads.clear()
             reads.extend(left)
 
@@ -161,17 +161,17 @@ class LocalReads:
         A read for which it raises is still here."""
         if not read.has_begun and self._claimed.holds_back(read.call, machine):
             return True
-        if not read.call.is_answered:
+        if not read.call.is_done:
             as_of, ballot_round = self._pending.as_of(machine.applied_slot), self._replica.ballot.round
             reply = read.go_on(machine, budget, as_of=as_of, ballot_round=ballot_round)
             if reply is not None:
                 self._tell_staleness(read.call, reply, read.as_of)
                 self._answer(read.call, reply)
-        return read.call.is_answered
+        return read.call.is_done
 
     def _answer(self, call: Call, reply: Reply) -> None:
         self._stats.keys_read += len(reply.range.kvs) if call.kind == "range" else call.size
-        call.answer(reply)
+        call.respond(reply)
 
     def _tell_staleness(self, call: Call, reply: Reply, as_of: float) -> None:
         """Of a bounded one, tell how old the state is that it saw."""

@@ -196,11 +196,11 @@ class PendingReads:
 
     def failed(self, read: int) -> list[Call]:
         """This replica can no longer confirm them: somebody else may."""
-        return [call for call in self._asked.pop(read).calls if not call.is_answered]
+        return [call for call in self._asked.pop(read).calls if not call.is_done]
 
     def take_queued(self, *, of_leaders: bool = False) -> list[Call]:
         """Give up what was not asked for yet, for somebody else to answer; `of_leaders`: only what needs the leader."""
-        queued, self._queued = [call for call in self._queued if not call.is_answered], []
+        queued, self._queued = [call for call in self._queued if not call.is_done], []
         if of_leaders:
             self._queued = [call for call in queued if call.is_any_replicas]
             queued = [call for call in queued if not call.is_any_replicas]
@@ -237,7 +237,7 @@ class PendingReads:
 def _unexpired(calls: list[Call], now: float) -> list[Call]:
     for call in calls:
         call.expire(now)
-    return [call for call in calls if not call.is_answered]
+    return [call for call in calls if not call.is_done]
 
 
 class ReadIndex:

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from ostraka.v1.common_pb2 import SERIALIZABLE
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 from ostraka_server.calls.call import READS, Call
 from ostraka_server.machine import Machine
 from ostraka_server.machine.txn.claims import Claims, Span
@@ -59,7 +59,7 @@ class ClaimWaits:
         if not machine.staging.claims or _is_of_the_past(call):
             return False
         wanted = machine.wanted(call.kind, call.request)
-        if not machine.staging.claims.stand_against(wanted):
+        if not machine.staging.claims.conflict_with(wanted):
             return False
         self._keep(call, wanted)
         return True
@@ -70,13 +70,13 @@ class ClaimWaits:
             self._abort(name_of(call.request.attempt))
         elif call.kind == "stage" and self._reject_if_aborted(call):
             return True
-        if not (self._waiting or machine.leasing.overdue):
+        if not (self._waiting or machine.lessor.overdue):
             return False
         wanted = machine.wanted(call.kind, call.request)
-        if not (self._wanted.stand_against(wanted) or _keeps_a_lease(call, wanted, machine)):
+        if not (self._wanted.conflict_with(wanted) or _keeps_a_lease(call, wanted, machine)):
             return False
         if _gives_way(call):
-            call.answer(refusals.claimed("earlier requests are waiting for the same keys: retry the transaction"))
+            call.respond(errors.claimed("earlier requests are waiting for the same keys: retry the transaction"))
         else:
             self._keep(call, wanted)
         return True
@@ -96,11 +96,11 @@ class ClaimWaits:
             return []
         self._seen, ready, ahead = seen, [], Claims()
         for number, (call, wanted) in sorted(self._waiting.items(), key=_since):
-            if call.is_answered:
+            if call.is_done:
                 self._let_go(number)
             elif (
-                machine.staging.claims.stand_against(wanted)
-                or ahead.stand_against(wanted)
+                machine.staging.claims.conflict_with(wanted)
+                or ahead.conflict_with(wanted)
                 or _keeps_a_lease(call, wanted, machine)
             ):
                 ahead.add(number, wanted)
@@ -118,7 +118,7 @@ class ClaimWaits:
             if not (of_leaders and call.is_any_replicas):
                 self._let_go(number)
                 calls.append(call)
-        return [call for call in calls if not call.is_answered]
+        return [call for call in calls if not call.is_done]
 
     def expire(self, now: float) -> bool:
         """Answer the calls whose deadline has passed. Whether others may go on for that."""
@@ -127,10 +127,10 @@ class ClaimWaits:
             if call.deadline <= now:
                 call.expire(now)
             elif call.size > 1 and self._has_waited_long(number, call, now):
-                call.answer(refusals.must_divide())
+                call.respond(errors.batch_blocked())
             elif call.waits_until <= now:
-                call.answer(refusals.still_claimed())
-            if call.is_answered:
+                call.respond(errors.still_claimed())
+            if call.is_done:
                 self._let_go(number)
         if len(self._waiting) == before:
             return False
@@ -149,7 +149,7 @@ class ClaimWaits:
     def _reject_if_aborted(self, call: Call) -> bool:
         is_aborted = call.kind == "stage" and name_of(call.request.attempt) in self._aborted
         if is_aborted:
-            call.answer(refusals.claimed("the transaction was aborted before this shard staged it: retry it"))
+            call.respond(errors.claimed("the transaction was aborted before this shard staged it: retry it"))
         return is_aborted
 
     def _has_waited_long(self, number: bytes, batch: Call, now: float) -> bool:
@@ -157,7 +157,7 @@ class ClaimWaits:
 
     def _keep(self, call: Call, wanted: Sequence[Span]) -> None:
         if call.is_shared:
-            return call.answer(refusals.must_wait())
+            return call.respond(errors.batch_would_wait())
         self._number += 1
         number = self._number.to_bytes(8)
         self._waiting[number] = _Waiting(call, wanted)
@@ -170,11 +170,11 @@ class ClaimWaits:
 
 def _since(waiting: tuple[bytes, _Waiting]) -> float:
     """Who was released and has met another claim keeps its place."""
-    return waiting[1].call.taken_at
+    return waiting[1].call.received_at
 
 
 def _keeps_a_lease(call: Call, wanted: Sequence[Span], machine: Machine) -> bool:
-    return call.kind == "stage" and machine.leasing.overdue.stand_against(wanted)
+    return call.kind == "stage" and machine.lessor.overdue.conflict_with(wanted)
 
 
 def _gives_way(call: Call) -> bool:

@@ -9,10 +9,10 @@ from math import inf
 
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls.call import Call
-from ostraka_server.calls.responses import Answers
+from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
-from ostraka_server.machine import Domain
+from ostraka_server.machine import KeyRange
 from ostraka_server.paxos import Replica
 from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.waits.group_time import GroupTime
@@ -29,7 +29,7 @@ class LeaseDuties:
     """One group's on this node. Idle unless the replica leads."""
 
     def __init__(
-        self, answers: Answers, replica: Replica, applier: Applier, now: Callable[[], float], propose: Propose
+        self, answers: ReplyBuilder, replica: Replica, applier: Applier, now: Callable[[], float], propose: Propose
     ) -> None:
         self._answers = answers
         self._replica = replica
@@ -57,7 +57,7 @@ class LeaseDuties:
         if not self._time.runs:
             return inf
         machine, absent_at = self._applier.machine, self._waits.absent_at
-        due_at = self._time.due_at(machine.leasing.leases.next_deadline_ms)
+        due_at = self._time.due_at(machine.lessor.leases.next_deadline_ms)
         if absent_at is not None:
             due_at = min(due_at, absent_at)
         if due_at == inf or not self._replica.has_room or self._proposed > machine.applied_slot or self._applier.lags:
@@ -70,7 +70,7 @@ class LeaseDuties:
 
     def lead(self, now: float) -> None:
         """Once a turn, while the replica leads and has applied what is decided."""
-        replica, leasing = self._replica, self._applier.machine.leasing
+        replica, leasing = self._replica, self._applier.machine.lessor
         if self._applier.machine.level < Level.LEASES or not replica.serving:
             return
         if self._ballot != replica.ballot:  # it may have led before, and another one since
@@ -90,13 +90,13 @@ class LeaseDuties:
         self._time.stop()
         return self._waits.give_up()
 
-    def let_go(self, domain: Domain) -> Sequence[Call]:
+    def let_go(self, domain: KeyRange) -> Sequence[Call]:
         """The shard was split: the calls that wait for locks which are another one's now."""
         return self._waits.let_go(domain.has)
 
     def notice(self, calls: Sequence[Call]) -> None:
         """An entry was applied that carried these calls."""
-        changes = self._applier.machine.leasing.locks.changes
+        changes = self._applier.machine.lessor.locks.changes
         if changes and self._time.runs:
             self._waits.notice(changes, self._now())
             self._applier.stats.locks.note(changes)
@@ -104,7 +104,7 @@ class LeaseDuties:
 
     def wait(self, call: Call) -> bool:
         """Answer a call when something has happened. False where it has already, as far as this replica knows."""
-        return self.are_on and not self._applier.lost and self._waits.take(call, self._applier.machine.leasing.locks)
+        return self.are_on and not self._applier.lost and self._waits.take(call, self._applier.machine.lessor.locks)
 
     def answer(self, call: Call) -> Reply:
         """How things stand with leases or locks."""

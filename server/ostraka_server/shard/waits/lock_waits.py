@@ -72,28 +72,28 @@ class LockWaits:
             elif change is not Change.PROCLAIMED:
                 was_absent, call = self._absent.pop(waiter, None) is not None, self._calls.pop(waiter, None)
                 self._granted.pop(waiter, None)
-                if call is not None and not call.is_answered:
-                    call.answer(self._reply(call))
+                if call is not None and not call.is_done:
+                    call.respond(self._reply(call))
                 elif change is Change.GRANTED and (was_absent or call is not None):
                     self._absent[waiter], self._granted[waiter] = now, False
             if change not in (Change.WAITS, Change.LEFT, Change.TOLD):
                 for watch in self._watches.pop(name, ()):
-                    if not watch.is_answered:
+                    if not watch.is_done:
                         watch.answer(self._reply(watch))
 
     def expire(self, now: float) -> None:
         """Answer the calls whose deadline has come, and miss those that were withdrawn."""
         for waiter, call in list(self._calls.items()):
-            if not call.is_answered and call.deadline <= now:
-                call.expire(now) if waiter in self._granted else call.answer(self._reply(call))
-            if call.is_answered:
+            if not call.is_done and call.deadline <= now:
+                call.expire(now) if waiter in self._granted else call.respond(self._reply(call))
+            if call.is_done:
                 del self._calls[waiter]
                 self._absent.setdefault(waiter, now)
         for name, watches in list(self._watches.items()):
             for call in watches:
-                if not call.is_answered and call.deadline <= now:
-                    call.answer(self._reply(call))
-            watches[:] = [call for call in watches if not call.is_answered]
+                if not call.is_done and call.deadline <= now:
+                    call.respond(self._reply(call))
+            watches[:] = [call for call in watches if not call.is_done]
             if not watches:
                 del self._watches[name]
 
@@ -128,7 +128,7 @@ class LockWaits:
         for waiters in (self._absent, self._granted):
             for waiter in [waiter for waiter in waiters if waiter[0] in gone]:
                 del waiters[waiter]
-        return [call for call in calls if not call.is_answered]
+        return [call for call in calls if not call.is_done]
 
     def give_up(self) -> list[Call]:
         """All calls, for the next leader: this replica does not lead any more."""
@@ -137,4 +137,4 @@ class LockWaits:
         self._watches.clear()
         self._absent.clear()
         self._granted.clear()
-        return [call for call in calls if not call.is_answered]
+        return [call for call in calls if not call.is_done]

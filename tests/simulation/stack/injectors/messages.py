@@ -11,7 +11,7 @@ from functools import partial
 from random import Random
 
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 from ostraka_server.calls.call import BETWEEN_NODES, Call
 from ostraka_server.coordination.txn import asking, resolver
 from ostraka_server.machine import reach
@@ -96,7 +96,7 @@ class Withholder:
             self._cluster.trace.count(Fault.WITHHELD)
             self._cluster.trace.count(f"withheld {rule.kind}{' reply' * rule.replies}")
             rule.held.append(partial(process.happen, "withheld", deliver))
-            time_out = partial(call.answer, refusals.deadline(surely_not_done=False))
+            time_out = partial(call.answer, errors.deadline(surely_not_done=False))
             clock.call_at(call.deadline, time_out)
             # Only a connection can really lose a message, and its sender then times out after PATIENCE_S. A call within
             # one process has no such timer, so it must not keep waiting for longer than that once the fault has ended.
@@ -105,14 +105,14 @@ class Withholder:
 
         def arrive(answer: Callable[[Reply], None]) -> None:
             now = clock.now()
-            begin(Call(call.command, call.parsed, now + timeout_s, answer, taken_at=now, forwarded=True))
+            begin(Call(call.command, call.parsed, now + timeout_s, answer, received_at=now, forwarded=True))
 
         def hold_reply(reply: Reply) -> None:
-            return hold(partial(call.answer, reply)) if rule in self._rules else call.answer(reply)
+            return hold(partial(call.answer, reply)) if rule in self._rules else call.respond(reply)
 
         def arrive_late() -> None:
             # A commit never crosses the network under its own ballot, so it cannot outlive its sender's wait (X4).
-            if not (call.kind == "commit" and call.is_answered):
+            if not (call.kind == "commit" and call.is_done):
                 arrive(call.answer)
 
         return arrive(hold_reply) if rule.replies else hold(arrive_late)

@@ -39,7 +39,7 @@ class SplitInjectors:
             if group is None or not group.replica.serving:
                 continue
             self._scene.fired(Fault.SPLIT)
-            has_others = not group.machine.domain.end  # keys of transactions, which the witness wants in one shard
+            has_others = not group.machine.key_range.end  # keys of transactions, which the witness wants in one shard
             key = None if random.random() < 0.1 and not has_others else at
             splitting = host.up.node.splitter.split(group.id, key, host.process.clock.now() + random.choice((0.5, 5.0)))
             host.process.start(splitting)

@@ -41,11 +41,9 @@ from ostraka.v1.transaction_pb2 import (
     ResolveRequest,
     StageRequest,
 )
-from ostraka_server.machine.lease.leases import TTL_MS_MAX, TTL_MS_MIN
-from ostraka_server.machine.lease.locks import TOKEN_FLOOR_LIMIT
-from ostraka_server.machine.mvcc.rows import FROM_KEY_ON
-from ostraka_server.machine.results import Refused
-from ostraka_server.machine.txn_validation import OPERATORS, operations, pieces, problem_of
+from ostraka_server.commands.bounds import FROM_KEY_ON
+from ostraka_server.commands.results import Rejected
+from ostraka_server.commands.txn_validation import OPERATORS, operations, pieces, problem_of
 
 
 class Limits(Protocol):
@@ -69,6 +67,12 @@ FENCES_MAX = 16
 
 LOCK_VALUE_BYTES_MAX = 4096
 """The maximum size of a lock's value, and of the description of its client."""
+
+TTL_MS_MIN = 100
+TTL_MS_MAX = 366 * 24 * 3600 * 1000
+
+TOKEN_FLOOR_LIMIT = 1 << 63
+"""A floor must be lower than this, which leaves room for tokens in 64 bits."""
 
 Many = PutsRequest | GetsRequest
 OfKeys = GetRequest | RangeRequest | PutRequest | DeleteRequest | Compare
@@ -97,7 +101,7 @@ _RANGED = (RangeRequest, DeleteRequest, Compare)
 _VALUED = (PutRequest, Compare)
 
 
-def validate(request: Request | None, limits: Limits) -> Refused | None:
+def validate(request: Request | None, limits: Limits) -> Rejected | None:
     """Check a read or write at the gateway, before it uses any resources. Return an error or None.
 
     `request` is None if the command contains no request that this release knows.
@@ -130,7 +134,7 @@ def validate(request: Request | None, limits: Limits) -> Refused | None:
     return _invalid("the command contains no request: set one field of its `request` oneof")
 
 
-def refuse_transaction_shape(request: TxnRequest) -> Refused | None:
+def refuse_transaction_shape(request: TxnRequest) -> Rejected | None:
     """Check the shape of a transaction and of everything in it. See `refuse_shape`."""
     refused = next(filter(None, map(refuse_shape, pieces(request))), None)
     if refused is None and (problem := problem_of(request)):
@@ -138,7 +142,7 @@ def refuse_transaction_shape(request: TxnRequest) -> Refused | None:
     return None if refused is None else _in_transaction(refused)
 
 
-def refuse_many(request: Many) -> Refused | None:
+def refuse_many(request: Many) -> Rejected | None:
     """Check the shape of a batch of puts or gets. One invalid item fails the whole batch."""
     keys = request.keys
     if not 0 < len(keys) <= KEYS_TOGETHER_MAX:
@@ -152,19 +156,19 @@ def refuse_many(request: Many) -> Refused | None:
     return None
 
 
-def refuse_client(request: OfClients) -> Refused | None:
+def refuse_client(request: OfClients) -> Rejected | None:
     """Check the shape of a request that registers or closes a session."""
     return None if request.client else _invalid("client must not be 0: choose a random 64-bit id")
 
 
-def refuse_leased_put(request: LeasedPutRequest) -> Refused | None:
+def refuse_leased_put(request: LeasedPutRequest) -> Rejected | None:
     """Check the shape of a put with a lease."""
     if not request.lease:
         return _invalid("lease must not be 0: pass the id of a lease, or use a plain put")
     return refuse_shape(request.put) or (_refuse_ttl(request.ttl_ms) if request.ttl_ms else None)
 
 
-def refuse_fenced(request: FencedRequest) -> Refused | None:
+def refuse_fenced(request: FencedRequest) -> Rejected | None:
     """Check the fences of a fenced write. The write itself is checked when it is executed."""
     if not 0 < len(request.fences) <= FENCES_MAX:
         return _invalid(f"a fenced write must have 1 to {FENCES_MAX} fences; got {len(request.fences)}")
@@ -173,7 +177,7 @@ def refuse_fenced(request: FencedRequest) -> Refused | None:
     return None if request.WhichOneof("request") else _invalid("the fenced request contains no write: set one")
 
 
-def refuse_part(part: Part) -> Refused | None:
+def refuse_part(part: Part) -> Rejected | None:
     """Check the shape of a part of a cross-shard transaction."""
     for check in part.checks:
         for compare in (*check.compares, *check.partial):
@@ -189,7 +193,7 @@ def refuse_part(part: Part) -> Refused | None:
     return None
 
 
-def refuse_batch(request: BatchRequest) -> Refused | None:
+def refuse_batch(request: BatchRequest) -> Rejected | None:
     """Check the number and kinds of the commands in a batch. Each command is checked when it is executed."""
     commands = request.commands
     if not 0 < len(commands) <= KEYS_TOGETHER_MAX:
@@ -212,16 +216,16 @@ def _is_small(command: Command | FencedRequest, kind: str | None) -> bool:
     return put is not None and not put.prev_kv
 
 
-def refuse_leasing(request: OfLeases | OfLocks) -> Refused | None:
+def refuse_leasing(request: OfLeases | OfLocks) -> Rejected | None:
     """Check the shape of a lease or lock request."""
     return _SHAPES[type(request)](request)
 
 
-def _refuse_grant(request: GrantRequest) -> Refused | None:
+def _refuse_grant(request: GrantRequest) -> Rejected | None:
     return _refuse_ttl(request.ttl_ms) if request.lease else _NO_LEASE
 
 
-def _refuse_renew(request: RenewRequest) -> Refused | None:
+def _refuse_renew(request: RenewRequest) -> Rejected | None:
     if not 0 < len(request.leases) <= KEYS_TOGETHER_MAX:
         return _invalid(f"a renewal must have 1 to {KEYS_TOGETHER_MAX} leases; got {len(request.leases)}")
     if len(request.shards) > KEYS_TOGETHER_MAX:
@@ -229,7 +233,7 @@ def _refuse_renew(request: RenewRequest) -> Refused | None:
     return _refuse_ttl(request.ttl_ms) if request.ttl_ms and not request.add else None
 
 
-def _refuse_acquire(request: AcquireRequest) -> Refused | None:
+def _refuse_acquire(request: AcquireRequest) -> Rejected | None:
     if not request.owner:
         return _invalid("owner must not be 0: choose a random 64-bit id")
     if request.by.ByteSize() > LOCK_VALUE_BYTES_MAX:
@@ -237,7 +241,7 @@ def _refuse_acquire(request: AcquireRequest) -> Refused | None:
     return _refuse_shown(request) or _refuse_ttl(request.ttl_ms)
 
 
-def _refuse_shown(request: AcquireRequest | ProclaimRequest) -> Refused | None:
+def _refuse_shown(request: AcquireRequest | ProclaimRequest) -> Rejected | None:
     if (size := len(request.value)) > LOCK_VALUE_BYTES_MAX:
         return _too_large(
             f"a lock's value can have at most {LOCK_VALUE_BYTES_MAX} bytes; got {size}: store larger data in a key"
@@ -245,7 +249,7 @@ def _refuse_shown(request: AcquireRequest | ProclaimRequest) -> Refused | None:
     return _refuse_nameless(request)
 
 
-def _refuse_release(request: ReleaseRequest) -> Refused | None:
+def _refuse_release(request: ReleaseRequest) -> Rejected | None:
     if bool(request.owner) == request.force:
         return _invalid(
             "set exactly one of owner (to release that owner's lock) and force (to release it from any holder)"
@@ -253,35 +257,35 @@ def _refuse_release(request: ReleaseRequest) -> Refused | None:
     return _refuse_nameless(request)
 
 
-def _refuse_token_floor(request: TokenFloorRequest) -> Refused | None:
+def _refuse_token_floor(request: TokenFloorRequest) -> Rejected | None:
     if request.floor >= TOKEN_FLOOR_LIMIT:
         return _invalid(f"the token floor must be less than 2^63; got {request.floor}")
     return _refuse_nameless(request)
 
 
-def _refuse_nameless(request: OfLocks) -> Refused | None:
+def _refuse_nameless(request: OfLocks) -> Rejected | None:
     return None if request.name else _invalid("the lock name is empty")
 
 
-def _refuse_ttl(ttl_ms: int) -> Refused | None:
+def _refuse_ttl(ttl_ms: int) -> Rejected | None:
     if TTL_MS_MIN <= ttl_ms <= TTL_MS_MAX:
         return None
     return _invalid(f"ttl_ms must be between {TTL_MS_MIN} (0.1 seconds) and {TTL_MS_MAX} (366 days); got {ttl_ms}")
 
 
-def _refuse_fenced_size(request: FencedRequest, limits: Limits) -> Refused | None:
+def _refuse_fenced_size(request: FencedRequest, limits: Limits) -> Rejected | None:
     """Validate a fenced write, including the write inside it."""
     refused = refuse_fenced(request) or _refuse_bytes(max(len(fence.name) for fence in request.fences), 0, limits)
     return refused or validate(getattr(request, request.WhichOneof("request") or ""), limits)
 
 
-def _refuse_each(request: BatchRequest, limits: Limits) -> Refused | None:
+def _refuse_each(request: BatchRequest, limits: Limits) -> Rejected | None:
     """Validate each command of a batch. The first invalid one fails the whole batch."""
     requests = (getattr(each, each.WhichOneof("request") or "") for each in request.commands)
     return next(filter(None, (validate(each, limits) for each in requests)), None)
 
 
-def refuse_shape(request: OfKeys) -> Refused | None:
+def refuse_shape(request: OfKeys) -> Rejected | None:
     """Reject a request that is invalid under any configuration. All replicas agree, so this also runs at apply."""
     if not request.key:
         return _invalid("key is empty")
@@ -291,7 +295,7 @@ def refuse_shape(request: OfKeys) -> Refused | None:
     return _refuse_reading(cast(Reading, request)) if kind in _READS else None
 
 
-def _refuse_reading(request: Reading) -> Refused | None:
+def _refuse_reading(request: Reading) -> Rejected | None:
     if request.revision and request.at_unix_ms:
         return _invalid("revision and at_unix_ms are both set: set only one of them")
     if request.strength not in _STRENGTHS:
@@ -304,7 +308,7 @@ def _refuse_reading(request: Reading) -> Refused | None:
     return None
 
 
-def _refuse_transaction_size(request: TxnRequest, limits: Limits) -> Refused | None:
+def _refuse_transaction_size(request: TxnRequest, limits: Limits) -> Rejected | None:
     if (count := operations(request)) > limits.txn_operations_max:
         return _too_large(
             f"{count} compares or operations in one list exceed txn_operations_max "
@@ -314,7 +318,7 @@ def _refuse_transaction_size(request: TxnRequest, limits: Limits) -> Refused | N
     return None if refused is None else _in_transaction(refused)
 
 
-def _refuse_positions(request: TxnRequest) -> Refused | None:
+def _refuse_positions(request: TxnRequest) -> Rejected | None:
     """Reject positions in a transaction.
 
     This is not a shape rule, because logs may hold such entries, and applying them ignores the position.
@@ -327,19 +331,19 @@ def _refuse_positions(request: TxnRequest) -> Refused | None:
     return None
 
 
-def _refuse_size(request: OfKeys, limits: Limits) -> Refused | None:
+def _refuse_size(request: OfKeys, limits: Limits) -> Rejected | None:
     key, more, kind = len(request.key), 0, type(request)
     if kind in _RANGED and (end := cast(Ranged, request).range_end):
         key, more = max(key, len(end)), 1  # This lets a page start right after a key of maximum length.
     return _refuse_bytes(key, len(cast(PutRequest, request).value) if kind in _VALUED else 0, limits, more)
 
 
-def _refuse_sizes(request: Many, limits: Limits) -> Refused | None:
+def _refuse_sizes(request: Many, limits: Limits) -> Rejected | None:
     values = request.values if type(request) is PutsRequest else ()
     return _refuse_bytes(max(map(len, request.keys)), max(map(len, values), default=0), limits)
 
 
-def _refuse_bytes(key: int, value: int, limits: Limits, more: int = 0) -> Refused | None:
+def _refuse_bytes(key: int, value: int, limits: Limits, more: int = 0) -> Rejected | None:
     """Check the sizes of the longest key and the longest value. The key may exceed its limit by `more` bytes."""
     if key > limits.key_bytes_max + more:
         return _too_large(f"a key of {key} bytes exceeds key_bytes_max ({limits.key_bytes_max})")
@@ -353,21 +357,21 @@ def _ends_before_its_start(request: Ranged) -> bool:
     return bool(end) and end != FROM_KEY_ON and end < request.key
 
 
-def _in_transaction(refused: Refused) -> Refused:
+def _in_transaction(refused: Rejected) -> Rejected:
     return refused._replace(message=f"in the transaction: {refused.message}")
 
 
-def _invalid(message: str) -> Refused:
-    return Refused(common_pb2.INVALID, message)
+def _invalid(message: str) -> Rejected:
+    return Rejected(common_pb2.INVALID, message)
 
 
-def _too_large(message: str) -> Refused:
-    return Refused(common_pb2.TOO_LARGE, message)
+def _too_large(message: str) -> Rejected:
+    return Rejected(common_pb2.TOO_LARGE, message)
 
 
 _NO_LEASE = _invalid("lease must not be 0: pass a non-zero lease id")
 
-_SHAPES: Mapping[type, Callable[[Any], Refused | None]] = {
+_SHAPES: Mapping[type, Callable[[Any], Rejected | None]] = {
     GrantRequest: _refuse_grant,
     RenewRequest: _refuse_renew,
     RevokeRequest: lambda request: None if request.lease else _NO_LEASE,

@@ -49,7 +49,7 @@ class BatchResult(NamedTuple):
     """The result of each command in a batch."""
 
     revision: int
-    results: Sequence[PutResult | DeleteResult | NumbersResult | Refused]
+    results: Sequence[PutResult | DeleteResult | NumbersResult | Rejected]
 
 
 class StagedResult(NamedTuple):
@@ -90,7 +90,7 @@ class AnswerLost(NamedTuple):
     """An earlier attempt of the write was applied, but its result was too large to keep."""
 
 
-class Refused(NamedTuple):
+class Rejected(NamedTuple):
     """An error result. The command had no effect, and `reason` says whether a retry can succeed."""
 
     reason: common_pb2.Reason.ValueType
@@ -145,7 +145,7 @@ Result = (
     | CommitResult
     | OutcomeResult
     | AnswerLost
-    | Refused
+    | Rejected
 )
 
 

@@ -12,7 +12,7 @@ from typing import Protocol, cast
 from ostraka.v1.common_pb2 import KeyValue, ResponseHeader
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.kv_pb2 import OperationResponse, RangeResponse
-from ostraka_server.machine.results import (
+from ostraka_server.commands.results import (
     AnswerLost,
     BatchResult,
     CommitResult,
@@ -23,7 +23,7 @@ from ostraka_server.machine.results import (
     PutResult,
     RangeResult,
     ReadResult,
-    Refused,
+    Rejected,
     Result,
     TxnResult,
 )
@@ -122,7 +122,7 @@ def fill_answer(to: Answer, result: Result | OperationResult) -> None:
         to.commit.others.CopyFrom(result.others)
         for done in result.results:
             fill_answer(to.commit.results.add(), done)
-    elif isinstance(result, Refused):
+    elif isinstance(result, Rejected):
         refused = to.refused
         refused.reason, refused.message, refused.compact_revision, refused.token = result
     else:
@@ -165,7 +165,7 @@ def read_answer(answer: Answer) -> Result | OperationResult:
             return NumbersResult(answer.numbers.revision, tuple(answer.numbers.numbers))
         case "batch":
             parts = [
-                cast("PutResult | DeleteResult | NumbersResult | Refused", read_answer(each))
+                cast("PutResult | DeleteResult | NumbersResult | Rejected", read_answer(each))
                 for each in answer.batch.results
             ]
             return BatchResult(answer.batch.revision, parts)
@@ -175,5 +175,5 @@ def read_answer(answer: Answer) -> Result | OperationResult:
             return CommitResult(commit.revision, commit.attempt, done, commit.others)
         case "refused":
             refused = answer.refused
-            return Refused(refused.reason, refused.message, refused.compact_revision, refused.token)
+            return Rejected(refused.reason, refused.message, refused.compact_revision, refused.token)
     return AnswerLost()

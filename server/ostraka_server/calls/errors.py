@@ -103,7 +103,7 @@ def no_leader(shard: int) -> Reply:
     )
 
 
-def no_read_point() -> Reply:
+def no_read_index() -> Reply:
     """This node cannot get a read index, so the caller should send the read to another node."""
     return _failure(
         Status.UNAVAILABLE,
@@ -132,7 +132,7 @@ def overloaded(what: str) -> Reply:
     )
 
 
-def unread(bytes_max: int) -> Reply:
+def responses_unread(bytes_max: int) -> Reply:
     """The client does not read its replies. This ends the stream, and calls in flight may still take effect."""
     return _failure(
         Status.RESOURCE_EXHAUSTED,
@@ -142,7 +142,7 @@ def unread(bytes_max: int) -> Reply:
     )
 
 
-def outlived(grace_ms: int) -> Reply:
+def stream_expired(grace_ms: int) -> Reply:
     """The client keeps using a stream that it was asked to retire. This ends the stream, like `unread`."""
     return _failure(
         Status.DEADLINE_EXCEEDED,
@@ -172,7 +172,7 @@ def deadline(*, surely_not_done: bool) -> Reply:
     return _failure(Status.DEADLINE_EXCEEDED, f"the deadline passed; {outcome}", detail)
 
 
-def no_number(shard: int) -> Reply:
+def no_shard_number(shard: int) -> Reply:
     """A split has to wait until the system group has allocated a number for the child shard."""
     return _failure(
         Status.UNAVAILABLE,
@@ -183,7 +183,7 @@ def no_number(shard: int) -> Reply:
     )
 
 
-def withdrawn() -> Reply:
+def cancelled() -> Reply:
     """The caller cancelled the call."""
     why = "the caller cancelled the request; whether it took or will take effect is unknown"
     return _failure(Status.CANCELLED, why, ErrorDetail())
@@ -246,7 +246,7 @@ def claimed(message: str) -> Reply:
     return _failure(Status.ABORTED, message, detail)
 
 
-def must_wait() -> Reply:
+def batch_would_wait() -> Reply:
     """A shared command would keep all of its callers waiting. Only other nodes receive this error."""
     detail = ErrorDetail(reason=Reason.NO_LEADER, surely_not_done=True)
     return _failure(
@@ -256,7 +256,7 @@ def must_wait() -> Reply:
     )
 
 
-def must_divide() -> Reply:
+def batch_blocked() -> Reply:
     """A client's batch has waited too long for a claim.
 
     The SDK then sends each call separately. `retry_after_ms` signals that the error applies to this attempt only, so a
@@ -267,7 +267,7 @@ def must_divide() -> Reply:
     return _failure(Status.INVALID_ARGUMENT, message, detail)
 
 
-def deposed(message: str) -> Reply:
+def coordinator_changed(message: str) -> Reply:
     """The coordinator of a cross-shard transaction has lost its leadership, so the transaction must be retried."""
     return _failure(Status.ABORTED, message, ErrorDetail(reason=Reason.NOT_LEADER, surely_not_done=True))
 
@@ -312,7 +312,7 @@ def split_interrupted(shard: int) -> Reply:
     return _failure(Status.UNAVAILABLE, message, ErrorDetail(reason=Reason.NO_LEADER, retry_after_ms=100))
 
 
-def not_upgraded(level: int, missing: Sequence[str]) -> Reply:
+def upgrade_blocked(level: int, missing: Sequence[str]) -> Reply:
     """The cluster cannot be raised to the feature level yet."""
     detail = ErrorDetail(reason=Reason.NOT_UPGRADED, surely_not_done=True)
     return _failure(

@@ -14,7 +14,7 @@ from operator import eq, gt, lt, ne
 from typing import Any, NamedTuple
 
 from ostraka.v1.kv_pb2 import Compare, DeleteRequest, GetRequest, Operation, PutRequest, RangeRequest, TxnRequest
-from ostraka_server.machine.mvcc.rows import span
+from ostraka_server.commands.bounds import key_bounds
 
 TXN_DEPTH_MAX = 8
 """The maximum nesting depth of transactions, counting the outermost one."""
@@ -182,7 +182,7 @@ def _writes_of(operation: Operation) -> _Writes:
     if kind == "leased_put":
         return _Writes({operation.leased_put.put.key}, [])
     if kind == "delete":
-        return _Writes(set(), [span(operation.delete.key, operation.delete.range_end)])
+        return _Writes(set(), [key_bounds(operation.delete.key, operation.delete.range_end)])
     return _writes_of_either(operation.txn) if kind == "txn" else _Writes(set(), [])
 
 

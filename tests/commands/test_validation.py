@@ -20,15 +20,16 @@ from ostraka.v1.kv_pb2 import (
 )
 from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, Fence, FencedRequest, LockClient, ProclaimRequest, ReleaseRequest
-from ostraka_server.machine import PutResult, Refused, validate
-from ostraka_server.machine.lease.leases import TTL_MS_MAX, TTL_MS_MIN
-from ostraka_server.machine.txn_validation import TXN_DEPTH_MAX
-from ostraka_server.machine.validation import (
+from ostraka_server.commands.txn_validation import TXN_DEPTH_MAX
+from ostraka_server.commands.validation import (
     FENCES_MAX,
     KEYS_TOGETHER_MAX,
     LOCK_VALUE_BYTES_MAX,
+    TTL_MS_MAX,
+    TTL_MS_MIN,
     refuse_transaction_shape,
 )
+from ostraka_server.machine import PutResult, Rejected, validate
 from tests.machine.bases import apply, empty
 from tests.machine.commands import batch, delete, entry, get, gets, put, puts, requested, scan, txn
 
@@ -167,7 +168,7 @@ def test_bad_requests_are_refused_by_name(command: Command, reason: common_pb2.R
 def test_a_bad_command_in_an_entry_is_a_result_and_stops_nobody(command: Command | bytes) -> None:
     machine = empty()
     first, refused, last = apply(machine, entry(put(b"a"), command, put(b"b")))
-    assert isinstance(refused, Refused) and refused.reason == common_pb2.INVALID
+    assert isinstance(refused, Rejected) and refused.reason == common_pb2.INVALID
     assert (first, last, machine.revision) == (PutResult(2, None), PutResult(3, None), 3)
 
 

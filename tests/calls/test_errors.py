@@ -10,37 +10,37 @@ import pytest
 from ostraka.errors import AnswerLost, OutcomeUnknown, ServerFault, Status, from_wire
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.calls import refusals
+from ostraka_server.calls import errors
 
 MAKERS = [
     function
-    for name, function in inspect.getmembers(refusals, inspect.isfunction)
-    if function.__module__ == refusals.__name__ and not name.startswith("_")
+    for name, function in inspect.getmembers(errors, inspect.isfunction)
+    if function.__module__ == errors.__name__ and not name.startswith("_")
 ]
 SAMPLES = {"str": "n7", "int": 7, "bool": True, "Sequence[str]": ["n7 is old"], "Sequence[int]": [1, 2]}
 
 REFUSALS = [
-    refusals.invalid("why"),
-    refusals.too_large("why"),
-    refusals.compacted("why", 7),
-    refusals.future_revision("why"),
-    refusals.not_leader(1, "n2", "a2:1"),
-    refusals.no_leader(1),
-    refusals.overloaded("a queue"),
-    refusals.shutting_down("n1"),
-    refusals.not_ready("n2"),
-    refusals.loading(),
-    refusals.no_such_shard(7),
-    refusals.no_such_node("n7"),
-    refusals.expired("why"),
-    refusals.not_upgraded(5, ["n7 is old"]),
-    refusals.needs_upgrade("a lock", 6),
-    refusals.no_such_lease("why"),
-    refusals.fenced("why", 7),
-    refusals.wrong_shard("why"),
-    refusals.claimed("why"),
-    refusals.deposed("why"),
-    refusals.transfer_busy(1, "why"),
+    errors.invalid("why"),
+    errors.too_large("why"),
+    errors.compacted("why", 7),
+    errors.future_revision("why"),
+    errors.not_leader(1, "n2", "a2:1"),
+    errors.no_leader(1),
+    errors.overloaded("a queue"),
+    errors.shutting_down("n1"),
+    errors.not_ready("n2"),
+    errors.loading(),
+    errors.no_such_shard(7),
+    errors.no_such_node("n7"),
+    errors.expired("why"),
+    errors.upgrade_blocked(5, ["n7 is old"]),
+    errors.needs_upgrade("a lock", 6),
+    errors.no_such_lease("why"),
+    errors.fenced("why", 7),
+    errors.wrong_shard("why"),
+    errors.claimed("why"),
+    errors.coordinator_changed("why"),
+    errors.transfer_busy(1, "why"),
 ]
 """Of requests that were not taken."""
 
@@ -51,9 +51,9 @@ def made(maker: Callable[..., Reply], **given: object) -> Reply:
     )
 
 
-ENDS_OF_STREAMS = [refusals.unread, refusals.outlived]
+ENDS_OF_STREAMS = [errors.responses_unread, errors.stream_expired]
 
-WITHOUT_REASON = {refusals.withdrawn}
+WITHOUT_REASON = {errors.cancelled}
 """Whoever gets them knows why."""
 
 UNSURE = [maker for maker in MAKERS if "surely_not_done" in inspect.signature(maker).parameters]
@@ -91,22 +91,22 @@ def test_the_end_of_a_stream_tells_nothing_of_what_is_under_way_there(maker: Cal
 
 
 def test_a_lost_answer_tells_that_the_write_took_effect() -> None:
-    error = refusals.answer_lost().error
+    error = errors.answer_lost().error
     assert not error.detail.surely_not_done
     assert isinstance(from_wire(error, write=True, origin="a1:1"), AnswerLost)
 
 
 def test_all_failures_are_looked_at_here() -> None:
     refused = {reply.error.detail.reason for reply in REFUSALS}
-    rest = {*WITHOUT_REASON, refusals.answer_lost, refusals.split_interrupted, *ENDS_OF_STREAMS, *UNSURE}
+    rest = {*WITHOUT_REASON, errors.answer_lost, errors.split_interrupted, *ENDS_OF_STREAMS, *UNSURE}
     assert {made(maker).error.detail.reason for maker in MAKERS if maker not in rest} == refused
 
 
 def test_who_is_told_of_a_leader_is_told_where_it_is() -> None:
-    detail = refusals.not_leader(1, "n2", "a2:1").error.detail
+    detail = errors.not_leader(1, "n2", "a2:1").error.detail
     assert (detail.leader_node, detail.leader_address) == ("n2", "a2:1")
 
 
-@pytest.mark.parametrize("reply", [refusals.overloaded("q"), refusals.no_leader(1), refusals.not_ready("n2")])
+@pytest.mark.parametrize("reply", [errors.overloaded("q"), errors.no_leader(1), errors.not_ready("n2")])
 def test_what_passes_by_itself_says_when_to_try_again(reply: Reply) -> None:
     assert reply.error.detail.retry_after_ms > 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, TypeVar
 
 from ostraka.v1.kv_pb2 import Operation
-from ostraka_server.machine.mvcc.rows import FROM_KEY_ON, span
+from ostraka_server.commands.bounds import FROM_KEY_ON, key_bounds
 
 M = TypeVar("M", bound=Any)
 
@@ -15,7 +15,7 @@ def clipped(request: M, start: bytes, end: bytes) -> M | None:
 
     An `end` of b"" means unbounded.
     """
-    asked, asked_end = span(request.key, getattr(request, "range_end", b""))
+    asked, asked_end = key_bounds(request.key, getattr(request, "range_end", b""))
     first = max(asked, start)
     if end and first >= end:
         return None

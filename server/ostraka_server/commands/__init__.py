@@ -1,0 +1,1 @@
+"""What a command is: its request, the keys that it touches, its validation and its result. See DESIGN.md."""
