@@ -36,7 +36,7 @@ from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.tls.certificates import Certificates
 from tests.api.cluster import ManualClock, Wire
 from tests.api.loads import SteadyLoad
-from tests.gateway.coordinating import coordinator_of
+from tests.gateway.coordinating import coordinator_of, scatter_of
 from tests.shard.script import StoppedWall
 
 T = TypeVar("T")
@@ -176,7 +176,7 @@ class MeteredNode:
         router = Router(groups)
         self.replicas.transactions = coordinator_of(self.gateway.begin, router, self.clock)
         metric_definitions.show_replicas(self.metrics, self.replicas)
-        self.gateway.open(router, lambda: None, self.replicas.transactions)
+        self.gateway.open(router, lambda: None, self.replicas.transactions, scatter_of(self.gateway, self.clock))
         self.clock.advance(2.0)
         self.turn()
         assert all(group.replica.serving for group in groups.values())

@@ -23,7 +23,7 @@ from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.reads.read_index import ReadPointMessage
 from ostraka_server.values import EMPTY_STATE, NO_BALLOT
-from tests.gateway.coordinating import coordinator_of
+from tests.gateway.coordinating import coordinator_of, scatter_of
 from tests.machine.bases import DictBase
 from tests.shard.script import StoppedWall
 
@@ -182,7 +182,9 @@ class Cluster:
         gateway = self.gateway(node)
         self.gateways[node] = gateway
         router = Router(self.nodes[node])
-        gateway.open(router, lambda: None, coordinator_of(gateway.begin, router, self.clock))
+        gateway.open(
+            router, lambda: None, coordinator_of(gateway.begin, router, self.clock), scatter_of(gateway, self.clock)
+        )
         return gateway
 
     def settle(self) -> None:

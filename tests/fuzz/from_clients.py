@@ -33,7 +33,7 @@ from tests.api.loads import SteadyLoad
 from tests.client.virtual_time import VirtualClock, virtual_time
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.traffic import Traffic
-from tests.gateway.coordinating import coordinator_of
+from tests.gateway.coordinating import coordinator_of, scatter_of
 from tests.shard.script import Script, new_group
 
 REFUSALS = (
@@ -118,7 +118,9 @@ class _Entrance:
         self.gateway = Gateway(node="n1", limits=LIMITS, forwarder=forwarder, clock=clock)
         self.data = Script(new_group(members=1, now=lambda: self.data.now))
         router = Router({0: new_group(members=1, number=0), 1: self.data.group})
-        self.gateway.open(router, lambda: None, coordinator_of(self.gateway.begin, router, clock))
+        self.gateway.open(
+            router, lambda: None, coordinator_of(self.gateway.begin, router, clock), scatter_of(self.gateway, clock)
+        )
         self.data.now = self.data.group.deadline
         self.settle()
         assert self.data.group.replica.serving

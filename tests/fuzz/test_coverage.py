@@ -28,7 +28,6 @@ OWN_BYTES = {
     "calls.lease_responses:_fill_owner",
     "status.node_load:OrcaLoad.report",
     "status.overview:Overview._locks",
-    "gateway.spread_gets:SpreadGets._take",
 }
 """Functions that read bytes which the same process wrote, or whose CRC they have checked."""
 

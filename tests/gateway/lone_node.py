@@ -20,7 +20,7 @@ from ostraka_server.machine import Machine
 from ostraka_server.paxos import Durable, PaxosConfig, Replica
 from ostraka_server.shard.group import Group
 from tests.client.fake_cluster import FakeCluster
-from tests.gateway.coordinating import coordinator_of
+from tests.gateway.coordinating import coordinator_of, scatter_of
 from tests.machine.bases import DictBase
 from tests.shard.script import RecordingHost, Script, StoppedWall
 
@@ -57,7 +57,9 @@ class LoneNode:
         for number in SHARDS:
             self._add(number, DictBase(), level)
         router = Router(self.groups)
-        self.gateway.open(router, lambda: None, coordinator_of(self.gateway.begin, router, clock))
+        self.gateway.open(
+            router, lambda: None, coordinator_of(self.gateway.begin, router, clock), scatter_of(self.gateway, clock)
+        )
 
     def ask(self, command: Command, timeout_ms: int = 0, *, forwarded: bool = False) -> list[Reply]:
         """The replies, as they come."""

@@ -20,7 +20,7 @@ from ostraka_server.paxos.messages import Heartbeat
 from ostraka_server.values import Ballot
 from tests.client.fake_cluster import FakeCluster
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
-from tests.gateway.coordinating import coordinator_of
+from tests.gateway.coordinating import coordinator_of, scatter_of
 from tests.machine.commands import batch, delete, gets, puts
 from tests.machine.splitting import split_shard
 from tests.shard.asking import bounded_get, get, local_get, put
@@ -57,7 +57,12 @@ class Entrance:
         self.data.host.on_reroute = partial(self.gateway.reroute, self.data.group)
         if opened:
             router = Router({0: self.system, 1: self.data.group})
-            self.gateway.open(router, lambda: self.refusal, coordinator_of(self.gateway.begin, router, clock))
+            self.gateway.open(
+                router,
+                lambda: self.refusal,
+                coordinator_of(self.gateway.begin, router, clock),
+                scatter_of(self.gateway, clock),
+            )
 
     wakes = property(lambda self: self.data.host.wakes)
 

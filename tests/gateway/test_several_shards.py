@@ -45,7 +45,9 @@ def test_what_one_shard_has_to_do_alone_is_refused_over_two_by_name(command: Com
     @virtual_time
     async def check(clock: VirtualClock) -> None:
         node = two_shards(clock)
-        (reply,) = node.ask(command)
+        replies = node.ask(command)
+        await turns()
+        (reply,) = replies
         assert reply.error.detail.reason == Reason.INVALID
         assert f"the {command.WhichOneof('request')} request spans shards 1 and 2" in reply.error.message
         assert {group.machine.revision for group in node.groups.values()} == {1}, "nothing was done"

@@ -26,10 +26,8 @@ from ostraka_server.calls.responses import refused
 from ostraka_server.gateway.admission import Admission, AdmissionLimits
 from ostraka_server.gateway.call_stats import Tally
 from ostraka_server.gateway.forwarder import Forwarder
-from ostraka_server.gateway.gathering import GATHERED, TO_EACH_SHARD, Gathering, names_position
 from ostraka_server.gateway.layout import SYSTEM_GROUP, Shard
 from ostraka_server.gateway.router import Router
-from ostraka_server.gateway.spread_gets import SpreadGets
 from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import Limits, reach, validate
 from ostraka_server.shard.group import Group
@@ -67,6 +65,13 @@ class Transactions(Protocol):
         """Whether an attempt may yet be committed, after an entry that is proposed here now."""
 
 
+class Scatter(Protocol):
+    """Serves the calls that span shards and are not transactions."""
+
+    def begin(self, call: Call, shards: Sequence[Shard]) -> None:
+        """Start to serve a call that spans `shards`, or reject it if its kind of command is limited to one shard."""
+
+
 class Gateway:
     """One node's. Refuses everything until `open`, and from `close` on."""
 
@@ -86,7 +91,7 @@ class Gateway:
         self._retry_armed = False
         self._idle = asyncio.Event()
         self._idle.set()
-        self._gathering = Gathering(self.begin, limits.range_response_bytes_max, clock)
+        self._scatter: Scatter | None = None
         self._admission = Admission(limits, clock.now())
         self.tally = Tally()
 
@@ -133,12 +138,14 @@ class Gateway:
         router: Router,
         write_refusal: Callable[[], Reply | None],
         transactions: Transactions,
+        scatter: Scatter,
     ) -> None:
         """The groups are there. `write_refusal`: the answer to writes that would be carried out here, while there is no
         room for them."""
         self._router = router
         self._forwarder.stay_in(router.groups[SYSTEM_GROUP].cluster)
         self._transactions = transactions
+        self._scatter = scatter
         self._write_refusal = write_refusal
         self.refusal = None
         for group in list(router.groups.values()):
@@ -231,7 +238,7 @@ class Gateway:
         call.is_cross_shard = False
         if call.kind in TO_A_SHARD:
             return self._group_of_shard(router, call)
-        if call.kind is not None and (not router.is_whole or names_position(call)):
+        if call.kind is not None and (not router.is_whole or _names_position(call)):
             about = reach(call.kind, call.request)
             if about is None and call.kind in PLACED_BY_KEY:
                 call.respond(
@@ -245,7 +252,7 @@ class Gateway:
             if about is None and call.kind in MAY_BE_SPREAD:  # it names nothing
                 shards = shards[:1]
             call.is_cross_shard = len(shards) > 1 and call.kind in MAY_BE_SPREAD
-            if names_position(call) or (len(shards) > 1 and not call.is_cross_shard and not _may_be_done(call)):
+            if _names_position(call) or (len(shards) > 1 and not call.is_cross_shard and not _may_be_done(call)):
                 self._ask_several(call, shards)
                 return None
             number = shards[0].group
@@ -259,8 +266,8 @@ class Gateway:
     def _group_of_shard(self, router: Router, call: Call) -> Group | None:
         shard: int = call.request.shard
         group = router.data_group(shard)
-        if group is None and shard == 0 and call.kind in TO_EACH_SHARD:
-            self._gathering.begin(call, router.layout.shards)
+        if group is None and shard == 0 and call.kind in ("register", "close"):
+            self._ask_several(call, router.layout.shards)
         elif group is None and shard == 0:
             why = (
                 "the request applies to one shard, but the cluster has several: pass a position (see `ostraka "
@@ -281,12 +288,9 @@ class Gateway:
             )
         elif call.kind in BETWEEN_NODES:
             call.respond(errors.wrong_shard("a shard was split during the request: try again"))
-        elif call.kind == "gets" and call.request.any_shards:
-            SpreadGets(call, shards, self._limits.range_response_bytes_max, self._clock).begin(self.begin)
-        elif call.kind in GATHERED:
-            self._gathering.begin(call, shards)
         else:
-            call.respond(errors.several_shards(call.kind or "", [shard.shard for shard in shards]))
+            assert self._scatter is not None, "it is open"
+            self._scatter.begin(call, shards)
 
     def _ended(self, call: Call, reply: Reply) -> None:
         admission = self._admission
@@ -397,6 +401,11 @@ class Gateway:
                 call.expire(self._clock.now())
             if not call.is_done:
                 self.begin(call)
+
+
+def _names_position(call: Call) -> bool:
+    """Return whether the call reads at a position, which scatter/gather translates into a revision per shard."""
+    return call.kind == "range" and call.request.HasField("position")
 
 
 def _may_be_done(call: Call) -> bool:

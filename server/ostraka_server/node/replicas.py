@@ -11,6 +11,8 @@ from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.cluster.layout_publisher import LayoutPublisher
 from ostraka_server.config import Config
+from ostraka_server.coordination.merges import MERGES
+from ostraka_server.coordination.scatter import ScatterGather
 from ostraka_server.coordination.txn.asking import Asking
 from ostraka_server.coordination.txn.coordinator import Coordinator
 from ostraka_server.disk.directory.data_directory import cluster_id
@@ -138,7 +140,8 @@ class Replicas:
         self.transactions = Coordinator(asking, self.router, self._clock)
         quorum_reads = QuorumReads(self.groups, self.driver.tell, first_nonce, self._clock)
         self.driver.on_quorum_read = quorum_reads.hear
-        self._gateway.open(self.router, lambda: self.reserve.refusal, self.transactions)
+        scatter = ScatterGather(MERGES, self._gateway, self._parts.config.limits.range_response_bytes_max, self._clock)
+        self._gateway.open(self.router, lambda: self.reserve.refusal, self.transactions, scatter)
         self.driver.follow(_log_leaders)
         log.info("serving", extra=fields(cluster=f"{self.cluster:016x}", groups=len(self.groups)))
 

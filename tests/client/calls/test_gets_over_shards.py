@@ -11,7 +11,7 @@ from ostraka._calls.batcher import APART_S
 from ostraka._codec import by_key
 from ostraka.errors import InvalidRequest, ServerFault
 from ostraka.v1.kv_pb2 import RangeResponse
-from ostraka_server.gateway.spread_gets import PATIENCE_S
+from ostraka_server.coordination.merges import SLOW_SHARD_S as PATIENCE_S
 from ostraka_server.machine.txn.claims import of_key
 from tests.client.fake_cluster import client_of
 from tests.client.lone_cluster import LoneCluster

@@ -9,10 +9,9 @@ from unittest.mock import patch
 
 from ostraka.v1.common_pb2 import LINEARIZABLE, Position
 from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse
-from ostraka_server.calls.call import Call
 from ostraka_server.commands.results import Rejected
-from ostraka_server.gateway import gathering
-from ostraka_server.gateway.gathering import Gathering
+from ostraka_server.coordination import ranges
+from ostraka_server.coordination.scatter import Scatter
 from ostraka_server.hosting.child_shards import Births
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.machine import ChildShard, KeyRange
@@ -72,26 +71,26 @@ def borrowers_flushed() -> Patches:
 
 def one_revision_for_all() -> Patches:
     """All shards are read at the revision at which the first was."""
-    original = gathering._revision_at
+    original = ranges._revision_at
 
     def revision_at(position: Position, key: bytes) -> int:
         first = position.parts[0].revision
         return first if first >= WAKES_AT else original(position, key)
 
-    return [patch.object(gathering, "_revision_at", revision_at)]
+    return [patch.object(ranges, "_revision_at", revision_at)]
 
 
 def positions_guessed() -> Patches:
     """What a position tells is read first, and then the rows, as they are by then."""
-    original = Gathering._look
+    original = ranges._fix_revisions
 
-    async def look(self: Gathering, call: Call, parts: Sequence[RangeRequest], response: RangeResponse) -> None:
-        await original(self, call, parts, response)
+    async def look(scatter: Scatter, parts: Sequence[RangeRequest], response: RangeResponse) -> None:
+        await original(scatter, parts, response)
         for part in parts:
-            if part.revision >= WAKES_AT and not call.request.HasField("position"):
+            if part.revision >= WAKES_AT and not scatter.call.request.HasField("position"):
                 part.revision, part.strength = 0, LINEARIZABLE
 
-    return [patch.object(Gathering, "_look", look)]
+    return [patch.object(ranges, "_fix_revisions", look)]
 
 
 def undecided_left_out() -> Patches:

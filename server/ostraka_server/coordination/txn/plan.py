@@ -15,7 +15,7 @@ from ostraka.v1.kv_pb2 import Compare, Operation, OperationResponse, RangeReques
 from ostraka.v1.transaction_pb2 import Part
 from ostraka_server.commands.clipping import clipped, clipped_operation
 from ostraka_server.commands.txn_validation import pieces
-from ostraka_server.machine.mvcc.range_merge import compares_revisions, keep_values, merge_rows, tell_position
+from ostraka_server.coordination.ranges import compares_revisions, keep_sort_values, merge_rows, merge_summaries
 
 _ANY, _ALL_HOLD, _SOME_FAIL = Part.Check.ANY, Part.Check.ALL_HOLD, Part.Check.SOME_FAIL
 
@@ -142,7 +142,7 @@ class Plan:
         for number, keys in enumerate(self.shards):
             part = clipped_operation(operation, keys.start, keys.end)
             if part is not None and part is not operation:
-                keep_values(part.range)
+                keep_sort_values(part.range)
             if part is not None:
                 places.append(Place(number, len(self.parts[number].operations)))
                 self.parts[number].operations.append(part)
@@ -261,7 +261,7 @@ def _together(
         whole.delete.prev_kvs.extend(chain.from_iterable(each.delete.prev_kvs for each in found))
     else:
         ranges = [each.range for each in found]
-        tell_position(operation.range, [part.range for part in parts], ranges, whole.range)
+        merge_summaries(operation.range, [part.range for part in parts], ranges, whole.range)
         merge_rows(operation.range, ranges, whole.range)
     return whole
 

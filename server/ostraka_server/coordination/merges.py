@@ -1,0 +1,130 @@
+"""The merge function of each command that scatter/gather serves. Range reads have their own module, `ranges.py`."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator, Mapping, Sequence
+from heapq import merge
+from itertools import islice
+from operator import attrgetter
+from typing import Any, Final
+
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka.v1.kv_pb2 import GetsRequest
+from ostraka.v1.lease_pb2 import LeaseInfo
+from ostraka_server.calls import errors
+from ostraka_server.calls.lease_responses import KEYS_MAX, PAGE_MAX
+from ostraka_server.coordination.ranges import merge_range
+from ostraka_server.coordination.scatter import Merge, Scatter, fan_out
+
+SLOW_SHARD_S: Final = 0.1
+"""How long a batch of gets waits for its other shards after the first shard has replied."""
+
+SLOW_SHARD_SHARE: Final = 0.25
+"""The same limit as a fraction of the call's remaining time. The client needs the rest for its retry."""
+
+
+async def merge_gets(scatter: Scatter) -> Reply:
+    """Read a batch of keys from several shards.
+
+    The reply has no status per key. If a shard fails, is slow or fills the reply, the whole batch is therefore
+    rejected, and the client sends one batch per shard. That keeps one shard from delaying the keys of the others.
+    """
+    call, clock, whole, bytes_left = scatter.call, scatter.clock, Reply(), scatter.bytes_max
+    if not call.request.any_shards:
+        return errors.several_shards("gets", [shard.shard for shard in scatter.shards])
+
+    def reject() -> None:
+        call.is_shared = True  # The metrics count its keys when the client sends them again.
+        why = "the shards of these keys cannot all respond immediately: send a separate request for each shard"
+        call.respond(errors.invalid(why))
+
+    async def read(keys: Sequence[bytes]) -> None:
+        nonlocal bytes_left
+        reply = await scatter.send(GetsRequest(keys=keys, takes_columns=call.request.takes_columns), may_wait=False)
+        bytes_left -= reply.ByteSize()
+        if reply.HasField("error") or reply.range.more or bytes_left < 0:
+            return reject()
+        if not keys[0] <= call.key <= keys[-1]:  # The header is that of the first key's shard.
+            reply.range.ClearField("header")
+            reply.range.read_revision = 0
+        whole.MergeFrom(reply)
+        now = clock.now()
+        clock.call_at(now + min(SLOW_SHARD_S, SLOW_SHARD_SHARE * (call.deadline - now)), reject)
+
+    keys = sorted(call.request.keys)
+    by_shard = (keys[bisect_left(keys, s.start) : bisect_left(keys, s.end) if s.end else None] for s in scatter.shards)
+    await fan_out(map(read, filter(None, by_shard)))
+    whole.range.count = call.size
+    return whole
+
+
+async def merge_locks(scatter: Scatter) -> Reply:
+    """List locks by name, one shard after another, until the page is full."""
+    reply, limit = Reply(), min(scatter.call.request.limit or PAGE_MAX, PAGE_MAX)
+    page = reply.locks
+    for request in _copy_for_each_shard(scatter):
+        request.limit = limit - len(page.locks)
+        (found,) = await scatter.gather([request])
+        if not page.header.node:
+            page.header.CopyFrom(found.header)
+        page.locks.extend(found.locks)
+        page.more = found.more or (len(page.locks) == limit and request.end != b"")
+        if page.more:
+            break
+    return reply
+
+
+async def merge_leases(scatter: Scatter) -> Reply:
+    """List leases by id. A lease that has copies in several shards is listed once."""
+    pages = await scatter.gather(_copy_for_each_shard(scatter))
+    reply, limit = Reply(), min(scatter.call.request.limit or PAGE_MAX, PAGE_MAX)
+    reply.leases.header.CopyFrom(pages[0].header)
+    complete_through = min((page.leases[-1].lease for page in pages if page.more), default=None)
+    leases: dict[int, LeaseInfo] = {}
+    for copy in merge(*(page.leases for page in pages), key=attrgetter("lease")):
+        if complete_through is None or copy.lease <= complete_through:
+            lease = leases.setdefault(copy.lease, LeaseInfo(lease=copy.lease))
+            lease.ttl_ms, lease.lock = copy.ttl_ms, lease.lock or copy.lock
+            lease.remaining_ms = min(copy.remaining_ms, lease.remaining_ms or copy.remaining_ms)
+            lease.key_count += copy.key_count
+            lease.keys.extend(copy.keys[: KEYS_MAX - len(lease.keys)])
+    reply.leases.leases.extend(islice(leases.values(), limit))
+    reply.leases.more = complete_through is not None or len(leases) > limit
+    return reply
+
+
+async def merge_sessions(scatter: Scatter) -> Reply:
+    """Register or close a session in every shard, for a client that does not know the layout.
+
+    The reply is the first error, if there is one. It says "definitely not applied" only if that holds in every shard.
+    """
+    request = scatter.call.request
+    parts = (type(request)(shard=shard.shard, client=request.client) for shard in scatter.shards)
+    replies = await fan_out(map(scatter.send, parts))
+    failed = next((reply for reply in replies if reply.HasField("error")), None)
+    if failed is None:
+        return replies[0]
+    whole = Reply(error=failed.error)
+    whole.error.detail.surely_not_done = all(reply.error.detail.surely_not_done for reply in replies)
+    return whole
+
+
+def _copy_for_each_shard(scatter: Scatter) -> Iterator[Any]:
+    """Yield copies of a listing request, each restricted to the key range of one shard."""
+    for shard in scatter.shards:
+        part = type(scatter.call.request)()
+        part.CopyFrom(scatter.call.request)
+        part.start, part.end = shard.start, shard.end
+        yield part
+
+
+MERGES: Final[Mapping[str, Merge]] = {
+    "range": merge_range,
+    "gets": merge_gets,
+    "locks": merge_locks,
+    "leases": merge_leases,
+    "register": merge_sessions,
+    "close": merge_sessions,
+}
+"""The merge function of each kind of command that may span shards outside a transaction."""

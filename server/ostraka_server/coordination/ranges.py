@@ -1,0 +1,232 @@
+"""Range reads that span shards: positions, paging, and the merge of the shards' rows.
+
+Each shard has its own revisions, so a cross-shard read reports a *position*: the revision at which each part was read.
+`DESIGN.md` has the invariants. Two-phase commit uses the same merge for the ranges inside a transaction.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Sequence
+from heapq import merge
+from itertools import pairwise
+from math import inf
+from typing import Final
+
+from ostraka.v1.common_pb2 import SERIALIZABLE, Position
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka.v1.kv_pb2 import (
+    BY_CREATE_REVISION,
+    BY_KEY,
+    BY_MOD_REVISION,
+    BY_VALUE,
+    DESCENDING,
+    RangeRequest,
+    RangeResponse,
+)
+from ostraka_server.calls import errors
+from ostraka_server.commands.bounds import key_bounds
+from ostraka_server.commands.clipping import clipped
+from ostraka_server.coordination.scatter import Scatter, ShardSplit, Slice, split
+from ostraka_server.disk.log import MAX_GROUPS
+from ostraka_server.machine.mvcc.range_scan import MESSAGE_BYTES, ORDERS
+
+_REVISION_FILTERS: Final = ("min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision")
+
+
+async def merge_range(scatter: Scatter) -> Reply:
+    """Read one page of a range that spans shards, or that names a position.
+
+    A read in key order first fixes the revision of every part, and then reads only as many parts as fill the page. A
+    read in any other order needs the first rows of all parts.
+    """
+    request: RangeRequest = scatter.call.request
+    shards, reply = scatter.shards, Reply()
+    if problem := _problem(request, shared_revision=min((shard.revision for shard in shards[1:]), default=0)):
+        return errors.invalid(f"the range spans {len(shards)} shards: {problem}")
+    # The position may include splits that this node has not applied yet, so the range is divided there too.
+    parts = [_part(request, keys) for keys in split(shards, cuts=_position_boundaries(request))]
+    if request.sort_target != BY_KEY and not request.count_only:
+        for part in parts:
+            keep_sort_values(part)
+        responses = await _read_all(scatter, parts)
+        merge_summaries(request, parts, responses, reply.range)
+        merge_rows(request, responses, reply.range, scatter.bytes_max)
+        return reply
+    if not (request.HasField("position") and request.without_count):
+        await _fix_revisions(scatter, parts, reply.range)
+    if not request.count_only:
+        await _read_page(scatter, parts, reply.range)
+        reply.range.read_revision = _revision_for_next_page(request, parts, reply.range)
+    return reply
+
+
+def compares_revisions(request: RangeRequest) -> bool:
+    """Return whether the request filters or sorts by revision.
+
+    Across shards, that is meaningful only in the history that they share from before a split.
+    """
+    filters = any(getattr(request, name) for name in _REVISION_FILTERS)
+    return filters or (request.sort_target in (BY_CREATE_REVISION, BY_MOD_REVISION) and not request.count_only)
+
+
+def keep_sort_values(part: RangeRequest) -> None:
+    """Make a shard's request return values if the merge sorts by value."""
+    if part.sort_target == BY_VALUE:
+        part.keys_only = False
+
+
+def merge_summaries(
+    request: RangeRequest, parts: Sequence[RangeRequest], responses: Sequence[RangeResponse], whole: RangeResponse
+) -> None:
+    """Fill in the header, staleness, total count and position of the merged response."""
+    whole.header.CopyFrom(responses[0].header)
+    whole.staleness_ms = max(each.staleness_ms for each in responses)
+    whole.read_revision = max(each.read_revision for each in responses)
+    whole.count = sum(each.count for each in responses)
+    whole.position.end = key_bounds(request.key, request.range_end)[1] or b""
+    for part, each in zip(parts, responses, strict=True):
+        whole.position.parts.add(start=part.key, revision=each.read_revision)
+
+
+def merge_rows(
+    request: RangeRequest, responses: Sequence[RangeResponse], whole: RangeResponse, bytes_max: float = inf
+) -> None:
+    """Merge the rows in the requested order, up to the limits.
+
+    The merge stops at the last row of a truncated part, because the rows after it are unknown.
+    """
+    if request.count_only:
+        return
+    last_known = {each.kvs[-1].key for each in responses if each.more}
+    order, size = ORDERS[request.sort_target], 0
+    for kv in merge(*(each.kvs for each in responses), key=order, reverse=request.sort_order == DESCENDING):
+        size += MESSAGE_BYTES + len(kv.key) + len(kv.value)
+        if whole.kvs and (len(whole.kvs) == request.limit or size > bytes_max):
+            whole.more = True
+            return
+        whole.kvs.append(kv)
+        if request.keys_only:
+            whole.kvs[-1].value = b""
+        if kv.key in last_known:
+            whole.more = True
+            return
+
+
+async def _read_all(scatter: Scatter, parts: Sequence[RangeRequest]) -> Sequence[RangeResponse]:
+    """Read the parts concurrently, each at a single revision."""
+    responses = await scatter.gather(parts)
+    if any(response.HasField("position") for response in responses):  # That part spans several shards by now.
+        raise ShardSplit
+    return responses
+
+
+async def _fix_revisions(scatter: Scatter, parts: Sequence[RangeRequest], page: RangeResponse) -> None:
+    """Count the keys of each part, and pin the part to the revision at which they were counted."""
+    counts = [RangeRequest() for _ in parts]
+    for count, part in zip(counts, parts, strict=True):
+        count.CopyFrom(part)
+        count.count_only = True
+    responses = await _read_all(scatter, counts)
+    merge_summaries(scatter.call.request, parts, responses, page)
+    for part, response in zip(parts, responses, strict=True):
+        part.revision, part.strength = response.read_revision, SERIALIZABLE
+        part.at_unix_ms = part.max_staleness_ms = part.min_revision = 0
+
+
+async def _read_page(scatter: Scatter, parts: Sequence[RangeRequest], page: RangeResponse) -> None:
+    """Read the parts one after another, in key order, until the page is full."""
+    request, size = scatter.call.request, 0
+    for part in reversed(parts) if request.sort_order == DESCENDING else parts:
+        is_full = len(page.kvs) == request.limit > 0 or size > scatter.bytes_max // 2
+        part.without_count = True
+        part.keys_only = part.keys_only or is_full  # A full page only needs to know whether another key follows.
+        part.limit = 1 if is_full else request.limit and request.limit - len(page.kvs)
+        (found,) = await scatter.gather([part])
+        if not page.header.node:
+            page.header.CopyFrom(found.header)
+            page.position.CopyFrom(request.position)
+        if is_full and found.kvs:
+            page.more = True
+            return
+        size += sum(MESSAGE_BYTES + len(kv.key) + len(kv.value) for kv in found.kvs)
+        page.kvs.extend(found.kvs)
+        page.more = found.more
+        if found.more:
+            return
+
+
+def _revision_for_next_page(request: RangeRequest, parts: Sequence[RangeRequest], page: RangeResponse) -> int:
+    """Return the `read_revision` to report, for clients that continue with it instead of the position.
+
+    It is the highest revision of the parts that remain, or of all parts after the last page. If those revisions differ,
+    the highest one is beyond the shared history, so the next request is rejected. A lower one could lie within the
+    shared history, and would silently return keys as they were before a split.
+    """
+    if page.more and request.sort_order == DESCENDING:
+        parts = [part for part in parts if part.key < page.kvs[-1].key] or parts
+    elif page.more:
+        parts = parts[bisect_right(parts, page.kvs[-1].key + b"\0", key=lambda part: part.key) - 1 :]
+    return max(part.revision for part in parts)
+
+
+def _problem(request: RangeRequest, shared_revision: int) -> str:
+    """Return why the shards cannot serve the request together, or "". They were one shard up to `shared_revision`."""
+    if request.HasField("position"):
+        start, end = key_bounds(request.key, request.range_end)
+        position = request.position
+        ascends = all(a.start < b.start for a, b in pairwise(position.parts))
+        if len(position.parts) > MAX_GROUPS or not ascends or not all(part.revision for part in position.parts):
+            return "the position is invalid; use one that the server returned"
+        if (
+            not position.parts
+            or start < position.parts[0].start
+            or (position.end and (end is None or end > position.end))
+        ):
+            return (
+                "the position does not cover this range; use a position from a read of the same range, or of all keys"
+            )
+    elif request.min_revision > shared_revision:
+        return "min_revision applies to one shard only; omit it and use a linearizable read, which sees every write"
+    elif request.revision > shared_revision:
+        return (
+            "a revision applies to one shard only, and these shards share only the revisions up to "
+            f"{shared_revision}; pass a position that the server returned, or read each shard separately"
+        )
+    if compares_revisions(request) and not _reads_shared_history(request, shared_revision):
+        return (
+            "revisions of different shards cannot be compared; do not filter or sort by revision, read at a "
+            "revision or position from before the split, or read each shard separately"
+        )
+    return ""
+
+
+def _reads_shared_history(request: RangeRequest, shared_revision: int) -> bool:
+    """Return whether the request reads its keys as of a time when they were all in one shard."""
+    if not request.HasField("position"):
+        return request.revision > 0
+    boundaries = _position_boundaries(request)
+    revisions = {_revision_at(request.position, key) for key in (request.key, *boundaries)}
+    return not boundaries or (len(revisions) == 1 and max(revisions) <= shared_revision)
+
+
+def _position_boundaries(request: RangeRequest) -> Sequence[bytes]:
+    """Return the keys inside the request's range at which a new part of its position starts."""
+    start, end = key_bounds(request.key, request.range_end)
+    return [part.start for part in request.position.parts if start < part.start and (end is None or part.start < end)]
+
+
+def _part(request: RangeRequest, keys: Slice) -> RangeRequest:
+    """Return a copy of the request that is restricted to `keys`, with a revision in place of its position."""
+    part, restricted = RangeRequest(), clipped(request, keys.start, keys.end)
+    assert restricted is not None, "the slice overlaps the range"
+    part.CopyFrom(restricted)
+    part.ClearField("position")
+    if request.HasField("position"):
+        part.revision, part.strength, part.min_revision = _revision_at(request.position, part.key), SERIALIZABLE, 0
+    return part
+
+
+def _revision_at(position: Position, key: bytes) -> int:
+    parts = position.parts
+    return parts[bisect_right(parts, key, key=lambda part: part.start) - 1].revision

@@ -1,0 +1,185 @@
+"""Scatter/gather: divides a request among shards, sends the parts, and combines their replies.
+
+`split`, `fan_out` and `CallTasks` are shared with two-phase commit (`txn/`). `ScatterGather` serves the cross-shard
+requests that need no atomicity, with one merge function per command (`merges.py`). `DESIGN.md` has the invariants.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
+from itertools import pairwise
+from typing import Any, Final, NamedTuple, TypeVar
+
+from ostraka.background import Background
+from ostraka.clock import Clock
+from ostraka.v1.common_pb2 import OVERLOADED
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka_server.calls import errors
+from ostraka_server.calls.call import Call
+from ostraka_server.calls.deadlines import DeadlineQueue
+from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.gateway.layout import Shard
+
+OVERLOAD_RETRY_S: Final = 0.5
+"""How long a part is retried if a node rejects it as overloaded.
+
+The other parts of the same call may be what fills that node, and they finish soon. The limit is short because calls
+that wait for each other's capacity would otherwise never release it.
+"""
+
+T = TypeVar("T")
+
+
+class Slice(NamedTuple):
+    """The keys [start, end) of one shard. An `end` of b"" means unbounded."""
+
+    start: bytes
+    end: bytes
+    revision: int = 0
+    """The revision at which the shard was split off. Up to this revision it shares its history with its parent."""
+
+
+def split(shards: Iterable[Shard], start: bytes = b"", end: bytes = b"", cuts: Sequence[bytes] = ()) -> list[Slice]:
+    """Divide [start, end) at the boundaries of the shards that it overlaps, and also at the sorted keys in `cuts`."""
+    slices = []
+    for shard in shards:
+        first, last = max(start, shard.start), min(end or shard.end, shard.end or end)
+        inside = [cut for cut in cuts if first < cut and (not last or cut < last)]
+        slices += [Slice(left, right, shard.revision) for left, right in pairwise((first, *inside, last))]
+    return slices
+
+
+async def fan_out(requests: Iterable[Awaitable[T]]) -> Sequence[T]:
+    """Run the requests concurrently and return their results in order. Cancelling the caller cancels all of them."""
+    pending = list(requests)
+    return [await pending[0]] if len(pending) == 1 else await asyncio.gather(*pending)  # One request needs no task.
+
+
+class CallTasks:
+    """Runs one task per cross-shard call, and cancels the task when the call times out or is cancelled."""
+
+    def __init__(self, gateway: Gateway, clock: Clock, may_be_applied: Callable[[Call], bool]) -> None:
+        """`may_be_applied` is asked at a call's deadline whether the call may have had an effect."""
+        self._gateway = gateway
+        self._background = Background()
+        self._running = DeadlineQueue[asyncio.Task[None]](
+            clock,
+            on_timeout=lambda call: call.respond(errors.deadline(surely_not_done=not may_be_applied(call))),
+            on_drop=lambda _, task: task.cancel(),
+        )
+
+    def start(self, call: Call, work: Callable[[], Awaitable[Reply | None]]) -> None:
+        """Reply to the call with the result of `work`. If the result is None, the gateway routes the call again."""
+        if not call.is_done:
+            self._running.add(call, self._background.start(self._run(call, work)))
+
+    async def _run(self, call: Call, work: Callable[[], Awaitable[Reply | None]]) -> None:
+        try:
+            reply = await work()
+        except Exception:
+            self._finish(call, errors.outcome_unknown(0))
+            raise
+        self._finish(call, reply)
+
+    def _finish(self, call: Call, reply: Reply | None) -> None:
+        if call.is_done:
+            return
+        self._running.remove(call)
+        if reply is None:
+            self._gateway.begin(call)
+        else:
+            call.respond(reply)
+
+
+class PartFailed(Exception):
+    """A shard returned an error for its part, and that error is the reply to the whole call."""
+
+    def __init__(self, reply: Reply) -> None:
+        self.reply = reply
+
+
+class ShardSplit(Exception):
+    """A shard was split during the call, so the call has to start again with the new layout."""
+
+
+class Scatter:
+    """One call that spans shards, as its merge function sees it."""
+
+    def __init__(self, call: Call, shards: Sequence[Shard], gateway: Gateway, bytes_max: int, clock: Clock) -> None:
+        self.call = call
+        self.shards = shards
+        """The shards that the call spans, in key order."""
+        self.bytes_max = bytes_max
+        """The approximate limit on the keys and values in the reply."""
+        self.clock = clock
+        self._gateway = gateway
+
+    async def send(self, request: Any, *, may_wait: bool = True) -> Reply:
+        """Send one part, which is a request of the call's kind, and return its reply.
+
+        The part has the call's deadline, and is withdrawn if the caller is cancelled. The gateway routes it by its
+        keys, so it follows splits and leader changes. If `may_wait` is false, the part fails instead of waiting for a
+        leader or for a claim.
+        """
+        call, command = self.call, Command(**{self.call.kind or "": request})
+        data, retry_until = command.SerializeToString(), min(call.deadline, self.clock.now() + OVERLOAD_RETRY_S)
+        while True:
+            replied: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+            part = Call(data, command, call.deadline, partial(_resolve, replied), received_at=call.received_at)
+            part.waits_until, part.is_shared = call.waits_until, not may_wait
+            self._gateway.begin(part)
+            try:
+                reply = await replied
+            except asyncio.CancelledError:
+                self._gateway.withdraw(part)
+                raise
+            pause_s = reply.error.detail.retry_after_ms / 1000
+            if reply.error.detail.reason != OVERLOADED or self.clock.now() + pause_s > retry_until:
+                return reply
+            await self.clock.sleep(pause_s)
+
+    async def gather(self, requests: Iterable[Any]) -> list[Any]:
+        """Send the parts concurrently and return their responses in order. Raises PartFailed for the first error."""
+        replies = await fan_out(map(self.send, requests))
+        for reply in replies:
+            if reply.HasField("error"):
+                raise PartFailed(reply)
+        return [getattr(reply, self.call.kind or "") for reply in replies]
+
+
+Merge = Callable[[Scatter], Awaitable[Reply]]
+"""Sends the parts of one kind of command and combines their replies. It may raise PartFailed or ShardSplit."""
+
+
+class ScatterGather:
+    """Serves the calls that span shards and are not transactions. Each node has one."""
+
+    def __init__(self, merges: Mapping[str, Merge], gateway: Gateway, bytes_max: int, clock: Clock) -> None:
+        """`merges` maps a kind of command to its merge function. `bytes_max` limits the keys and values in a reply."""
+        self._merges = merges
+        self._scatter = partial(Scatter, gateway=gateway, bytes_max=bytes_max, clock=clock)
+        self._tasks = CallTasks(gateway, clock, may_be_applied=lambda call: not call.is_read)
+
+    def begin(self, call: Call, shards: Sequence[Shard]) -> None:
+        """Start to serve a call that spans `shards`, or reject it if its kind of command is limited to one shard."""
+        merge = self._merges.get(call.kind or "")
+        if merge is None:
+            call.respond(errors.several_shards(call.kind or "", [shard.shard for shard in shards]))
+        else:
+            self._tasks.start(call, partial(_merged, merge, self._scatter(call, shards)))
+
+
+async def _merged(merge: Merge, scatter: Scatter) -> Reply | None:
+    try:
+        return await merge(scatter)
+    except PartFailed as failed:
+        return failed.reply
+    except ShardSplit:
+        return None
+
+
+def _resolve(replied: asyncio.Future[Reply], reply: Reply) -> None:
+    if not replied.done():  # The future is done already if its task was cancelled.
+        replied.set_result(reply)
