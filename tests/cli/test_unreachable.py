@@ -9,7 +9,7 @@ from threading import Event
 import pytest
 
 from ostraka.cli import unreachable
-from ostraka.cli.unreachable import telling_unreachable
+from ostraka.cli.unreachable import hint_if_unreachable
 from tests.cli.fakes import FakeClient, Runner
 
 
@@ -23,20 +23,20 @@ def closed() -> str:
 @pytest.fixture
 def told(monkeypatch: pytest.MonkeyPatch) -> Event:
     """Set once something is said."""
-    told, text = Event(), unreachable._text
+    told, text = Event(), unreachable._hint
 
     def told_text(*about: object) -> str:
         told.set()
         return text(*about)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(unreachable, "_text", told_text)
+    monkeypatch.setattr(unreachable, "_hint", told_text)
     return told
 
 
 def test_addresses_that_refuse_are_named_with_what_starts_a_cluster(
     closed: str, told: Event, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with telling_unreachable([closed], 0.01):
+    with hint_if_unreachable([closed], 0.01):
         assert told.wait(20)
     assert capsys.readouterr().err == (
         f"No node can be reached at {closed} (connection refused); retrying. Start a local cluster "
@@ -48,7 +48,7 @@ def test_nothing_is_said_where_one_can_be_reached(closed: str, told: Event) -> N
     before = threading.enumerate()
     with (
         socket.create_server(("127.0.0.1", 0)) as server,
-        telling_unreachable([closed, f"127.0.0.1:{server.getsockname()[1]}"], 0.01),
+        hint_if_unreachable([closed, f"127.0.0.1:{server.getsockname()[1]}"], 0.01),
     ):
         for watching in set(threading.enumerate()) - set(before):
             watching.join(20)

@@ -56,13 +56,13 @@ class Secrets:
         secret.mkdir(parents=True)
         crt, key = secret / "tls.crt", secret / "tls.key"
         if spec.get("isCA"):
-            Authority.in_files(crt, key, spec["commonName"])
+            Authority.load_or_create(crt, key, spec["commonName"])
             (secret / "ca.crt").write_bytes(crt.read_bytes())
             return
         issuer = self._directory / named("Issuer", spec["issuerRef"]["name"])["spec"]["ca"]["secretName"]
         names = [*spec.get("dnsNames", ()), *spec.get("ipAddresses", ())]
         name = spec.get("commonName") or names.pop(0)
-        Authority.in_files(issuer / "tls.crt", issuer / "tls.key", "").sign(crt, key, name, names, days=1)
+        Authority.load_or_create(issuer / "tls.crt", issuer / "tls.key", "").sign(crt, key, name, names, days=1)
         (secret / "ca.crt").write_bytes((issuer / "tls.crt").read_bytes())
 
 

@@ -23,7 +23,8 @@ from typing import Any
 import pytest
 
 from ostraka.aio import Client
-from ostraka.cli.dev.plan import HOST, HTTP_PORTS, REPLICA_PORTS, node_toml, plan
+from ostraka.cli.dev.plan import HTTP_PORTS, REPLICA_PORTS, node_toml, plan
+from ostraka.cli.dev.ports import HOST
 from ostraka.errors import OstrakaError
 from ostraka.v1.cluster_pb2 import ReplicaStatus, StatusResponse
 from tests.e2e.member import Member, Wrapper

@@ -12,7 +12,8 @@ import urllib.request
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from ostraka.cli.dev.plan import HOST, Node
+from ostraka.cli.dev.plan import Node
+from ostraka.cli.dev.ports import HOST
 
 STOP_SECONDS_MAX = 20.0
 LOG_LINES = 15

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from ostraka.cli.dev.plan import HOST
+from ostraka.cli.dev.ports import HOST
 from ostraka_server.peers.frames import FRAME_BYTES_MAX, encode, header, seal
 from ostraka_server.wire.replica_pb2 import Frame, GroupReplica, Hello, Identity
 from tests.e2e.harness import CLUSTER, Cluster

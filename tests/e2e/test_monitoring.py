@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ostraka.aio import Client
-from ostraka.cli.dev.plan import HOST
+from ostraka.cli.dev.ports import HOST
 from ostraka.errors import FutureRevision
 from ostraka.txn import Put
 from tests.certificates import made

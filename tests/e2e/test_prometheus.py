@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from ostraka._calls.batcher import CALLS_MAX
-from ostraka.cli.dev.plan import HOST
+from ostraka.cli.dev.ports import HOST
 from tests.e2e.commands import run
 from tests.e2e.harness import GROUP, configured, tool, until
 from tests.e2e.prometheus import OFFERED, prometheus

@@ -17,7 +17,7 @@ import pytest
 from selenium.webdriver import Chrome
 from selenium.webdriver.common.by import By
 
-from ostraka.cli.dev.plan import HOST
+from ostraka.cli.dev.ports import HOST
 from tests.e2e.browser import browser
 from tests.e2e.harness import Cluster, running, until
 

@@ -55,6 +55,7 @@ from ostraka_server.wire.record_pb2 import Compacted, Lease, Leased, Lock, LockC
 from ostraka_server.wire.replica_pb2 import Hello, Seen
 from tests.fuzz.decoder import Decoder
 
+_FORMATS = "ostraka.cli.formats"
 _FILES_TO_LOAD = [
     encode_record(b"k", b"v") + encode_record(b"\xff", b"\xfe" * 9),
     b'\xef\xbb\xbfkey;value\r\nk;v\r\nl;"v""\n"\r\n',
@@ -109,14 +110,10 @@ def decoders(directory: Path) -> list[Decoder]:
         Decoder("position as text", ("ostraka.position:Position.parse",), _position, _POSITIONS, (ValueError,)),
         Decoder("settings as text", (), _settings, _SETTINGS, (ConfigError,), share=2),
         Decoder(
-            "record to load",
-            ("ostraka.cli.formats.records:bytes_of", "ostraka.cli.formats.records:decode_record"), _cli_record,
+            "record to load", (f"{_FORMATS}.records:bytes_of", f"{_FORMATS}.records:decode_record"), _cli_record,
             [encode_record(b"k", b"v"), encode_record(b"\xff", b"\xfe" * 9)], (BadRecord,),
         ),
-        Decoder(
-            "file to load", ("ostraka.cli.formats.json_reader:JsonReader.value",), _cli_file, _FILES_TO_LOAD,
-            (BadFile,),
-        ),
+        Decoder("file to load", (f"{_FORMATS}.json_reader:JsonReader.value",), _cli_file, _FILES_TO_LOAD, (BadFile,)),
         Decoder(
             "history", ("ostraka.checking.jsonl:load_operations",),
             lambda data: load_operations(data.decode("utf-8", "replace").splitlines()), _history(), (ValueError,),

@@ -124,7 +124,7 @@ def test_einval_from_a_pipe_is_a_broken_pipe_on_windows(monkeypatch, pipe, platf
     def write(_: bytes) -> None:
         raise OSError(errno.EINVAL, "Invalid argument", filename)
 
-    monkeypatch.setattr("ostraka.cli.commands.about.write", write)
+    monkeypatch.setattr("ostraka.cli.session.write", write)
     with monkeypatch.context() as patched:
         patched.setattr(sys, "stdout", pipe)
         patched.setattr(app, "sys", type("Sys", (), vars(sys) | {"platform": platform}))

@@ -19,49 +19,49 @@ from ostraka.cli.exits import MEANINGS, Exit
 from ostraka.cli.session import Failure, Session, global_options
 from ostraka.parsing.text import TYPOGRAPHIC_DASHES, TYPOGRAPHIC_QUOTES
 
-# The location of each command, by topic and in the order of --help. A module is imported only when it is needed.
+# The module in `commands` and the function of each command, by topic and in the order of --help.
 TOPICS = {
     "Keys and transactions": {
-        "put": "ostraka.cli.commands.keys:put",
-        "get": "ostraka.cli.commands.get:get",
-        "del": "ostraka.cli.commands.keys:delete",
-        "range": "ostraka.cli.commands.range:range_",
-        "txn": "ostraka.cli.commands.txn:txn",
-        "position": "ostraka.cli.commands.position:position",
-        "compact": "ostraka.cli.commands.compact:compact",
+        "put": "keys:put",
+        "get": "keys:get",
+        "del": "keys:delete",
+        "range": "keys:range_",
+        "txn": "txn:txn",
+        "position": "history:position",
+        "compact": "history:compact",
     },
     "Locks, elections and leases": {
-        "lock": "ostraka.cli.commands.locks:lock",
-        "elect": "ostraka.cli.commands.locks:elect",
-        "locks": "ostraka.cli.commands.locks:locks",
-        "lock-info": "ostraka.cli.commands.locks:lock_info",
-        "unlock": "ostraka.cli.commands.locks:unlock",
-        "lease": "ostraka.cli.commands.leases:lease",
+        "lock": "locks:lock",
+        "elect": "locks:elect",
+        "locks": "locks:locks",
+        "lock-info": "locks:lock_info",
+        "unlock": "locks:unlock",
+        "lease": "leases:lease",
     },
     "Import and export": {
-        "load": "ostraka.cli.commands.load:load",
-        "dump": "ostraka.cli.commands.dump:dump",
+        "load": "load:load",
+        "dump": "dump:dump",
     },
     "Inspect a cluster": {
-        "status": "ostraka.cli.commands.status:status",
-        "health": "ostraka.cli.commands.status:health",
-        "members": "ostraka.cli.commands.cluster:members",
-        "shards": "ostraka.cli.commands.shards:shards",
-        "balance": "ostraka.cli.commands.balance:balance",
-        "txns": "ostraka.cli.commands.unfinished_txns:txns",
-        "txn-status": "ostraka.cli.commands.unfinished_txns:txn_status",
+        "status": "status:status",
+        "health": "status:health",
+        "members": "cluster:members",
+        "shards": "cluster:shards",
+        "balance": "balance:balance",
+        "txns": "unfinished_txns:txns",
+        "txn-status": "unfinished_txns:txn_status",
     },
     "Run and administer a cluster": {
-        "dev": "ostraka.cli.commands.dev:dev",
-        "serve": "ostraka.cli.commands.serve:serve",
-        "certs": "ostraka.cli.commands.certs:certs",
-        "split": "ostraka.cli.commands.shards:split",
-        "transfer-leader": "ostraka.cli.commands.cluster:transfer_leader",
-        "upgrade": "ostraka.cli.commands.upgrade:upgrade",
+        "dev": "dev:dev",
+        "serve": "serve:serve",
+        "certs": "certs:certs",
+        "split": "cluster:split",
+        "transfer-leader": "cluster:transfer_leader",
+        "upgrade": "upgrade:upgrade",
     },
     "Other": {
-        "version": "ostraka.cli.commands.about:version",
-        "completion": "ostraka.cli.commands.about:completion",
+        "version": "about:version",
+        "completion": "about:completion",
     },
 }
 COMMANDS = {name: location for commands in TOPICS.values() for name, location in commands.items()}
@@ -90,7 +90,7 @@ class Commands(click.Group):
         if cmd_name not in COMMANDS:
             return None
         module, _, attribute = COMMANDS[cmd_name].partition(":")
-        command = getattr(importlib.import_module(module), attribute)
+        command = getattr(importlib.import_module(f"ostraka.cli.commands.{module}"), attribute)
         assert isinstance(command, click.Command)
         return command
 
@@ -109,12 +109,12 @@ class Commands(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         known = args[0] in COMMANDS or ctx.resilient_parsing
-        near = [SYNONYMS[args[0]]] if args[0] in SYNONYMS else get_close_matches(args[0], COMMANDS, n=1)
-        if not known and near:
-            ctx.fail(f"No such command {args[0]!r}. Did you mean {near[0]!r}?")
+        suggestions = [SYNONYMS[args[0]]] if args[0] in SYNONYMS else get_close_matches(args[0], COMMANDS, n=1)
+        if not known and suggestions:
+            ctx.fail(f"No such command {args[0]!r}. Did you mean {suggestions[0]!r}?")
         name, command, arguments = super().resolve_command(ctx, args)
         if command is not None and not ctx.resilient_parsing:
-            _check_pasted(ctx, command, arguments)
+            _check_typography(ctx, command, arguments)
         return name, command, arguments
 
     def invoke(self, ctx: click.Context) -> int:
@@ -137,7 +137,7 @@ def _is_broken_pipe(error: OSError) -> bool:
     return isinstance(error, BrokenPipeError)
 
 
-def _check_pasted(ctx: click.Context, command: click.Command, arguments: Sequence[str]) -> None:
+def _check_typography(ctx: click.Context, command: click.Command, arguments: Sequence[str]) -> None:
     """Reject options with typographic dashes, which would be taken as keys, and warn about typographic quotes."""
     options = {option for parameter in command.params for option in parameter.opts}
     for argument in takewhile(lambda argument: argument != "--", arguments):

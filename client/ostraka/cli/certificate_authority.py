@@ -24,8 +24,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from ostraka.cli.output.files import replacing
 from ostraka.tls import Tls
 
-AUTHORITY_DAYS: Final = 3650
-CLOCKS_APART: Final = timedelta(hours=1)
+CA_DAYS: Final = 3650
+CLOCK_SKEW: Final = timedelta(hours=1)
 """Certificates are backdated by this much, so that machines whose clocks are behind accept them."""
 
 
@@ -37,15 +37,15 @@ class Authority:
     key: ec.EllipticCurvePrivateKey
 
     @classmethod
-    def in_files(cls, crt: Path, key: Path, name: str) -> Authority:
+    def load_or_create(cls, crt: Path, key: Path, name: str) -> Authority:
         """Load the CA from `crt` and `key`. If neither file exists, create a CA and write it to them.
 
         Raises OSError if a file cannot be read or written, and ValueError if the files do not contain a usable CA.
         """
         if not crt.exists() and not key.exists():
-            made = cls._made(name)
-            _write_pair(crt, key, made.certificate, made.key)
-            return made
+            created = cls._create(name)
+            _write_pair(crt, key, created.certificate, created.key)
+            return created
         try:
             private = load_pem_private_key(key.read_bytes(), None)
             certificate = x509.load_pem_x509_certificate(crt.read_bytes())
@@ -66,15 +66,15 @@ class Authority:
         return cls(certificate, private)
 
     @classmethod
-    def _made(cls, name: str) -> Authority:
+    def _create(cls, name: str) -> Authority:
         key = ec.generate_private_key(ec.SECP256R1())
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-        builder = _builder(subject, subject, key, AUTHORITY_DAYS, datetime.max.replace(tzinfo=UTC))
+        builder = _builder(subject, subject, key, CA_DAYS, datetime.max.replace(tzinfo=UTC))
         builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        builder = builder.add_extension(_usage(signs=True), critical=True)
+        builder = builder.add_extension(_usage(is_ca=True), critical=True)
         return cls(builder.sign(key, hashes.SHA256()), key)
 
-    def check_own(self, crt: Path, key: Path) -> None:
+    def check_issued(self, crt: Path, key: Path) -> None:
         """Raise ValueError if the files exist and the certificate was not signed by this CA."""
         if not crt.exists() and not key.exists():
             return
@@ -95,14 +95,16 @@ class Authority:
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         builder = _builder(subject, self.certificate.subject, key, days, self.certificate.not_valid_after_utc)
         builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        builder = builder.add_extension(_usage(signs=False), critical=True)
+        builder = builder.add_extension(_usage(is_ca=False), critical=True)
         purposes = [ExtendedKeyUsageOID.CLIENT_AUTH, *[ExtendedKeyUsageOID.SERVER_AUTH] * bool(hosts)]
         builder = builder.add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
         builder = builder.add_extension(
             x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()), critical=False
         )
         names = dict.fromkeys([name, *hosts])
-        builder = builder.add_extension(x509.SubjectAlternativeName([_name(each) for each in names]), critical=False)
+        builder = builder.add_extension(
+            x509.SubjectAlternativeName([_general_name(each) for each in names]), critical=False
+        )
         certificate = builder.sign(self.key, hashes.SHA256())
         _write_pair(crt, key_file, certificate, key)
         return certificate.not_valid_after_utc
@@ -119,17 +121,17 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - CLOCKS_APART)
+        .not_valid_before(now - CLOCK_SKEW)
         .not_valid_after(min(until, now + timedelta(days=days)))
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )
 
 
-def _usage(*, signs: bool) -> x509.KeyUsage:
+def _usage(*, is_ca: bool) -> x509.KeyUsage:
     return x509.KeyUsage(
         digital_signature=True,
-        key_cert_sign=signs,
-        crl_sign=signs,
+        key_cert_sign=is_ca,
+        crl_sign=is_ca,
         content_commitment=False,
         key_encipherment=False,
         data_encipherment=False,
@@ -139,7 +141,7 @@ def _usage(*, signs: bool) -> x509.KeyUsage:
     )
 
 
-def _name(host: str) -> x509.GeneralName:
+def _general_name(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ip_address(host))
     except ValueError:

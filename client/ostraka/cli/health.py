@@ -2,8 +2,8 @@
 
 Rules:
 1. The cluster is *unavailable* if no responding node knows a leader for one of the shards, or if no node has a shard.
-   A replica forgets a silent leader within two election timeouts, so any replica's word counts. A leader that only this
-   client cannot reach therefore does not make the cluster unavailable.
+   A replica forgets a silent leader within two election timeouts, so any replica's report counts. A leader that only
+   this client cannot reach therefore does not make the cluster unavailable.
 2. Otherwise it is *degraded* if a node is down, unreachable or not ready, if a replica has diverged, or if the system
    group has no leader. Reads and writes do not wait for the system group.
 3. Otherwise it is *healthy*. Every node is then ready, so any one node of three or more can be stopped.
@@ -16,10 +16,11 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING
 
+from ostraka.cli.output.phrases import counted, numbers
 from ostraka.errors import OstrakaError
 
 if TYPE_CHECKING:
-    from ostraka.cli.commands.cluster import Answer
+    from ostraka.cli.node_status import NodeStatus
     from ostraka.v1.cluster_pb2 import MembersResponse, ReplicaStatus
 
 SYSTEM_GROUP = 0
@@ -47,26 +48,26 @@ class Survey:
     """The member list according to one node, and each member's response to a status request, in the same order."""
 
     members: MembersResponse
-    answers: Sequence[Answer]
+    nodes: Sequence[NodeStatus]
 
     def verdict(self) -> Verdict:
         """Judge the cluster by the rules of this module."""
         leaders = self.leaders()
         shards = sorted(leaders.keys() - {SYSTEM_GROUP})
         leaderless = [shard for shard in shards if not leaders[shard]]
-        of_nodes = list(self._node_problems())
-        problems = of_nodes + list(self._divergence_problems())
+        node_problems = list(self._node_problems())
+        problems = node_problems + list(self._divergence_problems())
         if leaderless:
             subject = f"Shard {leaderless[0]} has" if len(leaderless) == 1 else f"Shards {numbers(leaderless)} have"
             problems.append(f"{subject} no leader.")
         if leaders.get(SYSTEM_GROUP) == "":
             problems.append("The system group has no leader, so shards cannot be split.")
-        of_shards = (
-            f"{_share(len(shards) - len(leaderless), len(shards), 'shard')} with a leader"
+        shard_summary = (
+            f"{len(shards) - len(leaderless)} of {counted(len(shards), 'shard')} with a leader"
             if shards
             else "no shard is being served"
         )
-        summary = f"{_share(len(self.answers) - len(of_nodes), len(self.answers), 'node')} ready, {of_shards}"
+        summary = f"{len(self.nodes) - len(node_problems)} of {counted(len(self.nodes), 'node')} ready, {shard_summary}"
         if leaderless or not shards:
             return Verdict(Health.UNAVAILABLE, summary, problems)
         return Verdict(Health.DEGRADED if problems else Health.HEALTHY, summary, problems)
@@ -91,11 +92,11 @@ class Survey:
 
     def _findings(self) -> Iterator[tuple[str, str, str]]:
         """Yield each node's name and state, and a description of its problem, which is empty if it has none."""
-        for member, answer in zip(self.members.members, self.answers, strict=True):
-            node, address, status = answer
+        for member, entry in zip(self.members.members, self.nodes, strict=True):
+            node, address, status = entry
             if isinstance(status, OstrakaError):
                 yield node, "down", f"does not respond at {address}: {status.why.rstrip('.')}"
-            elif self._is_stranger(answer):
+            elif self._is_wrong_node(entry):
                 yield node, "wrong node", f"is not at {address}: another node or another cluster responds there"
             elif not status.ready:
                 page = f"; /readyz at {member.http_address} gives the reason" if member.http_address else ""
@@ -114,26 +115,14 @@ class Survey:
             yield f"The replica of {owner} on {node} {finding}. See OstrakaReplicaDiverged in the runbook."
 
     def _replicas(self) -> Iterator[ReplicaStatus]:
-        for answer in self.answers:
-            if not isinstance(status := answer[2], OstrakaError) and not self._is_stranger(answer):
+        for entry in self.nodes:
+            if not isinstance(status := entry.response, OstrakaError) and not self._is_wrong_node(entry):
                 yield from status.replicas
 
-    def _is_stranger(self, answer: Answer) -> bool:
+    def _is_wrong_node(self, entry: NodeStatus) -> bool:
         """Return whether the response came from another node than the member. A forming cluster has no ID yet."""
-        node, _, status = answer
+        node, _, status = entry
         if isinstance(status, OstrakaError):
             return False
         clusters = {status.header.cluster, self.members.header.cluster} - {0}
         return status.header.node not in (node, "") or len(clusters) > 1
-
-
-def numbers(values: Sequence[int]) -> str:
-    """Format ascending numbers compactly, such as "1-3,7"."""
-    present = set(values)
-    firsts = [value for value in values if value - 1 not in present]
-    lasts = [value for value in values if value + 1 not in present]
-    return ",".join(str(a) if a == b else f"{a}-{b}" for a, b in zip(firsts, lasts, strict=True))
-
-
-def _share(part: int, whole: int, noun: str) -> str:
-    return f"{part} of {whole} {noun}{'' if whole == 1 else 's'}"

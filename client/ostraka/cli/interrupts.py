@@ -16,18 +16,18 @@ from types import FrameType
 @contextmanager
 def interrupted_once() -> Iterator[None]:
     """Let the first SIGINT cancel the current `asyncio.run` task as usual, and ignore all later ones."""
-    usual = signal.getsignal(signal.SIGINT)
-    if not callable(usual) or threading.current_thread() is not threading.main_thread():
+    previous = signal.getsignal(signal.SIGINT)
+    if not callable(previous) or threading.current_thread() is not threading.main_thread():
         yield
         return
 
     def first(number: int, frame: FrameType | None) -> None:
         signal.signal(signal.SIGINT, signal.SIG_IGN)
-        usual(number, frame)
+        previous(number, frame)
 
     signal.signal(signal.SIGINT, first)
     try:
         yield
     finally:
         if signal.getsignal(signal.SIGINT) is first:
-            signal.signal(signal.SIGINT, usual)
+            signal.signal(signal.SIGINT, previous)

@@ -1,22 +1,97 @@
-"""The options shared by read commands, which select the revision to read and the consistency level."""
+"""The parameter types and groups of options that several commands share."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, TypedDict, TypeVar
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from typing import IO, TYPE_CHECKING, Any, TypedDict, TypeVar
 
 import click
 
-from ostraka.cli.times import duration, moment
+from ostraka.parsing import durations, moments, paths
 
 if TYPE_CHECKING:
     from ostraka.position import Position
 
 Command = TypeVar("Command", bound=Callable[..., object])
-Parsed = TypeVar("Parsed")
 
-LIMIT = click.IntRange(1, (1 << 64) - 1)
+
+def stacked(*decorators: Callable[[Any], Any]) -> Callable[[Command], Command]:
+    """Combine decorators into one, which acts as if they were written above a function in this order."""
+
+    def decorate(command: Command) -> Command:
+        for decorator in reversed(decorators):
+            command = decorator(command)
+        return command
+
+    return decorate
+
+
+@contextmanager
+def as_bad_parameter() -> Iterator[None]:
+    """Report a parser's ValueError as an invalid parameter, with the parser's message."""
+    try:
+        yield
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+
+
+@as_bad_parameter()
+def duration(text: str) -> timedelta:
+    """Parse a duration such as `5s`, `10 min` or `1h30m`. A bare number means seconds. Raises BadParameter."""
+    return durations.duration(text)
+
+
+@as_bad_parameter()
+def moment(text: str) -> datetime:
+    """Parse a past time, given as a duration before now or as a timestamp. Raises BadParameter."""
+    return moments.moment(text, datetime.now(UTC))
+
+
+class Seconds(click.FloatRange):
+    """A parameter type that converts a duration to seconds."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        if isinstance(value, str):
+            value = duration(value).total_seconds()
+        return float(super().convert(value, param, ctx))
+
+
+class TimeToLive(Seconds):
+    """A parameter type that converts a duration to seconds and checks that it is a valid TTL."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        from ostraka._codec import ttl_of  # Deferred so that --help does not have to import protobuf.
+
+        with as_bad_parameter():
+            return ttl_of(super().convert(value, param, ctx))
+
+
+class PathType(click.Path):
+    """A `click.Path` that expands `~`, which shells leave unexpanded in `--file=~/x`.
+
+    The `~` is kept if the literal path exists and contains one of the files named in `markers`.
+    """
+
+    def __init__(self, *markers: str, **options: Any) -> None:
+        super().__init__(**options)
+        self._markers = markers
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return super().convert(_expanded(value, *self._markers), param, ctx)
+
+
+class FileType(click.File):
+    """A `click.File` that expands `~`. The name `-` means standard input or standard output."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> IO[Any]:
+        return super().convert(_expanded(value), param, ctx)
+
+
+@as_bad_parameter()
+def _expanded(value: Any, *markers: str) -> Any:
+    return str(paths.path(value, *markers)) if isinstance(value, str) and value.strip() else value
 
 
 class _Revision(click.IntRange):
@@ -26,29 +101,24 @@ class _Revision(click.IntRange):
         if isinstance(value, str) and value.strip().startswith("@"):
             from ostraka.position import Position
 
-            try:
+            with as_bad_parameter():
                 return Position.parse(value.strip())
-            except ValueError as error:
-                self.fail(str(error), param, ctx)
         try:
             int(value)
         except ValueError:
             self.fail(
-                (
-                    f"{value!r} is neither a revision number nor a position (which starts with @; see `ostraka "
-                    "position`)"
-                ),
-                param,
-                ctx,
+                f"{value!r} is neither a revision number nor a position (which starts with @; see `ostraka position`)"
             )
         return super().convert(value, param, ctx)
 
 
-REVISION = _Revision(1, (1 << 64) - 1)
+REVISION = _Revision(1, 2**64 - 1)
+LEASE_ID = click.IntRange(1, 2**64 - 1)
+"""A lease ID. JSON output shows it as a string, because many parsers round integers above 2**53."""
 
 
-class How(TypedDict):
-    """The keyword arguments that the SDK's read methods share."""
+class ReadOptions(TypedDict):
+    """The values of `read_options`, which are also the keyword arguments that the SDK's read methods share."""
 
     revision: int | Position | None
     at: datetime | None
@@ -56,48 +126,35 @@ class How(TypedDict):
     max_staleness: float | None
 
 
-def _parsed(parse: Callable[[str], Parsed]) -> Callable[[click.Context, click.Parameter, str | None], Parsed | None]:
-    return lambda context, parameter, text: None if text is None else parse(text)
+at_option = click.option(
+    "--at",
+    callback=lambda context, parameter, text: None if text is None else moment(text),
+    metavar="MOMENT",
+    help="Use the state at a past time: a duration ago (10m, 1h30m) or a timestamp (2026-03-01T12:00, in "
+    "local time unless it ends in Z or an offset such as +01:00).",
+)
 
-
-def at_option(command: Command) -> Command:
-    """Add the `--at` option to a command."""
-    return click.option(
-        "--at",
-        callback=_parsed(moment),
-        metavar="MOMENT",
-        help=(
-            "Use the state at a past time: a duration ago (10m, 1h30m) or a timestamp (2026-03-01T12:00, in "
-            "local time unless it ends in Z or an offset such as +01:00)."
-        ),
-    )(command)
-
-
-def read_options(command: Command) -> Command:
-    """Add the read options to a command. `how` converts their values into arguments for the SDK."""
-    command = click.option(
-        "--max-staleness",
-        callback=_parsed(duration),
-        metavar="DURATION",
-        help="Allow any node to respond if its data is at most this stale, such as 500ms, 10s or 5m.",
-    )(command)
-    command = click.option(
+read_options = stacked(
+    click.option("--revision", type=REVISION, metavar="REVISION", help="Read the state at this revision or position."),
+    at_option,
+    click.option(
         "--serializable",
         is_flag=True,
         help="Allow any node to respond from its local data, which may be stale. This also works without a leader.",
-    )(command)
-    return click.option(
-        "--revision", type=REVISION, metavar="REVISION", help="Read the state at this revision or position."
-    )(at_option(command))
+    ),
+    click.option(
+        "--max-staleness",
+        callback=lambda context, parameter, text: None if text is None else duration(text).total_seconds(),
+        metavar="DURATION",
+        help="Allow any node to respond if its data is at most this stale, such as 500ms, 10s or 5m.",
+    ),
+)
+"""The options that select the revision to read and the consistency level."""
 
 
-def how(
-    revision: int | Position | None, at: datetime | None, serializable: bool, max_staleness: timedelta | None
-) -> How:
-    """Check the read options for conflicts, and return them as arguments for the SDK."""
-    if revision is not None and at is not None:
+def check_read_options(read: ReadOptions) -> None:
+    """Raise UsageError if the read options conflict."""
+    if read["revision"] is not None and read["at"] is not None:
         raise click.UsageError("--revision and --at cannot be combined")
-    if serializable and max_staleness is not None:
+    if read["serializable"] and read["max_staleness"] is not None:
         raise click.UsageError("--serializable and --max-staleness cannot be combined")
-    seconds = None if max_staleness is None else max_staleness.total_seconds()
-    return How(revision=revision, at=at, serializable=serializable, max_staleness=seconds)

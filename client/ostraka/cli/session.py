@@ -10,16 +10,15 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from ostraka._routing.endpoints import LOCAL_ENDPOINTS, asks_for_tls, endpoints_of, with_scheme
-from ostraka.cli import paths
 from ostraka.cli.exits import Exit
-from ostraka.cli.times import Seconds
+from ostraka.cli.output.console import write, write_json
+from ostraka.cli.parameters import Command, PathType, Seconds, as_bad_parameter
 from ostraka.parsing.addresses import several
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
 
 T = TypeVar("T")
-Command = TypeVar("Command", bound=Callable[..., object])
 
 
 class Failure(click.ClickException):
@@ -53,7 +52,7 @@ class Session:
         import asyncio
 
         from ostraka.cli.interrupts import interrupted_once
-        from ostraka.cli.unreachable import telling_unreachable
+        from ostraka.cli.unreachable import hint_if_unreachable
         from ostraka.errors import OstrakaError
 
         async def connected() -> T:
@@ -61,7 +60,7 @@ class Session:
                 client = self.connect(self.endpoints, self.timeout, **options, **self.tls)
             except ValueError as error:
                 raise click.UsageError(str(error)) from error
-            with interrupted_once(), telling_unreachable(self.endpoints, self.timeout):
+            with interrupted_once(), hint_if_unreachable(self.endpoints, self.timeout):
                 async with client:
                     return await work(client)
 
@@ -70,6 +69,13 @@ class Session:
         except OstrakaError as error:
             notes = getattr(error, "__notes__", [])
             raise Failure(": ".join([*notes, str(error)]), exit_code_of(error)) from error
+
+    def print(self, document: object, text: str) -> None:
+        """Print a result as the JSON `document` if --json was given, and otherwise as one line of `text` in UTF-8."""
+        if self.json:
+            write_json(document)
+        else:
+            write(f"{text}\n".encode())
 
 
 def exit_code_of(error: Exception) -> Exit:
@@ -81,27 +87,25 @@ def exit_code_of(error: Exception) -> Exit:
     return Exit.UNAVAILABLE if isinstance(error, Retryable) else Exit.REFUSED
 
 
-def _remember(context: click.Context, parameter: click.Parameter, value: Any) -> None:
+def _store_option(context: click.Context, parameter: click.Parameter, value: Any) -> None:
     if value is not None and parameter.name is not None:
         setattr(context.ensure_object(Session), parameter.name, value)
 
 
-def _file(context: click.Context, parameter: click.Parameter, value: Path | None) -> None:
+def _store_tls_file(context: click.Context, parameter: click.Parameter, value: Path | None) -> None:
     if value is not None and parameter.name is not None:
         context.ensure_object(Session).tls[parameter.name.removeprefix("tls_")] = value
 
 
-def _addresses(context: click.Context, parameter: click.Parameter, value: str | None) -> None:
+def _store_endpoints(context: click.Context, parameter: click.Parameter, value: str | None) -> None:
     if value is None:
         return
-    try:
+    with as_bad_parameter():
         addresses = endpoints_of(value, None, None)
-    except ValueError as error:
-        raise click.BadParameter(str(error)) from None
-    _remember(context, parameter, with_scheme(addresses, asks_for_tls(several(value))))
+    _store_option(context, parameter, with_scheme(addresses, asks_for_tls(several(value))))
 
 
-_TLS = {
+_TLS_HELP = {
     "key": "Private key of the client certificate.",
     "cert": "Client certificate, for nodes that require one.",
     "ca": "Connect with TLS, and verify the nodes' certificates with the CA certificates in this file.",
@@ -115,19 +119,24 @@ def global_options(command: Command, *, environment: bool = False) -> Command:
     the command name. Only the group reads environment variables. If a command read them too, a variable would override
     an option given before the command name.
     """
-    for name, meaning in _TLS.items():
+    for name, help_text in _TLS_HELP.items():
         command = click.option(
             f"--{name}",
             f"tls_{name}",  # Many commands already have an argument named `key`.
-            type=paths.Path(path_type=Path),
+            type=PathType(path_type=Path),
             envvar=f"OSTRAKA_{name.upper()}" if environment else None,
             expose_value=False,
-            callback=_file,
+            callback=_store_tls_file,
             hidden=not environment,
-            help=f"{meaning} [env: OSTRAKA_{name.upper()}]",
+            help=f"{help_text} [env: OSTRAKA_{name.upper()}]",
         )(command)
     command = click.option(
-        "--json", is_flag=True, default=None, expose_value=False, callback=_remember, help="Print the result as JSON."
+        "--json",
+        is_flag=True,
+        default=None,
+        expose_value=False,
+        callback=_store_option,
+        help="Print the result as JSON.",
     )(command)
     command = click.option(
         "--timeout",
@@ -135,7 +144,7 @@ def global_options(command: Command, *, environment: bool = False) -> Command:
         metavar="SECONDS",
         envvar="OSTRAKA_TIMEOUT" if environment else None,
         expose_value=False,
-        callback=_remember,
+        callback=_store_option,
         help="Timeout for each request. [env: OSTRAKA_TIMEOUT; default: 5]",
     )(command)
     return click.option(
@@ -143,10 +152,15 @@ def global_options(command: Command, *, environment: bool = False) -> Command:
         metavar="HOST:PORT,...",
         envvar="OSTRAKA_ENDPOINTS" if environment else None,
         expose_value=False,
-        callback=_addresses,
+        callback=_store_endpoints,
         help=(
             "Addresses of nodes. One is enough, because the client discovers the others. Use "
             "ostrakas://HOST:PORT for TLS with the system's trusted CAs. [env: OSTRAKA_ENDPOINTS; default: "
             "127.0.0.1:7401 to 7403, the addresses of `ostraka dev`]"
         ),
     )(command)
+
+
+def pass_session(command: Callable[..., T]) -> Callable[..., T]:
+    """Add the global options to a command, and pass it the Session as its first argument."""
+    return global_options(click.pass_obj(command))

@@ -13,39 +13,39 @@ import click
 from ostraka._routing.endpoints import checked
 from ostraka.parsing.addresses import host_and_port
 
-PATIENCE_S = 1.0
+HINT_DELAY_S = 1.0
 """No hint is printed for a command that finishes within this time."""
-CONNECT_S = 0.5
+CONNECT_TIMEOUT_S = 0.5
 
 
 @contextmanager
-def telling_unreachable(endpoints: Sequence[str], timeout: float) -> Iterator[None]:
+def hint_if_unreachable(endpoints: Sequence[str], timeout: float) -> Iterator[None]:
     """If the block takes long and none of `endpoints` accepts connections, print the reason for each endpoint.
 
     The check runs in a thread, because a DNS lookup can block for longer than the request's timeout.
     """
     logging.getLogger("ostraka").addHandler(logging.NullHandler())  # Suppress the SDK's duplicate warning.
-    ended, over = Condition(), False
+    condition, is_done = Condition(), False
 
     def watch() -> None:
-        with ended:
-            if ended.wait_for(lambda: over, min(PATIENCE_S, timeout / 2)):
+        with condition:
+            if condition.wait_for(lambda: is_done, min(HINT_DELAY_S, timeout / 2)):
                 return
         problems = {endpoint: _problem(endpoint) for endpoint in endpoints}
-        with ended:
-            if all(problems.values()) and not over:
-                click.echo(_text(problems), err=True)
+        with condition:
+            if all(problems.values()) and not is_done:
+                click.echo(_hint(problems), err=True)
 
     Thread(target=watch, daemon=True).start()
     try:
         yield
     finally:
-        with ended:
-            over = True
-            ended.notify()
+        with condition:
+            is_done = True
+            condition.notify()
 
 
-def _text(problems: dict[str, str | None]) -> str:
+def _hint(problems: dict[str, str | None]) -> str:
     reasons = ", ".join(f"{endpoint} ({problem})" for endpoint, problem in problems.items())
     return (
         f"No node can be reached at {reasons}; retrying. Start a local cluster with "
@@ -56,7 +56,7 @@ def _text(problems: dict[str, str | None]) -> str:
 def _problem(endpoint: str) -> str | None:
     """Try to connect to `endpoint`. Return the reason for the failure, or None on success."""
     try:
-        socket.create_connection(host_and_port(checked(endpoint)), CONNECT_S).close()
+        socket.create_connection(host_and_port(checked(endpoint)), CONNECT_TIMEOUT_S).close()
     except TimeoutError:
         return "connection timed out"
     except OSError as error:

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from ostraka.cli.commands.cluster import as_json
+from ostraka.cli.output.messages import as_json
 from ostraka.errors import ConnectionLost, NotUpgraded
 from ostraka.v1.cluster_pb2 import (
     Member,

@@ -14,7 +14,7 @@ from typing import cast
 import pytest
 
 from ostraka.aio import Client
-from ostraka.cli.commands.load import BYTES_AHEAD_MAX, TRIES, load_records
+from ostraka.cli.commands.load import ATTEMPTS, PENDING_BYTES_MAX, load_records
 from ostraka.cli.formats.records import encode_record
 from ostraka.errors import InvalidRequest, NoLeader, OutcomeUnknown
 from tests.cli.fakes import FakeClient, Runner
@@ -138,12 +138,12 @@ def test_load_of_a_missing_file(ostraka: Runner) -> None:
 
 def test_a_put_is_tried_again_with_growing_pauses_until_its_tries_are_used_up() -> None:
     client, clock = FakeClient(), InstantClock()
-    client.failures = [OutcomeUnknown("stream broke") for _ in range(TRIES)]
+    client.failures = [OutcomeUnknown("stream broke") for _ in range(ATTEMPTS)]
     with pytest.raises(OutcomeUnknown) as caught:
         asyncio.run(load_records(cast(Client, client), io.BytesIO(records(1)), 4, clock, lambda done: None))
     assert caught.value.__notes__ == ["line 1"]
-    assert len(client.calls) == TRIES
-    assert clock.slept == sorted(clock.slept) and len(clock.slept) == TRIES - 1
+    assert len(client.calls) == ATTEMPTS
+    assert clock.slept == sorted(clock.slept) and len(clock.slept) == ATTEMPTS - 1
 
 
 def test_repeated_puts_are_counted_and_progress_ends_at_the_size_of_the_file() -> None:
@@ -155,7 +155,7 @@ def test_repeated_puts_are_counted_and_progress_ends_at_the_size_of_the_file() -
         done[0] += size
 
     loaded = asyncio.run(load_records(cast(Client, client), io.BytesIO(source), 8, clock, advance))
-    assert (loaded.records, loaded.repeated, loaded.problem) == (2000, 2, None)
+    assert (loaded.records, loaded.retries, loaded.problem) == (2000, 2, None)
     assert len(client.rows) == 2000
     assert done == [len(source)]
 
@@ -209,12 +209,12 @@ def test_of_large_values_fewer_are_in_flight_than_there_are_callers() -> None:
     source = b"".join(encode_record(b"%d" % i, b"x" * 1_000_000) for i in range(20))
     client = HoldingClient()
     loaded = asyncio.run(load_records(cast(Client, client), io.BytesIO(source), 256, InstantClock(), lambda done: None))
-    assert (loaded.records, loaded.repeated) == (20, 0)
-    assert 2_000_000 <= client.most <= BYTES_AHEAD_MAX
+    assert (loaded.records, loaded.retries) == (20, 0)
+    assert 2_000_000 <= client.most <= PENDING_BYTES_MAX
 
 
 def test_a_value_larger_than_all_that_may_be_in_flight_is_put_alone(client: FakeClient) -> None:
-    source = b"".join(encode_record(b"%d" % i, b"x" * (BYTES_AHEAD_MAX + 1)) for i in range(3))
+    source = b"".join(encode_record(b"%d" % i, b"x" * (PENDING_BYTES_MAX + 1)) for i in range(3))
     loaded = asyncio.run(load_records(cast(Client, client), io.BytesIO(source), 256, InstantClock(), lambda done: None))
     assert loaded.records == 3
 

@@ -85,7 +85,7 @@ def test_listening_outlasts_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
     def exit_on_first_output(_: bytes) -> None:
         raise SystemExit(0)
 
-    monkeypatch.setattr("ostraka.cli.commands.locks.write", exit_on_first_output)
+    monkeypatch.setattr("ostraka.cli.session.write", exit_on_first_output)
     session = Outage(60)
     with pytest.raises(SystemExit):
         run(["elect", "--listen", "door"], session)

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from ostraka.cli.commands import range as cli_range
+from ostraka.cli.commands import keys as keys_commands
 from tests.cli.fakes import FakeClient, Runner
 
 
@@ -57,7 +57,7 @@ def test_count(filled: Runner) -> None:
 
 
 def test_a_long_range_is_shown_piece_by_piece(filled: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cli_range, "TABLE_ROWS", 3)
+    monkeypatch.setattr(keys_commands, "TABLE_ROWS", 3)
     lines = filled("range").out.decode().splitlines()
     assert [line.split()[0] for line in lines] == ["KEY", "a1", "a2", "b1", "KEY", "c"]
 

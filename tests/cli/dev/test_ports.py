@@ -1,4 +1,4 @@
-"""A cluster is not started on ports that others have: else it would call theirs its own."""
+"""`ostraka dev` rejects ports that are in use, because it would otherwise probe another program as its own node."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from ostraka.cli.dev.plan import plan
-from ostraka.cli.dev.ports import listeners, taken
+from ostraka.cli.dev.ports import in_use, listeners
 from ostraka.cli.exits import Exit
 from tests.cli.fakes import Runner
 
@@ -17,7 +17,7 @@ from tests.cli.fakes import Runner
 def test_ports_that_others_have_are_named_with_their_program_and_the_remedy(ostraka: Runner, tmp_path: Path) -> None:
     (free,) = plan(1, tmp_path, 0)
     with socket.create_server(("127.0.0.1", free.client_port)):
-        assert taken([free]) == [free.client_port]
+        assert in_use(free.ports) == [free.client_port]
         assert any(f"process {os.getpid()}: " in program for program in listeners([free.client_port]))
         outcome = ostraka(
             "dev", "--data-dir", str(tmp_path / "d"), "--nodes", "1", "--base-port", str(free.client_port - 1)
@@ -28,7 +28,7 @@ def test_ports_that_others_have_are_named_with_their_program_and_the_remedy(ostr
     assert "--base-port 0 to pick free ports" in said
     assert outcome.out == b""
     assert not (tmp_path / "d" / "n1").exists()
-    assert taken([free]) == []
+    assert in_use(free.ports) == []
 
 
 def test_programs_that_cannot_be_seen_are_left_out(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from ostraka.cli.commands import dev
-from ostraka.cli.dev import probe as dev_probe
+from ostraka.cli.dev import probe
 from ostraka.cli.dev.plan import plan
 from ostraka.errors import ConnectionLost
 from tests.cli.fakes import FakeClient
@@ -23,29 +23,29 @@ def readiness(client: FakeClient, monkeypatch: pytest.MonkeyPatch) -> list[bool]
     for start in (b"", b"m"):
         client.shards_response.shards.add(start=start, leader_node="n1")
     monkeypatch.setattr("ostraka.aio.Client", lambda *_, **__: client)
-    monkeypatch.setattr(dev_probe, "_passes_readiness_check", lambda _: responses.pop(0) if responses else True)
+    monkeypatch.setattr(probe, "_passes_readiness_check", lambda _: responses.pop(0) if responses else True)
     return responses
 
 
 def test_every_split_key_needs_a_shard_with_a_leader(client: FakeClient) -> None:
-    assert dev_probe.is_ready(NODE, [b"m"])
-    assert not dev_probe.is_ready(NODE, [b"m", b"t"])
+    assert probe.is_ready(NODE, [b"m"])
+    assert not probe.is_ready(NODE, [b"m", b"t"])
     new = client.shards_response.shards.add(start=b"t")
-    assert not dev_probe.is_ready(NODE, [b"m", b"t"])
+    assert not probe.is_ready(NODE, [b"m", b"t"])
     new.leader_node = "n2"
-    assert dev_probe.is_ready(NODE, [b"m", b"t"])
+    assert probe.is_ready(NODE, [b"m", b"t"])
 
 
 def test_the_node_must_still_be_ready_once_it_has_the_shards(readiness: list[bool]) -> None:
     readiness += [True, False]
-    assert not dev_probe.is_ready(NODE, [b"m"])
+    assert not probe.is_ready(NODE, [b"m"])
 
 
 def test_a_failure_or_a_response_from_another_node_does_not_count(client: FakeClient) -> None:
     client.failures = [ConnectionLost("connection refused")]
-    assert not dev_probe.is_ready(NODE, [b"m"])
+    assert not probe.is_ready(NODE, [b"m"])
     client.shards_response.header.node = "n2"
-    assert not dev_probe.is_ready(NODE, [b"m"])
+    assert not probe.is_ready(NODE, [b"m"])
 
 
 @pytest.mark.parametrize(("option", "variable", "ready"), [(["t"], "m", False), ([], "t", False), (["m"], "t", True)])

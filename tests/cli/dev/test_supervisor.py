@@ -12,9 +12,9 @@ from ostraka.cli.dev.supervisor import (
     PROBE_S,
     SLOW_S,
     Action,
+    Log,
     Probe,
     Ready,
-    Say,
     Send,
     Start,
     Supervisor,
@@ -84,7 +84,7 @@ def test_all_start_at_once_and_ready_comes_when_the_last_one_is() -> None:
 
 def test_a_dead_child_starts_again_at_once(table: Table) -> None:
     table.die("n2", -9)
-    assert table.advance(0) == [Say("n2", "was killed by SIGKILL; restarting it"), Start("n2")]
+    assert table.advance(0) == [Log("n2", "was killed by SIGKILL; restarting it"), Start("n2")]
 
 
 def test_ready_is_announced_one_time(table: Table) -> None:
@@ -114,7 +114,7 @@ def test_every_dead_child_is_back_within_a_second(table: Table) -> None:
 def test_the_end_of_the_log_is_shown_where_it_explains_the_death(table: Table) -> None:
     table.die("n1", 1)
     table.die("n2", 0)
-    said = [action for action in table.advance(0) if isinstance(action, Say)]
+    said = [action for action in table.advance(0) if isinstance(action, Log)]
     assert [(say.node, say.with_log) for say in said] == [("n1", True), ("n2", False)]
 
 
@@ -122,7 +122,7 @@ def test_the_end_of_the_log_is_shown_where_it_explains_the_death(table: Table) -
 def test_a_refusal_stops_everything_with_its_code(table: Table, code: int) -> None:
     table.die("n2", code)
     say, *sent = table.advance(1)
-    assert isinstance(say, Say) and say.with_log
+    assert isinstance(say, Log) and say.with_log
     assert sent == [Send("n1", signal.SIGTERM), Send("n3", signal.SIGTERM)]
     table.die("n1", 0)
     assert table.supervisor.exit_code is None
@@ -138,7 +138,7 @@ def test_a_refusal_is_told_also_where_all_end_at_the_same_time() -> None:
     for node in ("n1", "n2"):
         supervisor.exited(node, 2, 0.5)
     (told,) = supervisor.actions(0.5)
-    assert isinstance(told, Say) and told.node == "n1" and told.with_log
+    assert isinstance(told, Log) and told.node == "n1" and told.with_log
     assert supervisor.exit_code == 2
 
 
@@ -185,4 +185,4 @@ def test_a_node_that_does_not_become_ready_is_pointed_out_once() -> None:
     table = Table("n1")
     table.advance(SLOW_S - 1)
     said = table.advance(100)
-    assert said == [Say("n1", "is not ready after 15 s", with_log=True)]
+    assert said == [Log("n1", "is not ready after 15 s", with_log=True)]

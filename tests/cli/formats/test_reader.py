@@ -107,7 +107,7 @@ def test_keys_taken_out_of_an_answer_of_etcd_are_not_guessed() -> None:
     lines = "\n".join(map(json.dumps, ETCD_KEYS)).encode()
     assert read(lines, "etcd") == PAIRS
     with pytest.raises(
-        BadFile, match=r"line 1: cannot tell whether this is an etcd record.* --format etcd or --format json"
+        BadFile, match=r"line 1: cannot determine whether this is an etcd record.* --format etcd or --format json"
     ):
         read(lines)
 

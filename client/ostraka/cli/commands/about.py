@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import click
 
-from ostraka.cli.output.console import write, write_json
-from ostraka.cli.session import Session, global_options
+from ostraka.cli.output.console import write
+from ostraka.cli.session import Session, pass_session
 
 
 @click.command()
-@global_options
-@click.pass_obj
+@pass_session
 def version(session: Session) -> None:
     """Print the version of the command-line tool.
 
@@ -22,10 +21,7 @@ def version(session: Session) -> None:
     """
     import ostraka
 
-    if session.json:
-        write_json({"version": ostraka.__version__})
-    else:
-        write(f"ostraka {ostraka.__version__}\n".encode())
+    session.print({"version": ostraka.__version__}, f"ostraka {ostraka.__version__}")
 
 
 @click.command()

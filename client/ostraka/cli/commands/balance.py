@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 import click
 
 from ostraka.cli.output.console import write_json, write_table
-from ostraka.cli.session import Session, global_options
-from ostraka.cli.times import Seconds
+from ostraka.cli.parameters import Seconds
+from ostraka.cli.session import Session, pass_session
 from ostraka.clock import BootClock
 from ostraka.errors import OstrakaError
 
@@ -22,10 +22,10 @@ if TYPE_CHECKING:
     from ostraka.balancing import EndpointState
 
 POLICIES = ("round_robin", "random", "weighted", "least_loaded")
-HEADS = ("ENDPOINT", "NODE", "STATE", "READS/S", "SHARE", "LATENCY", "LOAD", "EJECTED", "WHY")
+COLUMNS = ("ENDPOINT", "NODE", "STATE", "READS/S", "SHARE", "LATENCY", "LOAD", "EJECTED", "WHY")
 KEY = b"\0"
 """The key that the command reads. It does not need to exist."""
-SHOWN_EVERY_S = 1.0
+REFRESH_S = 1.0
 
 
 @click.command()
@@ -42,8 +42,7 @@ SHOWN_EVERY_S = 1.0
 @click.option(
     "--zone", default="", help="Zone of this client. Among otherwise equal nodes, those in this zone are preferred."
 )
-@global_options
-@click.pass_obj
+@pass_session
 def balance(session: Session, balancer: str, rate: int, seconds: float | None, zone: str) -> None:
     """Show how reads are balanced across the nodes.
 
@@ -58,16 +57,16 @@ def balance(session: Session, balancer: str, rate: int, seconds: float | None, z
       ostraka balance --json
     """
     is_live = sys.stdout.isatty() and not session.json
-    lasts = seconds if seconds is not None else math.inf if is_live else 3.0
+    duration = seconds if seconds is not None else math.inf if is_live else 3.0
 
     async def work(client: Client) -> None:
         await client.get(KEY)  # Fail early, with the cause, if the cluster is unreachable.
-        reading = asyncio.create_task(_read(client, rate))
-        clock, began, counted = BootClock(), BootClock().now(), _picks(client)
+        reading = asyncio.create_task(_send_reads(client, rate))
+        clock, began, initial_picks = BootClock(), BootClock().now(), _picks(client)
         try:
-            while (left := began + lasts - clock.now()) > 0:
+            while (remaining := began + duration - clock.now()) > 0:
                 before, since = _picks(client), clock.now()
-                await clock.sleep(min(left, SHOWN_EVERY_S if is_live else left))
+                await clock.sleep(min(remaining, REFRESH_S if is_live else remaining))
                 if is_live:
                     click.clear()
                     _show(client.balancer.snapshot(), before, clock.now() - since)
@@ -76,12 +75,12 @@ def balance(session: Session, balancer: str, rate: int, seconds: float | None, z
         if session.json:
             write_json({"endpoints": [each._asdict() for each in client.balancer.snapshot()]})
         elif not is_live:
-            _show(client.balancer.snapshot(), counted, clock.now() - began)
+            _show(client.balancer.snapshot(), initial_picks, clock.now() - began)
 
     session.run(work, balancer=balancer, zone=zone)
 
 
-async def _read(client: Client, rate: int) -> None:
+async def _send_reads(client: Client, rate: int) -> None:
     """Start `rate` reads per second, regardless of whether earlier reads have finished or failed."""
     clock, reads = BootClock(), set[asyncio.Task[None]]()
 
@@ -106,7 +105,7 @@ def _show(endpoints: Sequence[EndpointState], before: Mapping[str, int], seconds
         _row(each, reads[each.address] / seconds, reads[each.address] / max(1, sum(reads.values())))
         for each in endpoints
     ]
-    write_table(HEADS, rows, breakable=("WHY",))
+    write_table(COLUMNS, rows, breakable=("WHY",))
 
 
 def _row(each: EndpointState, rate: float, share: float) -> tuple[object, ...]:

@@ -17,7 +17,7 @@ from ostraka.cli.output.console import write_json, write_table
 from ostraka.cli.session import Failure
 from ostraka.parsing.addresses import several
 
-LOCAL = ("localhost", "127.0.0.1", "::1")
+LOOPBACK = ("localhost", "127.0.0.1", "::1")
 """Loopback names, which are included in every node certificate."""
 
 DAYS = 365
@@ -25,7 +25,7 @@ DAYS = 365
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 
-class Wanted(NamedTuple):
+class Subject(NamedTuple):
     """The subject of a requested certificate: its name and, for a node, its host names and IP addresses."""
 
     name: str
@@ -33,18 +33,18 @@ class Wanted(NamedTuple):
 
 
 if TYPE_CHECKING:
-    _HostsType = click.ParamType[Wanted]
+    _ParamType = click.ParamType[Subject]
 else:  # ParamType is generic only from click 8.4 on.
-    _HostsType = click.ParamType
+    _ParamType = click.ParamType
 
 
-class NamedHosts(_HostsType):
+class SubjectType(_ParamType):
     """Parses a name with optional hosts, such as `n1=db1.example,10.0.0.1`."""
 
     name = "name"
 
-    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> Wanted:
-        if isinstance(value, Wanted):
+    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> Subject:
+        if isinstance(value, Subject):
             return value
         name, _, hosts = str(value).partition("=")
         if not _NAME.fullmatch(name.strip()):
@@ -59,7 +59,7 @@ class NamedHosts(_HostsType):
         for host in several(hosts):
             if not _is_host(host):
                 self.fail(f"{host!r} is neither a host name nor an IP address", param, ctx)
-        return Wanted(name.strip(), tuple(several(hosts)))
+        return Subject(name.strip(), tuple(several(hosts)))
 
 
 def _is_host(text: str) -> bool:
@@ -75,7 +75,7 @@ def _is_host(text: str) -> bool:
 @click.option(
     "--node",
     "nodes",
-    type=NamedHosts(),
+    type=SubjectType(),
     metavar="NAME=HOST,...",
     multiple=True,
     help=(
@@ -86,7 +86,7 @@ def _is_host(text: str) -> bool:
 @click.option(
     "--client",
     "clients",
-    type=NamedHosts(),
+    type=SubjectType(),
     metavar="NAME",
     multiple=True,
     help="Create a certificate for client NAME. May be repeated.",
@@ -100,7 +100,7 @@ def _is_host(text: str) -> bool:
     help="Validity period of the certificates, in days.",
 )
 @click.option("--json", is_flag=True, help="Print the result as JSON.")
-def certs(directory: Path, nodes: tuple[Wanted, ...], clients: tuple[Wanted, ...], days: int, json: bool) -> None:
+def certs(directory: Path, nodes: tuple[Subject, ...], clients: tuple[Subject, ...], days: int, json: bool) -> None:
     """Create TLS certificates and their CAs in DIRECTORY.
 
     Use this command for development, or if you do not operate a certificate authority (CA). The CA in ca.crt signs node
@@ -128,19 +128,19 @@ def certs(directory: Path, nodes: tuple[Wanted, ...], clients: tuple[Wanted, ...
         raise click.UsageError("specify at least one --node or --client")
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        made = make(directory, nodes, clients, days)
+        created = create_certificates(directory, nodes, clients, days)
     except ValueError as error:
         raise Failure(str(error), Exit.REFUSED) from error
     if json:
-        write_json([{"cert": str(crt), "name": name, "expires": expires.isoformat()} for crt, name, expires in made])
+        write_json([{"cert": str(crt), "name": name, "expires": expires.isoformat()} for crt, name, expires in created])
     else:
         write_table(
-            ("CERTIFICATE", "NAME", "EXPIRES"), [(crt, name, f"{expires:%Y-%m-%d}") for crt, name, expires in made]
+            ("CERTIFICATE", "NAME", "EXPIRES"), [(crt, name, f"{expires:%Y-%m-%d}") for crt, name, expires in created]
         )
 
 
-def make(
-    directory: Path, nodes: Sequence[Wanted], clients: Sequence[Wanted] = (), days: float = DAYS
+def create_certificates(
+    directory: Path, nodes: Sequence[Subject], clients: Sequence[Subject] = (), days: float = DAYS
 ) -> list[tuple[Path, str, datetime]]:
     """Create the certificates, and return the file, subject name and expiry time of each.
 
@@ -148,20 +148,20 @@ def make(
     contains unrelated files with the same names.
     """
     names = [name for name, _ in (*nodes, *clients)]
-    if twice := [name for name in names if names.count(name) > 1]:
-        raise ValueError(f"{twice[0]} is specified twice; each node and client needs a unique name")
-    made = []
+    if repeated := [name for name in names if names.count(name) > 1]:
+        raise ValueError(f"{repeated[0]} is specified twice; each node and client needs a unique name")
+    created = []
     from ostraka.cli.certificate_authority import Authority
 
-    for authority, subject, wanted in (("ca", "Ostraka nodes", nodes), ("client-ca", "Ostraka clients", clients)):
-        if not wanted:
+    for stem, ca_name, subjects in (("ca", "Ostraka nodes", nodes), ("client-ca", "Ostraka clients", clients)):
+        if not subjects:
             continue
-        signing = Authority.in_files(directory / f"{authority}.crt", directory / f"{authority}.key", subject)
-        for name, hosts in wanted:
+        authority = Authority.load_or_create(directory / f"{stem}.crt", directory / f"{stem}.key", ca_name)
+        for name, hosts in subjects:
             if name in ("ca", "client-ca"):
                 raise ValueError(f"the name {name} is reserved for a CA; choose another name")
             crt, key = directory / f"{name}.crt", directory / f"{name}.key"
-            signing.check_own(crt, key)
-            local = LOCAL if wanted is nodes else ()
-            made.append((crt, name, signing.sign(crt, key, name, (*hosts, *local), days)))
-    return made
+            authority.check_issued(crt, key)
+            local = LOOPBACK if subjects is nodes else ()
+            created.append((crt, name, authority.sign(crt, key, name, (*hosts, *local), days)))
+    return created

@@ -1,90 +1,28 @@
-"""The `members` and `transfer-leader` commands, and code shared by the commands that inspect the cluster."""
+"""The commands for the layout of a cluster: `members`, `shards`, `split` and `transfer-leader`."""
 
 from __future__ import annotations
 
-import asyncio
-import base64
-from collections.abc import Iterable, Sequence
+import os
+from collections import Counter
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 import click
-from google.protobuf.descriptor import FieldDescriptor
-from google.protobuf.message import Message
 
-from ostraka.cli.formats.records import text_field
-from ostraka.cli.health import numbers
-from ostraka.cli.output.console import write, write_json, write_table
-from ostraka.cli.session import Session, global_options
-from ostraka.errors import OstrakaError
+from ostraka.cli.node_status import request_with_shards
+from ostraka.cli.output.console import printable, write_json, write_table
+from ostraka.cli.output.messages import as_json, hexadecimal
+from ostraka.cli.output.phrases import numbers
+from ostraka.cli.session import Session, pass_session
 
 if TYPE_CHECKING:
-    from ostraka.aio import Client
-    from ostraka.v1.cluster_pb2 import Member, StatusResponse
+    from ostraka.v1.cluster_pb2 import Member, Shard, StatusResponse
 
-Answer = tuple[str, str, "StatusResponse | OstrakaError"]
-"""A node's name and client address, with its status or the error that the request raised."""
-
-
-def as_json(message: Message) -> dict[str, object]:
-    """Convert a message to JSON: every field except the header, by its proto name. An absent message becomes null.
-
-    Digests and fixed64 IDs are hexadecimal, because JSON readers round integers above 2**53. Other bytes are encoded as
-    in `records`. If one element of a list is not UTF-8, the whole list is encoded in base64.
-    """
-    document: dict[str, object] = {}
-    for field in message.DESCRIPTOR.fields:
-        if field.name == "header":
-            continue
-        name, value = field.name, getattr(message, field.name)
-        if isinstance(value, Message):
-            value = as_json(value) if message.HasField(name) else None
-        elif isinstance(value, bytes) and not name.endswith("digest"):
-            name, value = text_field(name, value)
-        elif isinstance(value, bytes):
-            value = value.hex()
-        elif field.type == FieldDescriptor.TYPE_FIXED64:
-            value = hexadecimal(value)
-        elif field.type == FieldDescriptor.TYPE_BYTES:
-            name, value = _text_list_field(name, value)
-        elif not isinstance(value, (str, int, float)):
-            value = [as_json(item) if isinstance(item, Message) else item for item in value]
-        document[name] = value
-    return document
-
-
-def _text_list_field(name: str, items: Sequence[bytes]) -> tuple[str, list[str]]:
-    """Return the JSON name and value of a list of byte strings, as `text_field` does for one."""
-    fields = [text_field(name, item) for item in items]
-    if all(field == name for field, _ in fields):
-        return name, [text for _, text in fields]
-    return f"{name}_base64", [base64.b64encode(item).decode() for item in items]
-
-
-def hexadecimal(identity: int) -> str:
-    """Format the ID of a replica or cluster as 16 hexadecimal digits."""
-    return f"{identity:016x}"
-
-
-async def ask_all(client: Client) -> list[Answer]:
-    """Request the status of every node of the cluster."""
-    return await ask_each(client, (await client.members()).members)
-
-
-async def ask_each(client: Client, members: Iterable[Member], timeout: float | None = None) -> list[Answer]:
-    """Request the status of each member concurrently, and return the results in the order of `members`."""
-
-    async def ask(member: Member) -> Answer:
-        try:
-            return member.node, member.client_address, await client.status(member.client_address, timeout=timeout)
-        except OstrakaError as error:
-            return member.node, member.client_address, error
-
-    return list(await asyncio.gather(*map(ask, members)))
+STATISTICS = ("keys", "bytes", "writes_per_s", "reads_per_s")
 
 
 @click.command()
-@global_options
-@click.pass_obj
+@pass_session
 def members(session: Session) -> None:
     """List the nodes and their addresses.
 
@@ -115,11 +53,90 @@ def _member_row(member: Member) -> tuple[object, ...]:
     return (member.node, *addresses, "reachable" if member.reachable else "unreachable", replicas)
 
 
+@click.command()
+@pass_session
+def shards(session: Session) -> None:
+    """List the shards with their ranges, leaders and load.
+
+    Key counts and sizes come from the last checkpoint of the leader's store, which by default is up to 10 seconds old.
+    Sizes include history. For a while after a split, each of the two shards also counts the keys of the other. Rates
+    are averaged over a few seconds.
+
+    \b
+    Examples:
+      ostraka shards
+      ostraka shards --json
+    """
+    response, statuses = session.run(request_with_shards)
+    statistics = _statistics(statuses)
+    if session.json:
+        document = as_json(response)
+        document["shards"] = [as_json(shard) | statistics.get(shard.shard, {}) for shard in response.shards]
+        write_json(document)
+        return
+    write_table(
+        ("SHARD", "FROM", "BEFORE", "LEADER", "ADDRESS", "KEYS", "SIZE", "WRITES/S", "READS/S"),
+        [_shard_row(shard, statistics.get(shard.shard, {})) for shard in response.shards],
+        breakable=("FROM", "BEFORE"),
+    )
+
+
+def _statistics(statuses: Iterable[StatusResponse]) -> dict[int, dict[str, int]]:
+    """Return each shard's statistics as reported by its leader, with the read rate summed over all replicas."""
+    replicas = [replica for status in statuses for replica in status.replicas]
+    reads = Counter[int]()
+    for replica in replicas:
+        reads[replica.shard] += replica.reads_per_s
+    return {
+        replica.shard: {name: getattr(replica, name) for name in STATISTICS} | {"reads_per_s": reads[replica.shard]}
+        for replica in replicas
+        if replica.role == "leader"
+    }
+
+
+def _shard_row(shard: Shard, statistics: dict[str, int]) -> tuple[object, ...]:
+    size = f"{statistics['bytes'] / 2**20:.1f} MiB" if statistics else ""
+    return (
+        shard.shard,
+        printable(shard.start) or "first key",
+        printable(shard.end) or "no end",
+        shard.leader_node or "none",
+        shard.leader_address,
+        statistics.get("keys", ""),
+        size,
+        statistics.get("writes_per_s", ""),
+        statistics.get("reads_per_s", ""),
+    )
+
+
+@click.command()
+@click.argument("key", required=False)
+@click.option(
+    "--shard", type=click.IntRange(1, 2**32 - 1), help="Split this shard in the middle of its keys, instead of at KEY."
+)
+@pass_session
+def split(session: Session, key: str | None, shard: int | None) -> None:
+    """Split a shard so that a new shard starts at KEY.
+
+    The new shard takes over KEY and all later keys of the shard that currently contains KEY. Both shards keep serving
+    requests during the split. If a shard already starts at KEY, nothing changes. See docs/shards.md for how sharding
+    affects applications.
+
+    \b
+    Examples:
+      ostraka split orders/
+      ostraka split --shard 1
+    """
+    if (key is None) == (shard is None):
+        raise click.UsageError("specify either KEY, the first key of the new shard, or --shard, the shard to split")
+    result = session.run(lambda client: client.split(None if key is None else os.fsencode(key), shard=shard))
+    session.print(as_json(result), f"shard {result.shard} begins with {printable(result.key)}")
+
+
 @click.command("transfer-leader")
 @click.argument("shard", type=click.IntRange(min=0))
 @click.argument("node")
-@global_options
-@click.pass_obj
+@pass_session
 def transfer_leader(session: Session, shard: int, node: str) -> None:
     """Transfer the leadership of SHARD to NODE.
 
@@ -133,7 +150,4 @@ def transfer_leader(session: Session, shard: int, node: str) -> None:
     if shard >= 1 << 32:
         raise click.UsageError(f"there is no shard {shard}: see `ostraka shards`")
     session.run(lambda client: client.transfer_leader(shard, node))
-    if session.json:
-        write_json({"shard": shard, "leader_node": node})
-    else:
-        write(b"shard %d is led by %b\n" % (shard, node.encode()))
+    session.print({"shard": shard, "leader_node": node}, f"shard {shard} is led by {node}")

@@ -12,13 +12,14 @@ from pathlib import Path
 
 import click
 
-from ostraka.cli import paths
-from ostraka.cli.commands.certs import Wanted, make
+from ostraka.cli.commands.certs import Subject, create_certificates
 from ostraka.cli.dev.plan import Node, node_toml, nodes_in, plan, settings, write_cluster_json
-from ostraka.cli.dev.ports import refusal, taken
+from ostraka.cli.dev.ports import in_use, in_use_message
 from ostraka.cli.dev.probe import is_ready
 from ostraka.cli.exits import Exit
 from ostraka.cli.extras import unable_to_run_nodes
+from ostraka.cli.output.phrases import counted
+from ostraka.cli.parameters import PathType
 from ostraka.cli.session import Failure, Session
 from ostraka.clock import BootClock
 from ostraka_server.config import Config, ConfigError
@@ -31,7 +32,7 @@ CLUSTER = "dev"
 @click.option("--nodes", type=click.IntRange(1, 9), default=3, show_default=True, help="Number of nodes.")
 @click.option(
     "--data-dir",
-    type=paths.Path("cluster.json", file_okay=False, path_type=Path),
+    type=PathType("cluster.json", file_okay=False, path_type=Path),
     default="data",
     show_default=True,
     help="Directory for the cluster's data. It is created if missing. An existing cluster in it is restarted.",
@@ -71,18 +72,18 @@ def dev(nodes: int, data_dir: Path, base_port: int, split_at: tuple[str, ...], t
     if any(not key or key != os.fsencode(key).decode(errors="replace") for key in split_at):
         raise click.UsageError("--split-at requires a non-empty UTF-8 key; use `ostraka split` for binary keys")
     data_dir = data_dir.absolute()
-    with _owned(data_dir):
+    with _locked(data_dir):
         try:
-            before = nodes_in(data_dir / "cluster.json")
+            existing = nodes_in(data_dir / "cluster.json")
         except ValueError as error:
             raise click.UsageError(str(error)) from error
-        if before not in (None, nodes):
+        if existing not in (None, nodes):
             raise click.UsageError(
-                f"{data_dir} contains a cluster of {before} nodes: use --nodes {before} or another --data-dir"
+                f"{data_dir} contains a cluster of {existing} nodes: use --nodes {existing} or another --data-dir"
             )
         planned = plan(nodes, data_dir, base_port, data_dir / "certs" if tls else None)
-        if busy := taken(planned):
-            raise Failure(refusal(busy, data_dir), Exit.REFUSED)
+        if busy := in_use(port for node in planned for port in node.ports):
+            raise Failure(in_use_message(busy, data_dir), Exit.REFUSED)
         return run_cluster(planned, data_dir, _node_command, split_at)
 
 
@@ -97,7 +98,7 @@ def run_cluster(
         node.config_file.write_text(node_toml(node, nodes, CLUSTER, split_at), "utf-8")
     if (certs := nodes[0].certs) is not None:
         certs.mkdir(mode=0o700, exist_ok=True)
-        make(certs, [Wanted(node.name) for node in nodes])
+        create_certificates(certs, [Subject(node.name) for node in nodes])
 
     def changed(pids: Mapping[str, int | None]) -> None:
         write_cluster_json(data_dir / "cluster.json", nodes, pids, os.getpid())
@@ -112,12 +113,12 @@ def run_cluster(
         command,
         variables,
         probe=lambda node: is_ready(node, keys),
-        say=click.echo,
+        log=click.echo,
         changed=changed,
         ready=ready,
         clock=BootClock(),
     )
-    click.echo(f"starting {len(nodes)} {'node' if len(nodes) == 1 else 'nodes'} in {data_dir}")
+    click.echo(f"starting {counted(len(nodes), 'node')} in {data_dir}")
     return processes.run()
 
 
@@ -171,7 +172,7 @@ def _node_command(node: Node) -> list[str]:
 
 
 @contextmanager
-def _owned(data_dir: Path) -> Iterator[None]:
+def _locked(data_dir: Path) -> Iterator[None]:
     """Lock the directory, so that a second `ostraka dev` cannot overwrite node.toml and cluster.json."""
     import fcntl  # Windows lacks it, but `--help` imports this module.
 

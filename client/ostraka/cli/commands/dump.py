@@ -9,23 +9,23 @@ from typing import TYPE_CHECKING, BinaryIO
 
 import click
 
-from ostraka.cli import paths
 from ostraka.cli.formats import token_floor
-from ostraka.cli.formats.records import encode_record, records_told
-from ostraka.cli.output.console import harmless_json
+from ostraka.cli.formats.records import encode_record
+from ostraka.cli.output.console import escape_json
 from ostraka.cli.output.files import is_stream, opened
+from ostraka.cli.output.phrases import counted
 from ostraka.cli.output.progress import progress
-from ostraka.cli.session import Session, global_options
+from ostraka.cli.parameters import PathType
+from ostraka.cli.session import Session, pass_session
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
 
 
 @click.command()
-@click.argument("file", type=paths.Path(dir_okay=False, path_type=Path, allow_dash=True), default="-")
+@click.argument("file", type=PathType(dir_okay=False, path_type=Path, allow_dash=True), default="-")
 @click.option("--prefix", help="Export only the keys with this prefix.")
-@global_options
-@click.pass_obj
+@pass_session
 def dump(session: Session, file: Path, prefix: str | None) -> None:
     """Export keys and values to FILE.
 
@@ -51,16 +51,16 @@ def dump(session: Session, file: Path, prefix: str | None) -> None:
       ostraka dump | gzip > backup.jsonl.gz
       ostraka dump --prefix user/ users.jsonl
     """
-    wanted = os.fsencode(prefix) if prefix is not None else None
+    key_prefix = os.fsencode(prefix) if prefix is not None else None
 
     async def dumping(client: Client, out: BinaryIO) -> tuple[int, int]:
         # Counting the keys takes time and is needed only for the progress bar.
-        total = await client.count(prefix=wanted) if sys.stderr.isatty() else None
-        line_of = _shown_record if out.isatty() else encode_record
+        total = await client.count(prefix=key_prefix) if sys.stderr.isatty() else None
+        encode = _terminal_record if out.isatty() else encode_record
         records = 0
         with progress("dump", total, "records") as advance:
-            async for kv in client.range(prefix=wanted, revision=await client.position()):
-                out.write(line_of(kv.key, kv.value))
+            async for kv in client.range(prefix=key_prefix, revision=await client.position()):
+                out.write(encode(kv.key, kv.value))
                 records += 1
                 advance(1)
         return records, await token_floor.of_cluster(client)
@@ -68,13 +68,13 @@ def dump(session: Session, file: Path, prefix: str | None) -> None:
     with opened(file) as out:
         records, floor = session.run(lambda client: dumping(client, out))
         # The floor is replaced before the dump. After a crash in between, it is higher than necessary, which is safe.
-        is_stored = not is_stream(file) and _store(floor, token_floor.file_of(file))
+        is_stored = not is_stream(file) and _store_floor(floor, token_floor.file_of(file))
     if floor and not is_stored:
         click.echo(f"To keep fencing tokens increasing, load this dump with --token-floor {floor}", err=True)
-    click.echo(records_told(records), err=True)
+    click.echo(counted(records, "record"), err=True)
 
 
-def _store(floor: int, file: Path) -> bool:
+def _store_floor(floor: int, file: Path) -> bool:
     """Write the token floor and return True. A failure is only a warning, because the dump itself is usable."""
     try:
         with opened(file) as out:
@@ -85,6 +85,6 @@ def _store(floor: int, file: Path) -> bool:
     return True
 
 
-def _shown_record(key: bytes, value: bytes) -> bytes:
+def _terminal_record(key: bytes, value: bytes) -> bytes:
     """Encode a record for a terminal, with control characters escaped."""
-    return harmless_json(encode_record(key, value))
+    return escape_json(encode_record(key, value))

@@ -1,44 +1,82 @@
-"""The `put` and `del` commands."""
+"""The commands that read and write keys: `put`, `get`, `range` and `del`."""
 
 from __future__ import annotations
 
 import os
 import sys
-from typing import TYPE_CHECKING, BinaryIO
+from collections.abc import AsyncIterator
+from typing import TYPE_CHECKING, BinaryIO, TypedDict, Unpack
 
 import click
 
-from ostraka.cli.commands.leases import ID
-from ostraka.cli.commands.range import Span
 from ostraka.cli.exits import Exit
-from ostraka.cli.output.console import write, write_json, write_value
-from ostraka.cli.output.documents import document, write_key_table
+from ostraka.cli.output.console import write, write_json, write_key, write_value
+from ostraka.cli.output.key_values import document, write_key_table
 from ostraka.cli.output.progress import progress
-from ostraka.cli.paths import File
-from ostraka.cli.session import Failure, Session, global_options
-from ostraka.cli.ttl import TimeToLive
+from ostraka.cli.parameters import (
+    LEASE_ID,
+    FileType,
+    ReadOptions,
+    TimeToLive,
+    check_read_options,
+    read_options,
+    stacked,
+)
+from ostraka.cli.session import Failure, Session, pass_session
 
 if TYPE_CHECKING:
+    from ostraka._codec import SortBy
     from ostraka.aio import Client
-    from ostraka.values import DeleteResult
+    from ostraka.values import DeleteResult, KeyValue
 
 VALUE_BYTES_MAX = 8 * 1024 * 1024
 """The maximum size of a message to a node. The node's own limit, `limits.value_bytes_max`, is lower."""
+TABLE_ROWS = 1000
+"""A range is printed in tables of this many rows, so that it uses bounded memory and its output starts early."""
+PAGE_KEYS = 2000
+"""The page size of `del --paged`: 10% of the largest atomic delete, so that a page delays other requests briefly."""
+
+SORTS = ("key", "version", "create", "mod", "value")
+
+
+class Span(TypedDict):
+    """The arguments with which the SDK's methods select a range of keys."""
+
+    start: bytes | None
+    end: bytes | None
+    prefix: bytes | None
+
+
+def _span(start: str | None, end: str | None, prefix: str | None) -> Span:
+    first, last, common = (None if text is None else os.fsencode(text) for text in (start, end, prefix))
+    return Span(start=first, end=last, prefix=common)
+
+
+def _check_selection(key: str | None, range_end: str | None, prefix: str | None) -> None:
+    if (key is None) == (prefix is None) or (range_end is not None and key is None):
+        raise click.UsageError("specify exactly one of: KEY, KEY with --range-end, or --prefix")
+
+
+listing_options = stacked(
+    click.option("--prefix", help="List the keys with this prefix."),
+    click.option("--limit", type=click.IntRange(1, 2**64 - 1), help="Maximum number of keys to list."),
+    click.option("--keys-only", is_flag=True, help="Print only the keys, one per line."),
+    click.option("--count", is_flag=True, help="Print only the number of keys."),
+)
 
 
 @click.command()
 @click.argument("key")
 @click.argument("value", required=False)
-@click.option("--file", type=File("rb"), help="Use the exact contents of this file as the value.")
+@click.option("--file", type=FileType("rb"), help="Use the exact contents of this file as the value.")
 @click.option("--prev", is_flag=True, help="Also print the previous value.")
 @click.option(
     "--ttl", type=TimeToLive(), metavar="SECONDS", help="Delete the key after this duration, such as 90 or 30min."
 )
 @click.option(
-    "--lease", type=ID, metavar="ID", help="Attach the key to this lease. The key is deleted when the lease ends."
+    "--lease", type=LEASE_ID, metavar="ID", help="Attach the key to this lease. The key is deleted when the lease ends."
 )
-@global_options
-@click.pass_obj
+@pass_session
 def put(
     session: Session,
     key: str,
@@ -67,7 +105,7 @@ def put(
     if ttl is not None and lease is not None:
         raise click.UsageError("--ttl and --lease cannot be combined, because a lease has its own TTL")
     source = file or (sys.stdin.buffer if value == "-" else None)
-    data = _whole(source) if source else os.fsencode(value or "")
+    data = _read_value(source) if source else os.fsencode(value or "")
     result = session.run(lambda client: client.put(os.fsencode(key), data, prev=prev, ttl=ttl, lease=lease))
     if session.json:
         before = {"prev": document(result.prev) if result.prev else None} if prev else {}
@@ -81,7 +119,7 @@ def put(
         write(b"the key is new\n")
 
 
-def _whole(file: BinaryIO) -> bytes:
+def _read_value(file: BinaryIO) -> bytes:
     """Read a value from `file`. A file that exceeds the maximum size is rejected without being read to its end."""
     data = file.read(VALUE_BYTES_MAX + 1)
     if len(data) > VALUE_BYTES_MAX:
@@ -91,14 +129,157 @@ def _whole(file: BinaryIO) -> bytes:
     return data
 
 
+@click.command()
+@click.argument("key", required=False)
+@click.option("--range-end", metavar="END", help="List the keys from KEY (inclusive) to END (exclusive).")
+@listing_options
+@read_options
+@pass_session
+def get(
+    session: Session,
+    key: str | None,
+    range_end: str | None,
+    prefix: str | None,
+    limit: int | None,
+    keys_only: bool,
+    count: bool,
+    **read: Unpack[ReadOptions],
+) -> Exit:
+    """Print the current or a past value of KEY.
+
+    The value is printed unchanged, followed by a newline. On a terminal, control characters are shown as escapes such
+    as \\x1b. If the key does not exist, the command prints nothing and exits with code 1.
+
+    With --range-end or --prefix, the command prints a table of keys, as `ostraka range` does.
+
+    \b
+    Examples:
+      ostraka get greeting
+      ostraka get greeting --json
+      ostraka get lock/owner || echo nobody
+      ostraka get greeting --at 10m
+      ostraka get greeting --revision 41
+      ostraka get greeting --max-staleness 5s
+      ostraka get --prefix user/ --keys-only
+      ostraka get --prefix user/ --count --at 2026-03-01T12:00
+    """
+    _check_selection(key, range_end, prefix)
+    if range_end == "":
+        raise click.UsageError("END must not be empty; use `ostraka range KEY` to list all keys starting at KEY")
+    if limit is not None and prefix is None and range_end is None:
+        raise click.UsageError("--limit requires --range-end or --prefix")
+    check_read_options(read)
+    if count and key is not None and range_end is None:
+        range_end = key + "\0"  # This range contains only KEY.
+    if key is None or range_end is not None:
+        _show_range(session, _span(key, range_end, prefix), read, limit, keys_only, count)
+        return Exit.OK
+    kv = session.run(lambda client: client.get(os.fsencode(key), **read))
+    if kv is None:
+        return Exit.ABSENT
+    if session.json:
+        write_json(document(kv, keys_only=keys_only))
+    else:
+        write_key(kv.key) if keys_only else write_value(kv.value)
+    return Exit.OK
+
+
+@click.command("range")
+@click.argument("start", required=False)
+@click.argument("end", required=False)
+@listing_options
+@click.option(
+    "--sort-by",
+    type=click.Choice(SORTS, case_sensitive=False),
+    default="key",
+    show_default=True,
+    help="Field to sort by.",
+)
+@click.option("--descending", is_flag=True, help="Sort in descending order.")
+@read_options
+@pass_session
+def range_(
+    session: Session,
+    start: str | None,
+    end: str | None,
+    prefix: str | None,
+    limit: int | None,
+    keys_only: bool,
+    count: bool,
+    sort_by: SortBy,
+    descending: bool,
+    **read: Unpack[ReadOptions],
+) -> None:
+    """List a range of keys with their values.
+
+    The range extends from START (inclusive) to END (exclusive). Without END it extends to the last key, and without
+    START it begins at the first key. Use --revision or --at to list an earlier state.
+
+    The default output is a table in which unprintable bytes are shown as \\xNN. With --json, each key is printed as one
+    line of JSON. However long the range is, the keys of each shard are read at a single point in time.
+
+    \b
+    Examples:
+      ostraka range
+      ostraka range user/100 user/200
+      ostraka range --prefix user/ --limit 10
+      ostraka range --prefix user/ --keys-only
+      ostraka range --prefix user/ --count
+      ostraka range --prefix user/ --json | jq -r .value
+      ostraka range --prefix user/ --at 1h30m
+      ostraka range --sort-by mod --descending --limit 10
+    """
+    if prefix is not None and start is not None:
+        raise click.UsageError("--prefix cannot be combined with START or END")
+    check_read_options(read)
+    _show_range(session, _span(start, end, prefix), read, limit, keys_only, count, sort_by, descending)
+
+
+def _show_range(
+    session: Session,
+    span: Span,
+    read: ReadOptions,
+    limit: int | None,
+    keys_only: bool,
+    count: bool,
+    sort_by: SortBy = "key",
+    descending: bool = False,
+) -> None:
+    """Print the keys in `span`, or only their number if `count` is set."""
+    if count:
+        if limit or keys_only:
+            raise click.UsageError("--count cannot be combined with --limit or --keys-only")
+        total = session.run(lambda client: client.count(**span, **read))
+        session.print({"count": total}, str(total))
+        return
+
+    def show(rows: list[KeyValue]) -> None:
+        if session.json or keys_only:
+            for kv in rows:
+                write_json(document(kv, keys_only=keys_only)) if session.json else write_key(kv.key)
+        elif rows:
+            write_key_table(rows)
+
+    async def listing(client: Client) -> None:
+        rows: list[KeyValue] = []
+        found = client.range(**span, **read, limit=limit, keys_only=keys_only, sort_by=sort_by, descending=descending)
+        async for kv in found:
+            rows.append(kv)
+            if len(rows) == TABLE_ROWS:
+                show(rows)
+                rows = []
+        show(rows)
+
+    session.run(listing)
+
+
 @click.command("del")
 @click.argument("key", required=False)
 @click.option("--range-end", metavar="END", help="Delete the keys from KEY (inclusive) to END (exclusive).")
 @click.option("--prefix", help="Delete the keys with this prefix.")
 @click.option("--prev", is_flag=True, help="Also print the deleted keys and values, in the format of `ostraka range`.")
 @click.option("--paged", is_flag=True, help="Delete a range of any size in pages. This is not atomic.")
-@global_options
-@click.pass_obj
+@pass_session
 def delete(
     session: Session, key: str | None, range_end: str | None, prefix: str | None, prev: bool, paged: bool
 ) -> None:
@@ -121,8 +302,7 @@ def delete(
       ostraka del --prefix session/ --prev
       ostraka del --prefix logs/ --paged
     """
-    if (key is None) == (prefix is None) or (range_end is not None and key is None):
-        raise click.UsageError("specify exactly one of: KEY, KEY with --range-end, or --prefix")
+    _check_selection(key, range_end, prefix)
     if "" in (key, range_end, prefix):
         # An empty prefix would delete every key, and most likely comes from an unset shell variable.
         raise click.UsageError("KEY, END and the prefix must not be empty")
@@ -130,7 +310,7 @@ def delete(
         raise click.UsageError("--paged requires --range-end or --prefix")
     if paged and prev:
         raise click.UsageError("--paged cannot be combined with --prev; save the keys with `ostraka dump` first")
-    span = Span(start=_bytes(key), end=_bytes(range_end), prefix=_bytes(prefix))
+    span = _span(key, range_end, prefix)
     result = session.run(lambda client: _delete_paged(client, span) if paged else _delete(client, span, prev))
     if session.json:
         before = {"prev": list(map(document, result.prev))} if prev else {}
@@ -139,10 +319,6 @@ def delete(
     write(b"%d\n" % result.deleted)
     if result.prev:
         write_key_table(result.prev)
-
-
-def _bytes(text: str | None) -> bytes | None:
-    return None if text is None else os.fsencode(text)
 
 
 async def _delete(client: Client, span: Span, prev: bool) -> DeleteResult:
@@ -165,13 +341,12 @@ async def _delete(client: Client, span: Span, prev: bool) -> DeleteResult:
 async def _delete_paged(client: Client, span: Span) -> DeleteResult:
     """Delete a range in pages. If it stops early, report how many keys are known to be deleted."""
     from ostraka._codec import key_range
-    from ostraka.cli.commands.paged_delete import delete_in_pages
     from ostraka.values import DeleteResult
 
     deleted = revision = 0
     try:
         with progress("del", None, "keys", calls_per_update=1) as advance:
-            async for page in delete_in_pages(client, *key_range(**span)):
+            async for page in _delete_in_pages(client, *key_range(**span)):
                 deleted, revision = deleted + page.deleted, page.revision
                 advance(page.deleted)
     except BaseException:
@@ -181,3 +356,31 @@ async def _delete_paged(client: Client, span: Span) -> DeleteResult:
             )
         raise
     return DeleteResult(revision, deleted, ())
+
+
+async def _delete_in_pages(client: Client, start: bytes, end: bytes) -> AsyncIterator[DeleteResult]:
+    """Delete the keys of [start, end) in ascending order, and yield the result of each delete.
+
+    The limit on a delete counts the values too, but only the keys are read. So a page that is too large is halved until
+    it fits. Each key is visited once, so a client that recreates deleted keys cannot keep the loop running.
+    """
+    from ostraka.errors import TooLarge
+
+    size, is_last = PAGE_KEYS, False
+    while not is_last:
+        keys = [row.key async for row in client.range(start, end, limit=PAGE_KEYS, keys_only=True)]
+        is_last = len(keys) < PAGE_KEYS
+        if not is_last:
+            start = keys[-1] + b"\0"
+        while keys:
+            page = keys[:size]
+            try:
+                result = await client.delete(page[0], page[-1] + b"\0" if len(page) > 1 else None)
+            except TooLarge:
+                if len(page) == 1:
+                    raise
+                size = len(page) // 2
+            else:
+                del keys[:size]
+                yield result
+        size = min(2 * size, PAGE_KEYS)

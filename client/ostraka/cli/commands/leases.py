@@ -6,17 +6,15 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ostraka.cli.commands.cluster import as_json
 from ostraka.cli.exits import Exit
-from ostraka.cli.output.console import printable, write, write_json, write_table
-from ostraka.cli.session import Session, global_options
-from ostraka.cli.ttl import TimeToLive
+from ostraka.cli.output.console import printable, write_json, write_table
+from ostraka.cli.output.messages import as_json
+from ostraka.cli.output.phrases import seconds
+from ostraka.cli.parameters import LEASE_ID, TimeToLive
+from ostraka.cli.session import Session, pass_session
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
-
-ID = click.IntRange(min=1, max=2**64 - 1)
-"""A lease ID. JSON output shows it as a string, because many parsers round integers above 2**53."""
 
 
 @click.group()
@@ -36,8 +34,7 @@ def lease() -> None:
 
 @lease.command()
 @click.argument("ttl", type=TimeToLive(), metavar="SECONDS")
-@global_options
-@click.pass_obj
+@pass_session
 def grant(session: Session, ttl: float) -> None:
     """Create a lease and print its ID.
 
@@ -49,41 +46,38 @@ def grant(session: Session, ttl: float) -> None:
         await lease.grant(renew=False)
         return lease.id
 
-    given = session.run(granted)
-    _tell(session, {"lease": str(given)}, b"%d\n" % given)
+    lease_id = session.run(granted)
+    session.print({"lease": str(lease_id)}, str(lease_id))
 
 
 @lease.command()
-@click.argument("lease", type=ID)
-@global_options
-@click.pass_obj
+@click.argument("lease", type=LEASE_ID)
+@pass_session
 def renew(session: Session, lease: int) -> int:
     """Reset LEASE to its full TTL.
 
     The command prints the remaining time in seconds. It exits with code 1 if the lease has expired or was revoked.
     """
-    left = session.run(lambda client: client.lease(id=lease).renew())
-    _tell(session, {"remaining": left}, b"%.1f s\n" % left if left else b"there is no such lease\n")
-    return Exit.OK if left else Exit.ABSENT
+    remaining = session.run(lambda client: client.lease(id=lease).renew())
+    session.print({"remaining": remaining}, f"{remaining:.1f} s" if remaining else "there is no such lease")
+    return Exit.OK if remaining else Exit.ABSENT
 
 
 @lease.command()
-@click.argument("lease", type=ID)
-@global_options
-@click.pass_obj
+@click.argument("lease", type=LEASE_ID)
+@pass_session
 def revoke(session: Session, lease: int) -> int:
     """Revoke LEASE and delete its keys.
 
     The command exits with code 1 if the lease has already expired or was revoked.
     """
     revoked = session.run(lambda client: client.lease(id=lease).revoke())
-    _tell(session, {"revoked": revoked}, b"revoked\n" if revoked else b"there is no such lease\n")
+    session.print({"revoked": revoked}, "revoked" if revoked else "there is no such lease")
     return Exit.OK if revoked else Exit.ABSENT
 
 
 @lease.command("list")
-@global_options
-@click.pass_obj
+@pass_session
 def list_(session: Session) -> None:
     """List all leases and their keys."""
     found = session.run(lambda client: client.leases())
@@ -94,17 +88,10 @@ def list_(session: Session) -> None:
         (
             str(each.lease),
             f"{each.ttl_ms / 1000:g} s",
-            f"{each.remaining_ms / 1000:.1f} s",
+            seconds(each.remaining_ms),
             printable(each.lock) if each.lock else "",
             " ".join(map(printable, each.keys[:3])) + (f" and {each.key_count - 3} more" if each.key_count > 3 else ""),
         )
         for each in found
     ]
     write_table(("LEASE", "TTL", "LEFT", "LOCK", "KEYS"), rows, breakable=("LOCK", "KEYS"))
-
-
-def _tell(session: Session, document: dict[str, object], text: bytes) -> None:
-    if session.json:
-        write_json(document)
-    else:
-        write(text)

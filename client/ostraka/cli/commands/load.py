@@ -16,11 +16,11 @@ import click
 
 from ostraka.cli.formats import token_floor
 from ostraka.cli.formats.reader import Format, Record, read_records
-from ostraka.cli.formats.records import BadFile, records_told
-from ostraka.cli.output.console import write, write_json
+from ostraka.cli.formats.records import BadFile
+from ostraka.cli.output.phrases import counted
 from ostraka.cli.output.progress import progress
-from ostraka.cli.paths import File
-from ostraka.cli.session import Session, global_options
+from ostraka.cli.parameters import FileType
+from ostraka.cli.session import Session, pass_session
 from ostraka.clock import BootClock, Clock
 from ostraka.errors import OstrakaError, OutcomeUnknown, Retryable
 
@@ -31,21 +31,21 @@ T = TypeVar("T")
 
 BATCH_RECORDS, BATCH_BYTES = 1000, 1 << 20  # Limits on one batch of the reader thread.
 QUEUED_RECORDS = 16  # The queue length of each worker.
-BYTES_AHEAD_MAX = 4 << 20
+PENDING_BYTES_MAX = 4 << 20
 """Limits the bytes of keys and values that are queued or in flight.
 
 A node rejects a larger burst, and processes less than this in one iteration of its event loop.
 """
-TRIES = 10  # Attempts per put. Each attempt can take up to the timeout.
-PAUSE_S = 0.2  # The delay before retry n is n times this value.
+ATTEMPTS = 10  # Attempts per put. Each attempt can take up to the timeout.
+BACKOFF_S = 0.2  # The delay before retry n is n times this value.
 
 
 @dataclass(frozen=True, slots=True)
-class Loaded:
+class LoadResult:
     """The result of a load."""
 
     records: int
-    repeated: int
+    retries: int
     seconds: float
     problem: str | None = None
     """The location and description of the first malformed record, if any. The records before it were loaded."""
@@ -54,7 +54,7 @@ class Loaded:
 
 
 @click.command()
-@click.argument("file", type=File("rb"), default="-")
+@click.argument("file", type=FileType("rb"), default="-")
 @click.option(
     "--callers",
     type=click.IntRange(1, 10_000),
@@ -75,8 +75,7 @@ class Loaded:
     help="Make future fencing tokens greater than this number. Use `legacy` for a dump written by a release of feature "
     "level 9, or 0 to leave tokens unchanged. [default: the contents of FILE.token-floor]",
 )
-@global_options
-@click.pass_obj
+@pass_session
 def load(session: Session, file: BinaryIO, callers: int, format: Format | None, floor: int | None) -> None:
     """Import keys and values from FILE.
 
@@ -110,7 +109,7 @@ def load(session: Session, file: BinaryIO, callers: int, format: Format | None, 
     if floor is None and isinstance(file.name, str) and os.path.isfile(file.name):
         floor = token_floor.read(Path(file.name))
 
-    async def loading(client: Client) -> Loaded:
+    async def loading(client: Client) -> LoadResult:
         if floor:
             await token_floor.apply(client, floor, required=is_explicit)
         with progress("load", os.fstat(file.fileno()).st_size if file.seekable() else None, "bytes") as advance:
@@ -118,23 +117,21 @@ def load(session: Session, file: BinaryIO, callers: int, format: Format | None, 
 
     done = session.run(loading)
     if floor is None and done.is_native:
-        _tell(token_floor.UNKNOWN)
+        _warn(token_floor.UNKNOWN)
     rate = round(done.records / done.seconds) if done.seconds else 0
-    if session.json:
-        summary = {"records": done.records, "repeated": done.repeated, "seconds": round(done.seconds, 3)}
-        write_json(summary | {"records_per_second": rate})
-    else:
-        repeated = f", {done.repeated} repeated" if done.repeated else ""
-        write(f"{records_told(done.records)} in {done.seconds:.1f} s ({rate:,} per second){repeated}\n".encode())
+    summary = {"records": done.records, "repeated": done.retries, "seconds": round(done.seconds, 3)}
+    retries = f", {done.retries} repeated" if done.retries else ""
+    text = f"{counted(done.records, 'record')} in {done.seconds:.1f} s ({rate:,} per second){retries}"
+    session.print(summary | {"records_per_second": rate}, text)
     if done.problem is not None:
         raise click.ClickException(f"{done.problem}; the preceding records were loaded")
 
 
-def _tell(sentence: str) -> None:
-    click.echo(sentence, err=True)
+def _warn(message: str) -> None:
+    click.echo(message, err=True)
 
 
-class _Putter:
+class _Writer:
     """Writes records with many concurrent workers.
 
     All records of one key go to the same worker, in file order. The last value therefore wins, and a retried put never
@@ -146,49 +143,46 @@ class _Putter:
         self._clock = clock
         self._advance = advance
         self._queues: list[asyncio.Queue[Record | None]] = [asyncio.Queue(QUEUED_RECORDS) for _ in range(callers)]
-        self._bytes_ahead = 0
-        self._fewer_ahead = asyncio.Event()
-        self._told = 0  # Bytes of the file already reported as progress.
+        self._pending_bytes = 0
+        self._put_finished = asyncio.Event()
+        self._reported_bytes = 0  # Bytes of the file already reported as progress.
         self.records = 0
-        self.repeated = 0
+        self.retries = 0
 
     async def put_all(self, records: AsyncIterator[Record]) -> None:
         async with asyncio.TaskGroup() as callers:
             for queue in self._queues:
-                callers.create_task(self._call(queue))
+                callers.create_task(self._work(queue))
             async for record in records:
-                while self._bytes_ahead and self._bytes_ahead + record.size > BYTES_AHEAD_MAX:
-                    self._fewer_ahead.clear()
-                    await self._fewer_ahead.wait()
-                self._bytes_ahead += record.size
+                while self._pending_bytes and self._pending_bytes + record.size > PENDING_BYTES_MAX:
+                    self._put_finished.clear()
+                    await self._put_finished.wait()
+                self._pending_bytes += record.size
                 await self._queues[zlib.crc32(record.key) % len(self._queues)].put(record)
             for queue in self._queues:
                 await queue.put(None)
 
-    async def _call(self, queue: asyncio.Queue[Record | None]) -> None:
+    async def _work(self, queue: asyncio.Queue[Record | None]) -> None:
         while (record := await queue.get()) is not None:
             await self._put(record)
             self.records += 1
-            self._bytes_ahead -= record.size
-            self._fewer_ahead.set()
-            if record.end > self._told:
-                self._advance(record.end - self._told)
-                self._told = record.end
+            self._pending_bytes -= record.size
+            self._put_finished.set()
+            if record.end > self._reported_bytes:
+                self._advance(record.end - self._reported_bytes)
+                self._reported_bytes = record.end
 
     async def _put(self, record: Record) -> None:
-        for tried in range(1, TRIES + 1):
+        for attempt in range(1, ATTEMPTS + 1):
             try:
                 await self._client.put(record.key, record.value)
                 return
-            except (Retryable, OutcomeUnknown) as error:
-                if tried == TRIES:
+            except OstrakaError as error:
+                if attempt == ATTEMPTS or not isinstance(error, Retryable | OutcomeUnknown):
                     error.add_note(f"line {record.line}")
                     raise
-            except OstrakaError as error:
-                error.add_note(f"line {record.line}")
-                raise
-            self.repeated += 1
-            await self._clock.sleep(PAUSE_S * tried)
+            self.retries += 1
+            await self._clock.sleep(BACKOFF_S * attempt)
 
 
 class _Reader:
@@ -242,12 +236,12 @@ async def load_records(
     clock: Clock,
     advance: Callable[[int], None],
     format: Format | None = None,
-) -> Loaded:
+) -> LoadResult:
     """Write the records of `file`. Raises the first error that retries did not resolve, with its line number."""
     began = clock.now()
-    reader, putter = _Reader(read_records(file, format, _tell)), _Putter(client, callers, clock, advance)
+    reader, writer = _Reader(read_records(file, format, _warn)), _Writer(client, callers, clock, advance)
     try:
-        await putter.put_all(reader.records())
+        await writer.put_all(reader.records())
     except ExceptionGroup as group:
         raise group.exceptions[0] from None
-    return Loaded(putter.records, putter.repeated, clock.now() - began, reader.problem, reader.is_native)
+    return LoadResult(writer.records, writer.retries, clock.now() - began, reader.problem, reader.is_native)

@@ -5,22 +5,23 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from ostraka.cli.commands.cluster import as_json
-from ostraka.cli.commands.lock_arguments import WrappingCommand
 from ostraka.cli.exits import Exit
-from ostraka.cli.output.console import printable, write, write_json, write_table
+from ostraka.cli.output.console import printable, write_json, write_table
+from ostraka.cli.output.messages import as_json
+from ostraka.cli.output.phrases import seconds
+from ostraka.cli.parameters import Seconds, TimeToLive, stacked
 from ostraka.cli.process import child
-from ostraka.cli.process.guarded_command import Guard, GuardedCommand, StopPolicy, report_start_error, tell
+from ostraka.cli.process.guarded_command import Guard, GuardedCommand, StopPolicy, notify, report_start_error
 from ostraka.cli.process.signals import Signals
 from ostraka.cli.process.subreaper import original_environment
-from ostraka.cli.session import Command, Failure, Session, global_options
-from ostraka.cli.times import Seconds
-from ostraka.cli.ttl import TimeToLive
+from ostraka.cli.session import Failure, Session, pass_session
 from ostraka.clock import BootClock
 from ostraka.errors import LockError, OstrakaError
 
@@ -30,13 +31,50 @@ if TYPE_CHECKING:
     from ostraka.v1.lock_pb2 import LockInfo, LockOwner
 
 
-def _name(context: click.Context, parameter: click.Parameter, name: str) -> str:
+class WrappingCommand(click.Command):
+    """A command whose last argument is another command line.
+
+    Its own options may appear anywhere before that command line, which starts after `--` or at the first word that
+    follows the other arguments.
+    """
+
+    allow_interspersed_args = False
+    ignore_unknown_options = True  # A name or a value may start with a dash.
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        parameters = self.get_params(ctx)
+        known = {name: each for each in parameters if isinstance(each, click.Option) for name in each.opts}
+        leading = sum(isinstance(each, click.Argument) for each in parameters) - 1
+        options: list[str] = []
+        arguments: list[str] = []
+        rest = list(args)
+        while rest and rest[0] != "--":
+            name, equals, _ = rest[0].partition("=")
+            if name in known and (name.startswith("--") or len(arguments) in (0, leading)):
+                length = 1 if equals or known[name].is_flag else 2
+                if len(rest) < length and not ctx.resilient_parsing:
+                    ctx.fail(f"Option {name!r} requires an argument.")
+                options += rest[:length]
+                del rest[:length]
+            elif len(arguments) < leading:
+                arguments.append(rest.pop(0))
+            else:
+                break
+        if rest and rest[0] != "--" and not ctx.resilient_parsing:
+            # Reject a mistyped option now. Otherwise it would fail as a command, and only after the wait for the lock.
+            for word in (*(arguments if "--" in rest else ()), rest[0]):
+                if word.startswith("-"):
+                    ctx.fail(f"No such option: {word}. If it is not an option, put -- directly before COMMAND.")
+        return super().parse_args(ctx, [*options, *arguments, *rest])
+
+
+def _check_name(context: click.Context, parameter: click.Parameter, name: str) -> str:
     if not name:  # The likely cause is an unset shell variable.
         raise click.BadParameter("the name must not be empty")
     return name
 
 
-def _command(context: click.Context, parameter: click.Parameter, command: Sequence[str]) -> Sequence[str]:
+def _strip_separator(context: click.Context, parameter: click.Parameter, command: Sequence[str]) -> Sequence[str]:
     if command[:1] != ("--",):
         return command
     if not command[1:]:
@@ -44,14 +82,14 @@ def _command(context: click.Context, parameter: click.Parameter, command: Sequen
     return command[1:]
 
 
-def _text(context: click.Context, parameter: click.Parameter, text: str) -> str:
+def _valid_utf8(context: click.Context, parameter: click.Parameter, text: str) -> str:
     """Replace bytes that are not valid UTF-8 with escapes, because a protobuf string cannot contain them."""
     return os.fsencode(text).decode(errors="backslashreplace")
 
 
-name_argument = click.argument("name", callback=_name)
+name_argument = click.argument("name", callback=_check_name)
 
-_HOLDER_OPTIONS = (
+holder_options = stacked(
     click.option(
         "--ttl",
         type=TimeToLive(),
@@ -66,7 +104,7 @@ _HOLDER_OPTIONS = (
         help="Maximum time to wait for the lock, including outages. Use 0 to try once. [default: no limit]",
     ),
     click.option(
-        "--label", default="", callback=_text, help="Name of the holder in `ostraka locks`. [default: host:pid]"
+        "--label", default="", callback=_valid_utf8, help="Name of the holder in `ostraka locks`. [default: host:pid]"
     ),
     click.option(
         "--kill-after",
@@ -83,29 +121,23 @@ _HOLDER_OPTIONS = (
 )
 
 
-def holder_options(command: Command) -> Command:
-    """Add the options that `lock` and `elect` share."""
-    for option in reversed(_HOLDER_OPTIONS):
-        command = option(command)
-    return command
+@dataclass(frozen=True)
+class HolderOptions:
+    """The values of `holder_options`, which `lock` and `elect` share."""
+
+    ttl: float
+    wait: float | None
+    label: str
+    kill_after: float
+    leave_background: bool
 
 
 @click.command(cls=WrappingCommand)
 @name_argument
-@click.argument("command", nargs=-1, type=click.UNPROCESSED, required=True, callback=_command)
+@click.argument("command", nargs=-1, type=click.UNPROCESSED, required=True, callback=_strip_separator)
 @holder_options
-@global_options
-@click.pass_obj
-def lock(
-    session: Session,
-    name: str,
-    command: Sequence[str],
-    ttl: float,
-    wait: float | None,
-    label: str,
-    kill_after: float,
-    leave_background: bool,
-) -> int:
+@pass_session
+def lock(session: Session, name: str, command: Sequence[str], **flags: Any) -> int:
     """Run COMMAND while holding the lock NAME.
 
     The lock is held until COMMAND and all processes that it started have exited. COMMAND receives the lock's name in
@@ -121,16 +153,14 @@ def lock(
       ostraka lock --wait 0 nightly -- ./report.sh
       ostraka lock --ttl 30 deploy -- sh -c 'echo token $OSTRAKA_LOCK_TOKEN'
     """
+    options, lost = HolderOptions(**flags), asyncio.Event()
 
     async def hold(client: Client, signals: Signals) -> int:
-        lost = asyncio.Event()
-        held = client.lock(os.fsencode(name), ttl, thread_local=False, label=label, on_lost=lambda _: lost.set())
-        await _acquire(held, name, wait)
-        try:
-            guard = Guard(name, lambda: bool(held), lost)
-            return await _run_command(command, held.token, guard, StopPolicy(kill_after, leave_background), signals)
-        finally:
-            await _release(held, name, ttl, signals)
+        held = client.lock(
+            os.fsencode(name), options.ttl, thread_local=False, label=options.label, on_lost=lambda _: lost.set()
+        )
+        async with _holding(held, name, options, signals):
+            return await _run_command(command, held.token, Guard(name, lambda: bool(held), lost), options, signals)
 
     return _run_with_signals(session, hold)
 
@@ -138,23 +168,11 @@ def lock(
 @click.command(cls=WrappingCommand)
 @name_argument
 @click.argument("value", required=False)
-@click.argument("command", nargs=-1, type=click.UNPROCESSED, callback=_command)
+@click.argument("command", nargs=-1, type=click.UNPROCESSED, callback=_strip_separator)
 @click.option("--listen", is_flag=True, help="Do not campaign. Print the leader's value whenever it changes.")
 @holder_options
-@global_options
-@click.pass_obj
-def elect(
-    session: Session,
-    name: str,
-    value: str | None,
-    command: Sequence[str],
-    listen: bool,
-    ttl: float,
-    wait: float | None,
-    label: str,
-    kill_after: float,
-    leave_background: bool,
-) -> int:
+@pass_session
+def elect(session: Session, name: str, value: str | None, command: Sequence[str], listen: bool, **flags: Any) -> int:
     """Lead an election while COMMAND runs.
 
     The election NAME has one leader at a time. This command waits until it is the leader, publishes VALUE to observers,
@@ -165,6 +183,7 @@ def elect(
       ostraka elect scheduler host-1 -- ./scheduler
       ostraka elect --listen scheduler
     """
+    options, lost, published = HolderOptions(**flags), asyncio.Event(), os.fsencode(value or "")
 
     async def observe(client: Client, signals: Signals) -> int:
         async for leader in client.election(os.fsencode(name)).observe():
@@ -172,24 +191,19 @@ def elect(
         return Exit.OK
 
     async def lead(client: Client, signals: Signals) -> int:
-        lost, published = asyncio.Event(), os.fsencode(value or "")
         held = client.election(
-            os.fsencode(name), published, timeout=ttl, label=label, on_lost=lambda _: lost.set()
+            os.fsencode(name), published, timeout=options.ttl, label=options.label, on_lost=lambda _: lost.set()
         ).lock
-        await _acquire(held, name, wait)
-        try:
+        async with _holding(held, name, options, signals):
             _print_leader(session, published)
             if command:
-                guard = Guard(name, lambda: bool(held), lost)
-                return await _run_command(command, held.token, guard, StopPolicy(kill_after, leave_background), signals)
+                return await _run_command(command, held.token, Guard(name, lambda: bool(held), lost), options, signals)
             await lost.wait()
             raise Failure(f"the leadership of {name} was lost", Exit.REFUSED)
-        finally:
-            await _release(held, name, ttl, signals)
 
     if (value is None) != listen or (value or "").startswith("--"):
         raise click.UsageError("give a VALUE after NAME to campaign, or use --listen without a VALUE to observe")
-    if listen and wait is not None:
+    if listen and options.wait is not None:
         raise click.UsageError("--wait cannot be combined with --listen, which does not wait for the leadership")
     return _run_with_signals(session, observe if listen else lead)
 
@@ -201,13 +215,22 @@ def _run_with_signals(session: Session, work: Callable[[Client, Signals], Awaita
     return code
 
 
-async def _acquire(held: Lock, name: str, wait: float | None) -> None:
+@asynccontextmanager
+async def _holding(held: Lock, name: str, options: HolderOptions, signals: Signals) -> AsyncIterator[None]:
+    """Hold the lock while the block runs. Raises Failure if it is not acquired in time."""
+    wait = options.wait
     if not await held.acquire(blocking_timeout=wait):
         message = f"lock {name} was not acquired within {wait:g} s; run `ostraka lock-info {name}` to see its holder"
         raise Failure(message, Exit.UNAVAILABLE)
+    try:
+        yield
+    finally:
+        await _release(held, name, options.ttl, signals)
 
 
-async def _run_command(command: Sequence[str], token: int, guard: Guard, policy: StopPolicy, signals: Signals) -> int:
+async def _run_command(
+    command: Sequence[str], token: int, guard: Guard, options: HolderOptions, signals: Signals
+) -> int:
     """Run `command` and return its exit code. Raises Failure if the lock is lost before its processes have ended."""
     if not guard.is_held():
         raise Failure(f"lock {guard.name} was lost before {command[0]} was started", Exit.REFUSED)
@@ -216,6 +239,7 @@ async def _run_command(command: Sequence[str], token: int, guard: Guard, policy:
         started = child.start(command, environment, signals.original_mask)
     except OSError as error:
         return report_start_error(command[0], error)
+    policy = StopPolicy(options.kill_after, options.leave_background)
     code = await GuardedCommand(command[0], started, guard, policy, BootClock()).run(signals)
     if not guard.is_held():
         _warn_of_late_loss(guard.name)
@@ -232,27 +256,24 @@ async def _release(held: Lock, name: str, ttl: float, signals: Signals) -> None:
     except LockError:
         _warn_of_late_loss(name)
     except OstrakaError as error:
-        tell(f"warning: lock {name} may not have been released; it expires after its TTL of {ttl:g} s: {error}")
+        notify(f"warning: lock {name} may not have been released; it expires after its TTL of {ttl:g} s: {error}")
 
 
 def _warn_of_late_loss(name: str) -> None:
-    tell(f"warning: lock {name} was lost before it was released, so another holder may have run at the same time")
+    notify(f"warning: lock {name} was lost before it was released, so another holder may have run at the same time")
 
 
 def _print_leader(session: Session, leader: bytes | None) -> None:
-    if session.json:
-        write_json({"leader": None if leader is None else printable(leader)})
-    else:
-        write(b"nobody leads\n" if leader is None else printable(leader).encode() + b"\n")
+    text = None if leader is None else printable(leader)
+    session.print({"leader": text}, "nobody leads" if text is None else text)
     sys.stdout.flush()
 
 
 @click.command()
 @click.argument("prefix", default="")
-@click.option("--all", "everything", is_flag=True, help="Also list free locks that were held recently.")
-@global_options
-@click.pass_obj
-def locks(session: Session, prefix: str, everything: bool) -> None:
+@click.option("--all", "include_free", is_flag=True, help="Also list free locks that were held recently.")
+@pass_session
+def locks(session: Session, prefix: str, include_free: bool) -> None:
     """List the locks that are held.
 
     If PREFIX is given, only locks whose names start with it are listed.
@@ -263,16 +284,16 @@ def locks(session: Session, prefix: str, everything: bool) -> None:
       ostraka locks orders/ --json
     """
     found = session.run(lambda client: client.locks(os.fsencode(prefix)))
-    shown = [each for each in found if everything or each.HasField("holder")]
+    shown = [each for each in found if include_free or each.HasField("holder")]
     if session.json:
         write_json({"locks": [_lock_json(each) for each in shown]})
         return
     rows = [
         (
             printable(each.name),
-            _who(each.holder) if each.HasField("holder") else "",
-            _seconds(each.holder.held_ms) if each.HasField("holder") else "",
-            _seconds(each.holder.remaining_ms) if each.HasField("holder") else "",
+            _owner_name(each.holder) if each.HasField("holder") else "",
+            seconds(each.holder.held_ms) if each.HasField("holder") else "",
+            seconds(each.holder.remaining_ms) if each.HasField("holder") else "",
             each.waiter_count,
         )
         for each in shown
@@ -282,8 +303,7 @@ def locks(session: Session, prefix: str, everything: bool) -> None:
 
 @click.command("lock-info")
 @name_argument
-@global_options
-@click.pass_obj
+@pass_session
 def lock_info(session: Session, name: str) -> int:
     """Show the holder and waiters of a lock.
 
@@ -306,11 +326,11 @@ def lock_info(session: Session, name: str) -> int:
         [
             (
                 state,
-                _who(owner),
+                _owner_name(owner),
                 owner.token or "",
-                _seconds(owner.waited_ms),
-                _seconds(owner.held_ms) if owner.token else "",
-                _seconds(owner.remaining_ms) if owner.remaining_ms else "",
+                seconds(owner.waited_ms),
+                seconds(owner.held_ms) if owner.token else "",
+                seconds(owner.remaining_ms) if owner.remaining_ms else "",
             )
             for state, owner in rows
         ],
@@ -321,9 +341,8 @@ def lock_info(session: Session, name: str) -> int:
 
 @click.command()
 @name_argument
-@click.option("--reason", default="", callback=_text, help="Reason to record in the log of the shard's leader.")
-@global_options
-@click.pass_obj
+@click.option("--reason", default="", callback=_valid_utf8, help="Reason to record in the log of the shard's leader.")
+@pass_session
 def unlock(session: Session, name: str, reason: str) -> int:
     """Release a lock by force.
 
@@ -336,10 +355,7 @@ def unlock(session: Session, name: str, reason: str) -> int:
       ostraka unlock backup --reason "host-3 hangs"
     """
     released = session.run(lambda client: client.lock(os.fsencode(name)).release_by_force(reason))
-    if session.json:
-        write_json({"released": released})
-    else:
-        write(b"released\n" if released else b"nobody held it\n")
+    session.print({"released": released}, "released" if released else "nobody held it")
     return Exit.OK if released else Exit.ABSENT
 
 
@@ -351,9 +367,5 @@ def _lock_json(info: LockInfo) -> dict[str, Any]:
     return document
 
 
-def _who(owner: LockOwner) -> str:
+def _owner_name(owner: LockOwner) -> str:
     return printable((owner.by.label or f"{owner.by.host}:{owner.by.pid}").encode())
-
-
-def _seconds(ms: int) -> str:
-    return f"{ms / 1000:.1f} s"

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import click
 
-from ostraka.cli import paths
 from ostraka.cli.exits import Exit
 from ostraka.cli.extras import unable_to_run_nodes
+from ostraka.cli.parameters import PathType
 from ostraka.cli.session import Failure
 from ostraka_server.config import Config, ConfigError
 from ostraka_server.config.settings import Setting
@@ -26,9 +26,9 @@ def _serve(config: Path | None, **flags: str | None) -> int:
     if problem := unable_to_run_nodes():
         raise Failure(problem, Exit.NOT_INSTALLED)
     texts = {setting.key: flags[setting.key.replace(".", "_")] for setting in Config.describe()}
-    given = {key: text for key, text in texts.items() if text is not None}
+    overrides = {key: text for key, text in texts.items() if text is not None}
     try:
-        node = Config.from_sources(config, os.environ, given)
+        node = Config.from_sources(config, os.environ, overrides)
     except ConfigError as error:
         raise click.UsageError(str(error)) from error
     from ostraka_server.__main__ import run
@@ -42,7 +42,7 @@ serve = click.Command(
     params=[
         click.Option(
             ["--config"],
-            type=paths.Path(path_type=Path),
+            type=PathType(path_type=Path),
             envvar="OSTRAKA_CONFIG",
             help="Configuration file in TOML format. [env: OSTRAKA_CONFIG]",
         ),

@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ostraka.cli.commands.cluster import as_json, ask_each
 from ostraka.cli.exits import Exit
-from ostraka.cli.health import SYSTEM_GROUP, Health, Survey, Verdict, numbers
+from ostraka.cli.health import SYSTEM_GROUP, Health, Survey, Verdict
+from ostraka.cli.node_status import request_each
 from ostraka.cli.output.console import printable, write_json, write_table, write_text
-from ostraka.cli.session import Session, global_options
-from ostraka.cli.times import Seconds
+from ostraka.cli.output.messages import as_json
+from ostraka.cli.output.phrases import numbers
+from ostraka.cli.parameters import Seconds
+from ostraka.cli.session import Session, pass_session
 from ostraka.clock import BootClock, Clock
 from ostraka.errors import OstrakaError, Retryable
 
@@ -37,8 +39,7 @@ LAST_REQUEST_S = 1.0
 
 @click.command()
 @click.option("--replicas", is_flag=True, help="Show the replication state of every replica, for troubleshooting.")
-@global_options
-@click.pass_obj
+@pass_session
 def status(session: Session, replicas: bool) -> None:
     """Show the health of the cluster and its nodes.
 
@@ -53,14 +54,14 @@ def status(session: Session, replicas: bool) -> None:
     """
     found = session.run(lambda client: survey(client, lambda: session.timeout))
     if session.json:
-        write_json(_verdict_json(found.verdict()) | {"nodes": [_node_json(*answer) for answer in found.answers]})
+        write_json(_verdict_json(found.verdict()) | {"nodes": [_node_json(*each) for each in found.nodes]})
         return
     write_text(_verdict_text(found.verdict()) + "\n")
     if replicas:
         write_table(REPLICA_COLUMNS, _replica_rows(found), breakable=())
     else:
         write_table(NODE_COLUMNS, _node_rows(found), breakable=("LEADS SHARDS",))
-    for node, _, response in found.answers:
+    for node, _, response in found.nodes:
         if not isinstance(response, OstrakaError) and response.declines_shards:
             click.echo(f"{node} takes no shards: its disk is full, or its shards were transferred manually", err=True)
 
@@ -73,8 +74,7 @@ def status(session: Session, replicas: bool) -> None:
     metavar="SECONDS",
     help="Keep checking until the cluster is healthy, for at most this duration, such as 90 or 5min.",
 )
-@global_options
-@click.pass_obj
+@pass_session
 def health(session: Session, wait: float) -> Exit:
     """Check that the cluster is healthy, or wait until it is.
 
@@ -117,7 +117,7 @@ async def survey(client: Client, timeout: Callable[[], float], known: MembersRes
         if known is None:
             raise
         members = known
-    return Survey(members, await ask_each(client, members.members, timeout()))
+    return Survey(members, await request_each(client, members.members, timeout()))
 
 
 async def check(
@@ -167,7 +167,7 @@ def _node_json(node: str, address: str, response: StatusResponse | OstrakaError)
 def _node_rows(found: Survey) -> Iterator[tuple[object, ...]]:
     states, leaders = found.states(), found.leaders()
     diverged = {node for _, node, outvoted in found.mismatches() if outvoted}
-    for node, address, response in found.answers:
+    for node, address, response in found.nodes:
         if isinstance(response, OstrakaError):
             yield node, address, states[node], "", "", ""
             continue
@@ -178,7 +178,7 @@ def _node_rows(found: Survey) -> Iterator[tuple[object, ...]]:
 
 def _replica_rows(found: Survey) -> Iterator[tuple[object, ...]]:
     states, mismatches = found.states(), found.mismatches()
-    for node, address, response in found.answers:
+    for node, address, response in found.nodes:
         if isinstance(response, OstrakaError) or not response.replicas:
             version = "" if isinstance(response, OstrakaError) else response.version
             yield node, address, states[node], *[""] * (len(REPLICA_COLUMNS) - 5), version, ""

@@ -8,10 +8,10 @@ import click
 
 from ostraka.cli.exits import Exit
 from ostraka.cli.output.console import printable, write, write_json, write_table
-from ostraka.cli.output.documents import document
-from ostraka.cli.paths import File
-from ostraka.cli.session import Failure, Session, global_options
-from ostraka.cli.txn_syntax.parser import PARAGRAPHS, Draft
+from ostraka.cli.output.key_values import document
+from ostraka.cli.parameters import FileType
+from ostraka.cli.session import Failure, Session, pass_session
+from ostraka.cli.txn_syntax.parser import SECTIONS, TxnParser
 from ostraka.cli.txn_syntax.tokens import BadLine, as_bytes, as_text
 from ostraka.parsing.text import as_utf8
 from ostraka.txn import Count, Operation, RangeResult, TxnResult
@@ -22,9 +22,8 @@ if TYPE_CHECKING:
 
 
 @click.command()
-@click.argument("file", type=File("rb"), default="-")
-@global_options
-@click.pass_obj
+@click.argument("file", type=FileType("rb"), default="-")
+@pass_session
 def txn(session: Session, file: BinaryIO) -> None:
     """Run a conditional transaction atomically.
 
@@ -63,53 +62,53 @@ def txn(session: Session, file: BinaryIO) -> None:
       ostraka txn order.txn --json | jq .succeeded
       printf 'absent("door")\\n\\nput door open\\n\\nget door\\n' | ostraka txn
     """
-    by_hand = file.isatty()
-    draft = _typed(file) if by_hand else _read(file)
-    if draft.otherwise and not draft.compares:
+    is_interactive = file.isatty()
+    parser = _prompt(file) if is_interactive else _read(file)
+    if parser.otherwise and not parser.compares:
         click.echo("Note: the transaction has no compares, so the `otherwise` operations will never run", err=True)
-    result = session.run(lambda client: client.txn(draft.compares, then=draft.then, otherwise=draft.otherwise))
-    done = draft.then if result.succeeded else draft.otherwise
+    result = session.run(lambda client: client.txn(parser.compares, then=parser.then, otherwise=parser.otherwise))
+    executed = parser.then if result.succeeded else parser.otherwise
     if session.json:
-        answers = [_document(operation, result[operation]) for operation in done]
-        write_json({"succeeded": result.succeeded, "revision": result.revision, "results": answers})
+        results = [_document(operation, result[operation]) for operation in executed]
+        write_json({"succeeded": result.succeeded, "revision": result.revision, "results": results})
     else:
-        _show(result, [(draft.lines[operation], operation) for operation in done])
+        _show(result, [(parser.lines[operation], operation) for operation in executed])
 
 
-def _read(file: BinaryIO) -> Draft:
-    draft = Draft()
+def _read(file: BinaryIO) -> TxnParser:
+    parser = TxnParser()
     try:
         lines = as_utf8(file.read()).split(b"\n")
     except ValueError as error:
         raise Failure(f"{file.name} is not a valid text file: {error}; save it in UTF-8", Exit.USAGE) from None
     for number, line in enumerate(lines[:-1] if lines[-1] == b"" else lines, 1):
         try:
-            draft.add(as_text(line))
+            parser.add(as_text(line))
         except BadLine as problem:
             raise Failure(f"line {number}: {problem}\n  {as_text(line).strip()}", Exit.USAGE) from None
-    return draft
+    return parser
 
 
-def _typed(terminal: BinaryIO) -> Draft:
+def _prompt(terminal: BinaryIO) -> TxnParser:
     """Prompt for each section on a terminal. An invalid line is reported and can be typed again."""
-    draft, asked, refused = Draft(), -1, False
-    while draft.paragraph < len(PARAGRAPHS):
-        if draft.paragraph != asked:
-            asked = draft.paragraph
-            click.echo(f"Enter the {PARAGRAPHS[asked]} (finish with an empty line):", err=True)
+    parser, prompted, had_errors = TxnParser(), -1, False
+    while parser.section < len(SECTIONS):
+        if parser.section != prompted:
+            prompted = parser.section
+            click.echo(f"Enter the {SECTIONS[prompted]} (finish with an empty line):", err=True)
         line = terminal.readline()
         if not line:
             break
         try:
-            draft.add(as_text(line))
+            parser.add(as_text(line))
         except BadLine as problem:
-            refused = True
+            had_errors = True
             click.echo(f"  {problem}", err=True)
-    if refused:  # If the text was pasted, the invalid lines have not been corrected.
+    if had_errors:  # If the text was pasted, the invalid lines have not been corrected.
         click.echo("Some lines were invalid. Run the transaction without them? [y/N]", err=True)
         if terminal.readline().strip().lower() not in (b"y", b"yes"):
             raise Failure("the transaction was cancelled; nothing was changed", Exit.USAGE)
-    return draft
+    return parser
 
 
 def _document(operation: Operation[object], result: Result) -> dict[str, object]:
@@ -124,10 +123,10 @@ def _document(operation: Operation[object], result: Result) -> dict[str, object]
     return {"get": document(result) if isinstance(result, KeyValue) else None}
 
 
-def _show(result: TxnResult, done: list[tuple[str, Operation[object]]]) -> None:
+def _show(result: TxnResult, executed: list[tuple[str, Operation[object]]]) -> None:
     outcome = b"succeeded" if result.succeeded else b"failed: not all compares held"
     write(b"%b, revision %d\n" % (outcome, result.revision))
-    rows = [row for line, operation in done for row in _rows(line, operation, result[operation])]
+    rows = [row for line, operation in executed for row in _rows(line, operation, result[operation])]
     if rows:
         write_table(("OPERATION", "RESULT"), rows)
 

@@ -8,11 +8,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ostraka.cli.commands.cluster import as_json, ask_all
 from ostraka.cli.exits import Exit
-from ostraka.cli.output.console import printable, write, write_json, write_table
-from ostraka.cli.session import Failure, Session, global_options
-from ostraka.errors import OstrakaError
+from ostraka.cli.node_status import request_with_shards
+from ostraka.cli.output.console import printable, write, write_json, write_table, write_text
+from ostraka.cli.output.messages import as_json
+from ostraka.cli.output.phrases import seconds
+from ostraka.cli.session import Failure, Session, pass_session
 
 if TYPE_CHECKING:
     from ostraka.v1.cluster_pb2 import UnfinishedTransaction
@@ -23,8 +24,7 @@ SHOWN_BYTES = 60
 
 
 @click.command()
-@global_options
-@click.pass_obj
+@pass_session
 def txns(session: Session) -> None:
     """List unfinished cross-shard transactions.
 
@@ -41,9 +41,9 @@ def txns(session: Session) -> None:
       ostraka txns
       ostraka txns --json
     """
-    found, silent = _all(session)
-    if silent:
-        click.echo(f"the list may be incomplete: {_no_leader(silent)}", err=True)
+    found, leaderless = _list_unfinished(session)
+    if leaderless:
+        click.echo(f"the list may be incomplete: {_no_leader(leaderless)}", err=True)
     if session.json:
         write_json({"transactions": [as_json(each) for each in found]})
         return
@@ -52,8 +52,7 @@ def txns(session: Session) -> None:
 
 @click.command("txn-status")
 @click.argument("id", metavar="ID")
-@global_options
-@click.pass_obj
+@pass_session
 def txn_status(session: Session, id: str) -> Exit:
     """Show the state of a cross-shard transaction.
 
@@ -69,34 +68,34 @@ def txn_status(session: Session, id: str) -> Exit:
     id = id.strip().lower()
     if not re.fullmatch(r"\d+-\d+-[\da-f]+-\d+", id):
         raise click.UsageError(f"{id!r} is not a valid transaction ID: use one listed by `ostraka txns`")
-    listed, silent = _all(session)
+    listed, leaderless = _list_unfinished(session)
     found = [each for each in listed if each.id == id]
-    if silent and not found:
-        raise Failure(f"cannot tell whether the transaction has finished: {_no_leader(silent)}", Exit.UNAVAILABLE)
+    if leaderless and not found:
+        raise Failure(
+            f"cannot determine whether the transaction has finished: {_no_leader(leaderless)}", Exit.UNAVAILABLE
+        )
     if session.json:
         write_json({"id": id, "transactions": [as_json(each) for each in found]})
     elif not found:
         write(b"the transaction has finished: no shard has a record of it\n")
     for each in () if session.json else found:
-        state, age = _state(each), each.age_ms / 1000
-        write(f"{state} in shard {each.shard} for {age:.1f} s, waits for {_waits_for(each)}\n".encode())
+        write_text(f"{_state(each)} in shard {each.shard} for {seconds(each.age_ms)}, waits for {_waits_for(each)}\n")
     return Exit.OK if found else Exit.ABSENT
 
 
-def _all(session: Session) -> tuple[list[UnfinishedTransaction], list[int]]:
+def _list_unfinished(session: Session) -> tuple[list[UnfinishedTransaction], list[int]]:
     """Return the unfinished transactions, oldest first, and the shards for which no leader responded."""
-    shards = session.run(lambda client: client.shards()).shards
-    statuses = [status for *_, status in session.run(ask_all) if not isinstance(status, OstrakaError)]
+    layout, statuses = session.run(request_with_shards)
     led = {each.shard for status in statuses for each in status.replicas if each.role == "leader"}
-    said = (each for status in statuses for each in status.transactions)
-    return sorted(said, key=lambda each: -each.age_ms), sorted({each.shard for each in shards} - led)
+    unfinished = (each for status in statuses for each in status.transactions)
+    return sorted(unfinished, key=lambda each: -each.age_ms), sorted({each.shard for each in layout.shards} - led)
 
 
 def _no_leader(shards: Sequence[int]) -> str:
-    return f"no leader responded for {_named(shards)}; see `ostraka status`"
+    return f"no leader responded for {_shard_list(shards)}; see `ostraka status`"
 
 
-def _named(shards: Sequence[int]) -> str:
+def _shard_list(shards: Sequence[int]) -> str:
     return f"shard{'s' * (len(shards) > 1)} {', '.join(map(str, shards))}"
 
 
@@ -105,10 +104,9 @@ def _state(each: UnfinishedTransaction) -> str:
 
 
 def _waits_for(each: UnfinishedTransaction) -> str:
-    return _named(each.shards) if each.committed else "its anchor"
+    return _shard_list(each.shards) if each.committed else "its anchor"
 
 
 def _row(each: UnfinishedTransaction) -> tuple[object, ...]:
-    age = f"{each.age_ms / 1000:.1f} s"
     anchor = printable(each.anchor[:SHOWN_BYTES]) + "..." * (len(each.anchor) > SHOWN_BYTES)
-    return each.id, _state(each), age, each.shard, anchor, _waits_for(each)
+    return each.id, _state(each), seconds(each.age_ms), each.shard, anchor, _waits_for(each)

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ostraka.cli.commands.cluster import Answer, ask_all
+from ostraka.cli.node_status import request_all, responses
 from ostraka.cli.output.console import write, write_json, write_table
-from ostraka.cli.session import Session, global_options
+from ostraka.cli.session import Session, pass_session
 from ostraka.errors import OstrakaError
 
 if TYPE_CHECKING:
@@ -25,8 +25,7 @@ FIRST_LEVEL = 4
     is_flag=True,
     help="Enable the features of the new release. This is irreversible: nodes can no longer be downgraded.",
 )
-@global_options
-@click.pass_obj
+@pass_session
 def upgrade(session: Session, finish: bool) -> None:
     """Show the progress of an upgrade, or finish it.
 
@@ -41,13 +40,10 @@ def upgrade(session: Session, finish: bool) -> None:
     """
     if finish:
         level = session.run(lambda client: client.finish_upgrade())
-        if session.json:
-            write_json({"feature_level": level})
-        else:
-            write(b"all groups have feature level %d\n" % level)
+        session.print({"feature_level": level}, f"all groups have feature level {level}")
         return
-    answers = session.run(ask_all)
-    nodes, groups = [_node(*answer) for answer in answers], _groups(answers)
+    statuses = session.run(request_all)
+    nodes, groups = [_node(*status) for status in statuses], _groups(responses(statuses))
     if session.json:
         write_json({"nodes": nodes, "groups": groups})
         return
@@ -62,25 +58,30 @@ def upgrade(session: Session, finish: bool) -> None:
     )
 
 
-def _node(node: str, address: str, said: StatusResponse | OstrakaError) -> dict[str, object]:
-    about: dict[str, object] = {"node": node, "client_address": address}
-    if isinstance(said, OstrakaError):
-        return about | {"state": "down", "version": None, "feature_level": None}
-    return about | {"state": "up", "version": said.version, "feature_level": said.feature_level or FIRST_LEVEL}
+def _node(node: str, address: str, response: StatusResponse | OstrakaError) -> dict[str, object]:
+    identity: dict[str, object] = {"node": node, "client_address": address}
+    if isinstance(response, OstrakaError):
+        return identity | {"state": "down", "version": None, "feature_level": None}
+    return identity | {
+        "state": "up",
+        "version": response.version,
+        "feature_level": response.feature_level or FIRST_LEVEL,
+    }
 
 
-def _groups(answers: Sequence[Answer]) -> list[dict[str, Any]]:
+def _groups(statuses: Sequence[StatusResponse]) -> list[dict[str, Any]]:
     """Describe each group as its leader reports it, unless another replica supports a higher feature level."""
-    statuses = [said for _, _, said in answers if not isinstance(said, OstrakaError)]
     replicas = [
-        (said.feature_level, replica.role == "leader", replica) for said in statuses for replica in said.replicas
+        (response.feature_level, replica.role == "leader", replica)
+        for response in statuses
+        for replica in response.replicas
     ]
-    seen = {replica.group: replica for _, _, replica in sorted(replicas, key=lambda each: each[:2])}
+    by_group = {replica.group: replica for _, _, replica in sorted(replicas, key=lambda each: each[:2])}
     return [
         {
             "group": number,
             "feature_level": replica.feature_level or FIRST_LEVEL,
             "waits_for": [*replica.upgrade_waits_for],
         }
-        for number, replica in sorted(seen.items())
+        for number, replica in sorted(by_group.items())
     ]

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
-import socket
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from random import Random
 
-HOST = "127.0.0.1"
+from ostraka.cli.dev.ports import HOST, find_free
+
 REPLICA_PORTS = 100  # Offset from the client ports.
 HTTP_PORTS = 2000
-
-_PORTS_FROM, _EPHEMERAL_FROM = 10_000, 32_768
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +29,10 @@ class Node:
     def endpoint(self) -> str:
         """The address that clients connect to."""
         return f"{HOST}:{self.client_port}"
+
+    @property
+    def ports(self) -> tuple[int, int, int]:
+        return self.client_port, self.replica_port, self.http_port
 
     @property
     def config_file(self) -> Path:
@@ -54,7 +54,7 @@ def plan(count: int, data_dir: Path, base_port: int, certs: Path | None = None) 
             (base_port + i, base_port + REPLICA_PORTS + i, base_port + HTTP_PORTS + i) for i in range(1, count + 1)
         ]
     else:
-        free = _free_ports(3 * count)
+        free = find_free(3 * count)
         ports = list(zip(free[0::3], free[1::3], free[2::3], strict=True))
     return [Node(f"n{i}", data_dir / f"n{i}", *three, certs) for i, three in enumerate(ports, 1)]
 
@@ -122,27 +122,3 @@ def nodes_in(file: Path) -> int | None:
 def _assignment(key: str, text: str) -> str:
     # A JSON string is also a valid TOML string unless it contains DEL, which is not expected in a path.
     return f"{key} = {json.dumps(text, ensure_ascii=False)}"
-
-
-def _free_ports(count: int) -> list[int]:
-    """Return ports that are currently free and lie below the ephemeral range.
-
-    An outgoing connection therefore cannot take a node's port while the node restarts. Another process can still bind a
-    port before the node does; the node then reports the error.
-    """
-    generator = Random()
-    candidates = iter(generator.sample(range(_PORTS_FROM, _ephemeral_from()), k=1000))
-    ports: list[int] = []
-    while len(ports) < count:
-        port = next(candidates)
-        with contextlib.suppress(OSError), socket.create_server((HOST, port)):
-            ports.append(port)
-    return ports
-
-
-def _ephemeral_from() -> int:
-    """Return the lowest port that the kernel assigns to outgoing connections."""
-    try:
-        return int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text(encoding="ascii").split()[0])
-    except (OSError, ValueError):
-        return _EPHEMERAL_FROM

@@ -1,38 +1,58 @@
-"""Checks that the ports of a development cluster are free, and finds the processes that use them."""
+"""Finds free ports for a development cluster, and the processes that use a port."""
 
 from __future__ import annotations
 
 import os
-import re
 import socket
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
+from random import Random
 from threading import Event
 
-from ostraka.cli.dev.plan import HOST, Node
+HOST = "127.0.0.1"
 
-_LOOKS, _BETWEEN_S = 10, 0.1
+_PORTS_FROM, _EPHEMERAL_FROM = 10_000, 32_768
+_CHECKS, _CHECK_INTERVAL_S = 10, 0.1
 """The number of checks and their interval. Nodes that were just killed release their ports within this time."""
 
 
-def taken(nodes: Sequence[Node]) -> list[int]:
-    """Return the ports of `nodes` that are already in use."""
-    ports = [port for node in nodes for port in (node.client_port, node.replica_port, node.http_port)]
-    for _ in range(_LOOKS):
+def find_free(count: int) -> list[int]:
+    """Return ports that are currently free and lie below the ephemeral range.
+
+    An outgoing connection therefore cannot take a node's port while the node restarts. Another process can still bind a
+    port before the node does; the node then reports the error.
+    """
+    candidates = Random().sample(range(_PORTS_FROM, _ephemeral_from()), k=1000)
+    return list(islice(filter(_is_free, candidates), count))
+
+
+def _ephemeral_from() -> int:
+    """Return the lowest port that the kernel assigns to outgoing connections."""
+    try:
+        return int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text(encoding="ascii").split()[0])
+    except (OSError, ValueError):
+        return _EPHEMERAL_FROM
+
+
+def in_use(wanted: Iterable[int]) -> list[int]:
+    """Return the ports that are already in use."""
+    ports = list(wanted)
+    for _ in range(_CHECKS):
         if not (busy := [port for port in ports if not _is_free(port)]):
             break
-        Event().wait(_BETWEEN_S)
+        Event().wait(_CHECK_INTERVAL_S)
     return busy
 
 
-def refusal(ports: Sequence[int], data_dir: Path) -> str:
+def in_use_message(ports: Sequence[int], data_dir: Path) -> str:
     """Return an error message that names the busy ports, the processes that use them, and a remedy."""
     programs = listeners(ports)
-    by = "".join(f"\n  {program}" for program in programs) or " another program"
+    owners = "".join(f"\n  {program}" for program in programs) or " another program"
     return (
         f"cannot start a cluster in {data_dir}: {'ports' if len(ports) > 1 else 'port'} "
-        f"{', '.join(map(str, sorted(ports)))} of {HOST} {'are' if len(ports) > 1 else 'is'} in use by{by}\n"
+        f"{', '.join(map(str, sorted(ports)))} of {HOST} {'are' if len(ports) > 1 else 'is'} in use by{owners}\n"
         f"Free the ports, or choose others with --base-port 8400, or use --base-port 0 to pick free ports"
     )
 
@@ -67,7 +87,7 @@ def _inodes(ports: set[int], proc: Path) -> list[str]:
             lines += (proc / "net" / table).read_text("ascii").splitlines()[1:]
         except OSError:  # The system is not Linux, or IPv6 is disabled.
             continue
-    rows = (re.split(r"\s+", line.strip()) for line in lines)
+    rows = (line.split() for line in lines)
     return [row[9] for row in rows if row[3] == "0A" and int(row[1].rpartition(":")[2], 16) in ports]
 
 

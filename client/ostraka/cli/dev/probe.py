@@ -6,7 +6,8 @@ import http.client
 import ssl
 from collections.abc import Collection
 
-from ostraka.cli.dev.plan import HOST, Node
+from ostraka.cli.dev.plan import Node
+from ostraka.cli.dev.ports import HOST
 
 _HTTP_TIMEOUT_S = 0.2
 _RPC_TIMEOUT_S = 1.0
@@ -24,8 +25,8 @@ def _passes_readiness_check(node: Node) -> bool:
     if node.certs is None:
         connection = http.client.HTTPConnection(HOST, node.http_port, timeout=_HTTP_TIMEOUT_S)
     else:
-        trusting = ssl.create_default_context(cafile=node.certs / "ca.crt")
-        connection = http.client.HTTPSConnection(HOST, node.http_port, timeout=_HTTP_TIMEOUT_S, context=trusting)
+        context = ssl.create_default_context(cafile=node.certs / "ca.crt")
+        connection = http.client.HTTPSConnection(HOST, node.http_port, timeout=_HTTP_TIMEOUT_S, context=context)
     try:
         connection.request("GET", "/readyz")
         return connection.getresponse().status == http.client.OK
@@ -46,8 +47,8 @@ def _shard_starts(node: Node) -> set[bytes]:
         ca = None if node.certs is None else node.certs / "ca.crt"
         async with Client(node.endpoint, timeout=_RPC_TIMEOUT_S, ca=ca) as client:
             response = await client.shards()
-        is_own = response.header.node == node.name  # The client may have failed over to another node.
-        return {shard.start for shard in response.shards if is_own and shard.leader_node}
+        is_from_node = response.header.node == node.name  # The client may have failed over to another node.
+        return {shard.start for shard in response.shards if is_from_node and shard.leader_node}
 
     try:
         return asyncio.run(request())

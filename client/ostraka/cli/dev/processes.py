@@ -1,4 +1,4 @@
-"""Starts, signals and reaps the processes of a development cluster, as directed by `dev_supervisor`.
+"""Starts, signals and reaps the processes of a development cluster, as directed by `supervisor.py`.
 
 The signals SIGCHLD, SIGTERM, SIGINT and SIGHUP are written to a pipe, and one loop waits on that pipe. This needs no
 polling, and no signal can be lost between a check and the next wait. The module uses only calls that both Linux and
@@ -17,7 +17,7 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 from ostraka.cli.dev.plan import Node
-from ostraka.cli.dev.supervisor import Action, Probe, Ready, Say, Send, Start, Supervisor
+from ostraka.cli.dev.supervisor import Action, Log, Probe, Ready, Send, Start, Supervisor
 from ostraka.clock import Clock
 
 _SIGNALS = (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
@@ -63,7 +63,7 @@ class Processes:
     """Runs one child process for each node until a signal requests a stop.
 
     `command` returns a node's argument list, and `environment` is the environment of every node. `probe` tests whether
-    a node is ready. `say` prints a message for the user. `changed` is called whenever a process starts or exits, with
+    a node is ready. `log` prints a message for the user. `changed` is called whenever a process starts or exits, with
     the process ID of each node or None if it is not running. `ready` is called once, when all nodes are first ready.
     """
 
@@ -74,7 +74,7 @@ class Processes:
         environment: Mapping[str, str],
         *,
         probe: Callable[[Node], bool],
-        say: Callable[[str], None],
+        log: Callable[[str], None],
         changed: Callable[[Mapping[str, int | None]], None],
         ready: Callable[[], None],
         clock: Clock,
@@ -83,7 +83,7 @@ class Processes:
         self._command = command
         self._environment = environment
         self._probe = probe
-        self._say = say
+        self._log = log
         self._changed = changed
         self._ready = ready
         self._clock = clock
@@ -97,14 +97,14 @@ class Processes:
             try:
                 while True:
                     for action in self._supervisor.actions(self._clock.now()):
-                        self._do(action)
+                        self._perform(action)
                     if (code := self._supervisor.exit_code) is not None:  # Checked after the last exits are reported.
                         return code
                     self._wait(signals)
             finally:
                 self._kill_all()
 
-    def _do(self, action: Action) -> None:
+    def _perform(self, action: Action) -> None:
         match action:
             case Start(node):
                 self._start(self._nodes[node])
@@ -114,24 +114,24 @@ class Processes:
                 self._supervisor.probed(node, self._probe(self._nodes[node]), self._clock.now())
             case Ready():
                 self._ready()
-            case Say(node, text, with_log):
-                self._say(f"{node} {text}")
+            case Log(node, text, with_log):
+                self._log(f"{node} {text}")
                 if with_log:
-                    self._say(f"last lines of {self._nodes[node].log_file}:\n{_tail(self._nodes[node].log_file)}")
+                    self._log(f"last lines of {self._nodes[node].log_file}:\n{_tail(self._nodes[node].log_file)}")
 
     def _start(self, node: Node) -> None:
-        with node.log_file.open("ab") as log:
+        with node.log_file.open("ab") as log_file:
             self._children[node.name] = subprocess.Popen(
                 self._command(node),
                 env=self._environment,
                 stdin=subprocess.DEVNULL,
-                stdout=log,
+                stdout=log_file,
                 stderr=subprocess.STDOUT,
                 # Ctrl-C in the terminal must reach only the supervisor, which then stops its children gracefully.
                 process_group=self._watchdog.group(),
             )
         self._supervisor.started(node.name, self._clock.now())
-        self._tell_pids()
+        self._report_pids()
 
     def _wait(self, signals: int) -> None:
         """Wait until a signal arrives on the pipe `signals`, or the supervisor's next deadline passes."""
@@ -145,9 +145,9 @@ class Processes:
             if (code := child.poll()) is not None:
                 del self._children[node]
                 self._supervisor.exited(node, code, self._clock.now())
-                self._tell_pids()
+                self._report_pids()
 
-    def _tell_pids(self) -> None:
+    def _report_pids(self) -> None:
         self._changed({name: child.pid if (child := self._children.get(name)) else None for name in self._nodes})
 
     def _kill_all(self) -> None:
@@ -172,7 +172,7 @@ def _signal_pipe() -> Iterator[int]:
 
 
 def _tail(file: Path) -> str:
-    with file.open("rb") as log:
-        log.seek(-min(_LOG_TAIL_BYTES, file.stat().st_size), os.SEEK_END)
-        lines = log.read().decode(errors="replace").splitlines()
+    with file.open("rb") as log_file:
+        log_file.seek(-min(_LOG_TAIL_BYTES, file.stat().st_size), os.SEEK_END)
+        lines = log_file.read().decode(errors="replace").splitlines()
     return "\n".join(f"  {line}" for line in lines[-_LOG_TAIL_LINES:]) or "  (the log is empty)"

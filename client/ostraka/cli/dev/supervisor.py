@@ -3,7 +3,7 @@
 Rules:
 1. A child that exits is restarted within a second: immediately if it ran for at least `RESTART_S`, and otherwise
    `RESTART_S` after its last start.
-2. A child that exits with a code in `REFUSALS` would fail again, so the cluster stops and exits with that code.
+2. A child that exits with a code in `FATAL_CODES` would fail again, so the cluster stops and exits with that code.
 3. A started child is probed until it is ready. `Ready` is emitted once, when all children are first ready.
 4. A stop request sends SIGTERM to all children and disables restarts. SIGKILL follows after `GRACE_S`, or on a second
    request.
@@ -22,7 +22,7 @@ SLOW_S = 15.0
 GRACE_S = 10.0
 
 # The exit codes of a node that cannot use its configuration, its ports or its data directory.
-REFUSALS = (2, 4)
+FATAL_CODES = (2, 4)
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +53,7 @@ class Ready:
 
 
 @dataclass(frozen=True, slots=True)
-class Say:
+class Log:
     """Print a message about `node`, followed by the last lines of its log if `with_log` is set."""
 
     node: str
@@ -61,7 +61,7 @@ class Say:
     with_log: bool = False
 
 
-Action = Start | Send | Probe | Ready | Say
+Action = Start | Send | Probe | Ready | Log
 
 
 @dataclass(slots=True)
@@ -102,16 +102,16 @@ class Supervisor:
         self._due = [action for action in self._due if not (isinstance(action, Send) and action.node == node)]
         if self._stopping:
             return
-        how = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"exited with code {code}"
-        if code in REFUSALS:
+        cause = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"exited with code {code}"
+        if code in FATAL_CODES:
             self._due.append(
-                Say(node, f"{how}: restarting it would not help, so the cluster is stopping", with_log=True)
+                Log(node, f"{cause}: restarting it would not help, so the cluster is stopping", with_log=True)
             )
             self._exit_code = code
             self.stop(now)
             return
         child.act_at = max(now, child.started_at + RESTART_S)
-        self._due.append(Say(node, f"{how}; restarting it", with_log=code > 0))
+        self._due.append(Log(node, f"{cause}; restarting it", with_log=code > 0))
 
     def probed(self, node: str, ready: bool, now: float) -> None:
         """Record the result of a readiness probe of `node`."""
@@ -120,14 +120,14 @@ class Supervisor:
         child.act_at = math.inf if ready else now + PROBE_S
         if not ready and now >= child.slow_at:
             child.slow_at = math.inf
-            self._due.append(Say(node, f"is not ready after {SLOW_S:.0f} s", with_log=True))
+            self._due.append(Log(node, f"is not ready after {SLOW_S:.0f} s", with_log=True))
         if not self._announced and all(child.ready for child in self._children.values()):
             self._announced = True
             self._due.append(Ready())
 
     def stop(self, now: float) -> None:
         """Stop all children gracefully. A second call kills them immediately."""
-        self._due += self._to_running(signal.SIGKILL if self._stopping else signal.SIGTERM)
+        self._due += self._signal_running(signal.SIGKILL if self._stopping else signal.SIGTERM)
         self._kill_at = math.inf if self._stopping else now + GRACE_S
         self._stopping = True
 
@@ -136,7 +136,7 @@ class Supervisor:
         due, self._due = self._due, []
         if now >= self._kill_at:
             self._kill_at = math.inf
-            due += self._to_running(signal.SIGKILL)
+            due += self._signal_running(signal.SIGKILL)
         if not self._stopping:
             due += [
                 Probe(node) if child.running else Start(node)
@@ -151,5 +151,5 @@ class Supervisor:
             return -math.inf
         return self._kill_at if self._stopping else min(child.act_at for child in self._children.values())
 
-    def _to_running(self, number: signal.Signals) -> list[Action]:
+    def _signal_running(self, number: signal.Signals) -> list[Action]:
         return [Send(node, number) for node, child in self._children.items() if child.running]

@@ -6,26 +6,26 @@ import csv
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TextIO
 
-from ostraka.cli.formats.records import FIELDS, TOLD_FIELDS, BadFile
+from ostraka.cli.formats.records import FIELDS, METADATA_FIELDS, BadFile
 
 DELIMITERS = ",;\t|"
 FIELD_CHARACTERS_MAX = 8 * 1024 * 1024
 """The maximum length of a key or value. A message to a node is limited to 8 MiB."""
-LINES_ABOVE_MAX = 10  # Lines allowed before the header, such as a title.
+PREAMBLE_LINES_MAX = 10  # Lines allowed before the header, such as a title.
 LINE_CHARACTERS_MAX = 2 * FIELD_CHARACTERS_MAX + 1024
 """Twice the field limit, because CSV doubles each quote in a value."""
 
 
-def csv_documents(text: TextIO, tell: Callable[[str], None]) -> Iterator[tuple[int, dict[str, object]]]:
+def csv_documents(text: TextIO, warn: Callable[[str], None]) -> Iterator[tuple[int, dict[str, object]]]:
     """Yield the line number and the fields of each row, in the form of a JSON record.
 
-    `tell` is called with a warning if columns are ignored. Raises BadFile if the input is malformed.
+    `warn` is called with a warning if columns are ignored. Raises BadFile if the input is malformed.
     """
     csv.field_size_limit(FIELD_CHARACTERS_MAX)
     lines = _Lines(text)
     header = _Header(lines)
-    if header.others:
-        tell(f"ignoring columns other than key and value: {', '.join(header.others)}")
+    if header.ignored:
+        warn(f"ignoring columns other than key and value: {', '.join(header.ignored)}")
     rows = csv.reader(lines, delimiter=header.delimiter, skipinitialspace=header.spaced, strict=True)
     while True:
         line = lines.count + 1
@@ -70,8 +70,8 @@ class _Header:
 
     def __init__(self, lines: _Lines) -> None:
         """Consume lines up to and including the header. Raises BadFile if there is no header."""
-        self.delimiter, self.spaced, self.others = DELIMITERS[0], False, list[str]()
-        above: dict[int, str] = {}
+        self.delimiter, self.spaced, self.ignored = DELIMITERS[0], False, list[str]()
+        preamble: dict[int, str] = {}
         for line in filter(str.strip, lines):
             for delimiter in DELIMITERS:
                 cells = _cells(line, delimiter)
@@ -79,13 +79,15 @@ class _Header:
                 if {"key", "key_base64"} & set(self.names) and {"value", "value_base64"} & set(self.names):
                     self.delimiter = delimiter
                     self.spaced = all(cell.startswith(" ") for cell in cells[1:])
-                    self.others = [cell.strip() for cell in cells if _name(cell) not in ("", *FIELDS, *TOLD_FIELDS)]
-                    self._check(lines.count, above)
+                    self.ignored = [
+                        cell.strip() for cell in cells if _name(cell) not in ("", *FIELDS, *METADATA_FIELDS)
+                    ]
+                    self._check(lines.count, preamble)
                     return
-            above[lines.count] = line.strip()
-            if len(above) > LINES_ABOVE_MAX:
+            preamble[lines.count] = line.strip()
+            if len(preamble) > PREAMBLE_LINES_MAX:
                 break
-        for number, text in above.items():
+        for number, text in preamble.items():
             raise BadFile(
                 number,
                 (
@@ -94,8 +96,8 @@ class _Header:
                 ),
             )
 
-    def _check(self, line: int, above: Mapping[int, str]) -> None:
-        for number, title in above.items():
+    def _check(self, line: int, preamble: Mapping[int, str]) -> None:
+        for number, title in preamble.items():
             if sum(map(bool, _cells(title, self.delimiter))) > 1 and not title.startswith("sep="):
                 raise BadFile(number, f"{title[:40]!r} comes before the header on line {line}: remove it")
         for name in FIELDS:
@@ -106,21 +108,23 @@ class _Header:
         """Return the key and value fields of a row. Raises BadFile if the row is malformed."""
         if list(map(_name, cells)) == self.names:
             raise BadFile(line, "the header is repeated: remove this line, or use JSON if it is meant as a record")
-        beyond = [
+        unnamed = [
             cell for cell, name in zip(cells, [*self.names, *[""] * len(cells)], strict=False) if cell and not name
         ]
-        if beyond:
+        if unnamed:
             raise BadFile(
                 line,
                 (
-                    f"{beyond[0]!r} is not in a named column: if a value contains {self.delimiter!r}, enclose it "
+                    f"{unnamed[0]!r} is not in a named column: if a value contains {self.delimiter!r}, enclose it "
                     "in quotes"
                 ),
             )
         fields = {name: cell for name, cell in zip(self.names, cells, strict=False) if name in FIELDS}
-        for plain, coded in (FIELDS[:2], FIELDS[2:]):
-            if plain in fields and coded in fields:  # Each row fills only one of the two columns.
-                fields = {name: cell for name, cell in fields.items() if name != (plain if fields[coded] else coded)}
+        for plain, encoded in (FIELDS[:2], FIELDS[2:]):
+            if plain in fields and encoded in fields:  # Each row fills only one of the two columns.
+                fields = {
+                    name: cell for name, cell in fields.items() if name != (plain if fields[encoded] else encoded)
+                }
         if len(fields) < 2:
             raise BadFile(
                 line,

@@ -13,7 +13,7 @@ from ostraka.cli.formats.records import BadFile
 READ_BYTES = 1 << 16
 READ_AHEAD_MAX = 1 << 20  # Limits the leading whitespace that is scanned to detect the format.
 
-_MARKS = {  # The order matters: the UTF-32 byte-order mark starts with the UTF-16 one.
+_BOMS = {  # The order matters: the UTF-32 byte-order mark starts with the UTF-16 one.
     codecs.BOM_UTF8: "utf-8",
     codecs.BOM_UTF32_LE: "utf-32-le",
     codecs.BOM_UTF32_BE: "utf-32-be",
@@ -21,7 +21,7 @@ _MARKS = {  # The order matters: the UTF-32 byte-order mark starts with the UTF-
     codecs.BOM_UTF16_BE: "utf-16-be",
 }
 
-_NO_TEXT = {
+_BINARY_FORMATS = {
     b"\x1f\x8b": "compressed; use: zcat FILE | ostraka load",
     b"\x28\xb5\x2f\xfd": "compressed; use: zstdcat FILE | ostraka load",
     b"\xfd7zXZ": "compressed; use: xzcat FILE | ostraka load",
@@ -44,19 +44,19 @@ class Input:
             if not (more := read(READ_BYTES)):
                 break
             head += more
-        for magic, what in _NO_TEXT.items():
+        for magic, description in _BINARY_FORMATS.items():
             if head.startswith(magic):
-                raise BadFile(1, f"the file is {what}")
-        mark, encoding = _encoding(head)
-        self._bytes = _Counted(head, read)
-        self._bytes.read(len(mark))
+                raise BadFile(1, f"the file is {description}")
+        bom, encoding = _encoding(head)
+        self._bytes = _CountingStream(head, read)
+        self._bytes.read(len(bom))
         self.text: TextIO = io.TextIOWrapper(
             io.BufferedReader(self._bytes, READ_BYTES),
             encoding,
             "surrogateescape" if encoding == "utf-8" else "surrogatepass",
             newline="",
         )
-        self.first = head[len(mark) :].decode(encoding, "replace").strip("\ufeff \t\r\n")[:1]
+        self.first = head[len(bom) :].decode(encoding, "replace").strip("\ufeff \t\r\n")[:1]
         """The first character that is not whitespace."""
 
     @property
@@ -66,9 +66,9 @@ class Input:
 
 def _encoding(head: bytes) -> tuple[bytes, str]:
     """Return the byte-order mark and the encoding. Without a mark, UTF-16 is recognized by its zero bytes."""
-    for mark, encoding in _MARKS.items():
-        if head.startswith(mark):
-            return mark, encoding
+    for bom, encoding in _BOMS.items():
+        if head.startswith(bom):
+            return bom, encoding
     zeros = "".join("0" if byte == 0 else "x" for byte in head[:4])
     return b"", {"x0x0": "utf-16-le", "0x0x": "utf-16-be"}.get(zeros, "utf-8")
 
@@ -91,7 +91,7 @@ def _reader(file: BinaryIO) -> Callable[[int], bytes]:
     return read
 
 
-class _Counted(io.RawIOBase):
+class _CountingStream(io.RawIOBase):
     """A stream that replays the bytes already read from a file, continues with the rest, and counts the bytes."""
 
     def __init__(self, head: bytes, read: Callable[[int], bytes]) -> None:

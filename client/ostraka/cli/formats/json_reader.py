@@ -19,11 +19,11 @@ VALUE_CHARACTERS_MAX = 50 * 1024 * 1024
 READ_CHARACTERS, READ_CHARACTERS_MAX = 1 << 16, 1 << 23  # Bounds on the size of one read.
 TOKEN_CHARACTERS = 12  # Longer than any token, except a string, that a read can cut in two.
 
-_COMMA_TOO_MANY = "invalid JSON: trailing comma before '{}': remove the comma"
+_TRAILING_COMMA = "invalid JSON: trailing comma before '{}': remove the comma"
 
 _DECODER = json.JSONDecoder()
-MARK = "\ufeff"  # A byte-order mark, which can appear between concatenated files.
-_BLANKS = re.compile(f"[ \t\r\n{MARK}]*")
+BOM = "\ufeff"  # A byte-order mark, which can appear between concatenated files.
+_WHITESPACE = re.compile(f"[ \t\r\n{BOM}]*")
 
 
 class JsonReader:
@@ -32,28 +32,28 @@ class JsonReader:
     def __init__(self, read: Callable[[int], str]) -> None:
         self._read = read
         self._text = ""
-        self._at = 0
+        self._cursor = 0
         self._ended = False
         self.line = 1
         """The line number of the cursor."""
 
     def peek(self) -> str:
         """Skip whitespace and return the next character without consuming it, or "" at the end of the input."""
-        character = self._text[self._at : self._at + 1]
-        if character > " " and character != MARK:
+        character = self._text[self._cursor : self._cursor + 1]
+        if character > " " and character != BOM:
             return character
         while True:
-            blanks = _BLANKS.match(self._text, self._at)
-            assert blanks is not None
-            self._go(blanks.end())
-            if self._at < len(self._text) or not self._more():
-                return self._text[self._at : self._at + 1]
+            whitespace = _WHITESPACE.match(self._text, self._cursor)
+            assert whitespace is not None
+            self._advance_to(whitespace.end())
+            if self._cursor < len(self._text) or not self._read_more():
+                return self._text[self._cursor : self._cursor + 1]
 
-    def begins(self, pattern: re.Pattern[str], length: int) -> bool:
+    def starts_with(self, pattern: re.Pattern[str], length: int) -> bool:
         """Return whether the upcoming text matches `pattern`, looking ahead at least `length` characters."""
-        while len(self._text) - self._at < length and self._more():
+        while len(self._text) - self._cursor < length and self._read_more():
             pass
-        return pattern.match(self._text, self._at) is not None
+        return pattern.match(self._text, self._cursor) is not None
 
     def value(self) -> object:
         """Read and return the next complete value. Raises BadFile if it is malformed."""
@@ -61,66 +61,66 @@ class JsonReader:
         while True:
             in_string = False
             try:
-                value, end = _DECODER.raw_decode(self._text, self._at)
+                value, end = _DECODER.raw_decode(self._text, self._cursor)
                 # A number may continue in text that has not been read yet.
                 if end < len(self._text) or isinstance(value, dict | list | str) or self._ended:
-                    self._go(end)
+                    self._advance_to(end)
                     return value
             except json.JSONDecodeError as error:
                 in_string = error.msg.startswith("Unterminated")
                 if self._ended or not (in_string or error.pos > len(self._text) - TOKEN_CHARACTERS):
-                    raise self._bad(error) from None
+                    raise self._syntax_error(error) from None
             except RecursionError:
                 raise BadFile(self.line, "the JSON is nested too deeply to be read") from None
-            self._more('"' if in_string else "")  # Outside `except`, where `error` would force a copy of the text.
+            self._read_more('"' if in_string else "")  # Outside `except`, where `error` would force a copy of the text.
 
     def elements(self) -> Iterator[int]:
         """Iterate over an array, yielding the line number of each element. The caller must consume the element."""
-        self._take("[")
+        self._expect("[")
         if self.peek() == "]":
-            self._take("]")
+            self._expect("]")
             return
         while True:
             if self.peek() == "]":
-                raise BadFile(self.line, _COMMA_TOO_MANY.format("]"))
+                raise BadFile(self.line, _TRAILING_COMMA.format("]"))
             yield self.line
-            if self._take(",]") == "]":
+            if self._expect(",]") == "]":
                 return
 
     def members(self) -> Iterator[str]:
         """Iterate over an object, yielding each field name. The caller must consume the field's value."""
-        self._take("{")
+        self._expect("{")
         if self.peek() == "}":
-            self._take("}")
+            self._expect("}")
             return
         while True:
             name = self.value()
             if not isinstance(name, str):
                 raise BadFile(self.line, f"invalid JSON: expected a field name in quotes, not {name!r}")
-            self._take(":")
+            self._expect(":")
             yield name
-            if self._take(",}") == "}":
+            if self._expect(",}") == "}":
                 return
 
-    def _take(self, characters: str) -> str:
+    def _expect(self, characters: str) -> str:
         found = self.peek()
         if not found or found not in characters:
             seen = repr(found) if found else "the end of the file"
             raise BadFile(self.line, f"invalid JSON: expected {' or '.join(map(repr, characters))} before {seen}")
-        self._go(self._at + 1)
+        self._advance_to(self._cursor + 1)
         return found
 
-    def _go(self, at: int) -> None:
-        self.line += self._text.count("\n", self._at, at)
-        self._at = at
+    def _advance_to(self, at: int) -> None:
+        self.line += self._text.count("\n", self._cursor, at)
+        self._cursor = at
 
-    def _more(self, wanted: str = "") -> bool:
+    def _read_more(self, wanted: str = "") -> bool:
         """Read more text, continuing until `wanted` appears. Return False if the input has ended.
 
         Each read roughly doubles the buffer, so that a long value needs only a few decoding attempts.
         """
-        text = self._text[self._at :] if self._at else self._text
-        self._text, self._at = "", 0  # With `text` as the only reference, the string can grow in place.
+        text = self._text[self._cursor :] if self._cursor else self._text
+        self._text, self._cursor = "", 0  # With `text` as the only reference, the string can grow in place.
         while not self._ended:
             if len(text) > VALUE_CHARACTERS_MAX:
                 raise BadFile(
@@ -135,11 +135,11 @@ class JsonReader:
         self._text = text
         return not self._ended
 
-    def _bad(self, error: json.JSONDecodeError) -> BadFile:
+    def _syntax_error(self, error: json.JSONDecodeError) -> BadFile:
         """Convert a decoding error. For a missing delimiter, report the line of the text that precedes the gap."""
         before = self._text[: error.pos].rstrip()
         at = len(before) if "delimiter" in error.msg else error.pos
-        line = self.line + self._text.count("\n", self._at, at)
+        line = self.line + self._text.count("\n", self._cursor, at)
         column = at - self._text.rfind("\n", 0, at)
         after = self._text[error.pos :].strip()
         if not after or error.msg.startswith("Unterminated"):
@@ -147,5 +147,5 @@ class JsonReader:
                 line, f"invalid JSON: {error.msg} (column {column}); the file ends in the middle of a record"
             )
         if before.endswith(",") and after[0] in "]}":
-            return BadFile(line, _COMMA_TOO_MANY.format(after[0]))
+            return BadFile(line, _TRAILING_COMMA.format(after[0]))
         return BadFile(line, f"invalid JSON: {error.msg} (column {column}), at {after[:20]!r}")

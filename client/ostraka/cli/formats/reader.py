@@ -15,7 +15,7 @@ from ostraka.cli.formats.records import BadFile, BadRecord, bytes_of, record_of
 Format = Literal["json", "csv", "etcd", "consul"]
 
 # Matches the start of an etcd range response, whatever the order of its fields.
-_ETCD_ANSWER = re.compile(r'\{\s*"(header|kvs|count|more)"\s*:')
+_ETCD_RESPONSE = re.compile(r'\{\s*"(header|kvs|count|more)"\s*:')
 _ETCD_FIELDS = {"key", "value", "create_revision", "mod_revision", "version", "lease"}
 _CONSUL_FIELDS = {"key", "value", "flags", "namespace", "partition"} | {  # The rest come from its HTTP API.
     "lockindex",
@@ -42,20 +42,20 @@ class Record:
         return len(self.key) + len(self.value)
 
 
-def read_records(file: BinaryIO, format: Format | None, tell: Callable[[str], None]) -> Iterator[Record]:
+def read_records(file: BinaryIO, format: Format | None, warn: Callable[[str], None]) -> Iterator[Record]:
     """Yield the records of `file`, reading it incrementally. If `format` is None, the format is detected.
 
-    `tell` is called with a warning if data is ignored. Raises BadFile on reaching the first malformed record.
+    `warn` is called with a warning if data is ignored. Raises BadFile on reaching the first malformed record.
     """
     source = Input(file)
     if format is None and source.first not in ("", "{", "["):
         format = "csv"
     if format == "csv":
-        documents: Iterator[tuple[int, object]] = csv_documents(source.text, tell)
+        documents: Iterator[tuple[int, object]] = csv_documents(source.text, warn)
         convert: Callable[[object], tuple[bytes, bytes]] = record_of
     else:
-        documents = _json_documents(JsonReader(source.text.read), format, tell)
-        convert = {None: _guessed, "json": record_of, "etcd": _of_etcd, "consul": _of_consul}[format]
+        documents = _json_documents(JsonReader(source.text.read), format, warn)
+        convert = {None: _from_any, "json": record_of, "etcd": _from_etcd, "consul": _from_consul}[format]
     line = 1
     try:
         for line, document in documents:
@@ -70,7 +70,7 @@ def read_records(file: BinaryIO, format: Format | None, tell: Callable[[str], No
 
 
 def _json_documents(
-    reader: JsonReader, format: Format | None, tell: Callable[[str], None]
+    reader: JsonReader, format: Format | None, warn: Callable[[str], None]
 ) -> Iterator[tuple[int, object]]:
     """Yield each top-level JSON value, or each element of a top-level array, with its line number."""
     is_truncated = False  # An export can consist of several pages, of which only the last must be complete.
@@ -78,7 +78,7 @@ def _json_documents(
         for line in reader.elements() if reader.peek() == "[" else (reader.line,):
             is_truncated = yield from _document(reader, line, format)
     if is_truncated:
-        tell(
+        warn(
             'warning: the etcd export is incomplete ("more": true), so some keys were not loaded: '
             "export again without --limit"
         )
@@ -86,14 +86,14 @@ def _json_documents(
 
 def _document(reader: JsonReader, line: int, format: Format | None) -> Generator[tuple[int, object], None, bool]:
     """Yield a value, or the records of an etcd response. Return whether it is a response that announces more keys."""
-    if format not in (None, "etcd") or not reader.begins(_ETCD_ANSWER, 200):
+    if format not in (None, "etcd") or not reader.starts_with(_ETCD_RESPONSE, 200):
         yield line, reader.value()
         return False
     has_more = False
     for name in reader.members():
         if name == "kvs" and reader.peek() == "[":
             for line in reader.elements():
-                yield line, _OfEtcd(reader.value())
+                yield line, _EtcdRecord(reader.value())
         elif name == "more":
             has_more = reader.value() is True
         elif name in ("header", "count", "kvs"):
@@ -106,25 +106,25 @@ def _document(reader: JsonReader, line: int, format: Format | None) -> Generator
 
 
 @dataclass(frozen=True, slots=True)
-class _OfEtcd:
+class _EtcdRecord:
     """Marks a document that was found inside an etcd range response."""
 
     document: object
 
 
-def _guessed(document: object) -> tuple[bytes, bytes]:
-    if isinstance(document, _OfEtcd):
-        return _of_etcd(document)
+def _from_any(document: object) -> tuple[bytes, bytes]:
+    if isinstance(document, _EtcdRecord):
+        return _from_etcd(document)
     if isinstance(document, dict):
         names = list(document)
         if _is_consul(document):
-            return _of_consul(document)
+            return _from_consul(document)
         # A record extracted from an etcd response has the same field names as ours, but its data is in base64. Its
         # value comes after the revisions, or is omitted if it is empty.
         value = names.index("value") if "value" in names else len(names)
         if "create_revision" in names[:value] and not any(name.endswith("_base64") for name in names):
             raise BadRecord(
-                "cannot tell whether this is an etcd record (base64) or an Ostraka record: use --format etcd or "
+                "cannot determine whether this is an etcd record (base64) or an Ostraka record: use --format etcd or "
                 "--format json"
             )
     return record_of(document)
@@ -134,31 +134,31 @@ def _is_consul(document: dict[str, object]) -> bool:
     return "flags" in map(str.lower, document)
 
 
-def _of_etcd(document: object) -> tuple[bytes, bytes]:
-    fields = _fields(document.document if isinstance(document, _OfEtcd) else document, _ETCD_FIELDS, "etcd")
+def _from_etcd(document: object) -> tuple[bytes, bytes]:
+    fields = _fields(document.document if isinstance(document, _EtcdRecord) else document, _ETCD_FIELDS, "etcd")
     if "key" not in fields:
         raise BadRecord("'key' is missing: expected the output of `etcdctl get --prefix '' -w json`")
     return _decoded(fields, "key"), _decoded(fields, "value")
 
 
-def _of_consul(document: object) -> tuple[bytes, bytes]:
+def _from_consul(document: object) -> tuple[bytes, bytes]:
     fields = _fields(document, _CONSUL_FIELDS, "Consul")
     if "key" not in fields:
         raise BadRecord("'key' is missing: expected the output of `consul kv export`")
-    return bytes_of(fields, "key", coded=False), _decoded(fields, "value")
+    return bytes_of(fields, "key", is_base64=False), _decoded(fields, "value")
 
 
-def _fields(document: object, known: set[str], whose: str) -> dict[str, object]:
+def _fields(document: object, known: set[str], system: str) -> dict[str, object]:
     """Return the fields with lowercase names, because Consul's HTTP API capitalizes them. Reject unknown fields."""
     if not isinstance(document, dict):
         raise BadRecord("not a JSON object")
     fields = {name.lower(): value for name, value in document.items()}
     unknown = [name for name in document if name.lower() not in known]
     if unknown:
-        raise BadRecord(f"unknown field {unknown[0]!r}: {whose} records have the fields {', '.join(sorted(known))}")
+        raise BadRecord(f"unknown field {unknown[0]!r}: {system} records have the fields {', '.join(sorted(known))}")
     return fields
 
 
 def _decoded(fields: dict[str, object], name: str) -> bytes:
     """Decode a base64 field. Both etcd and Consul represent an empty value as a missing field or as null."""
-    return b"" if fields.get(name) is None else bytes_of(fields, name, coded=True)
+    return b"" if fields.get(name) is None else bytes_of(fields, name, is_base64=True)

@@ -11,7 +11,7 @@ import base64
 import json
 
 FIELDS = ("key", "key_base64", "value", "value_base64")
-TOLD_FIELDS = ("create_revision", "mod_revision", "version")
+METADATA_FIELDS = ("create_revision", "mod_revision", "version")
 """Metadata fields that `range --json` prints and that are ignored when a record is loaded."""
 
 
@@ -44,11 +44,6 @@ def encode_record(key: bytes, value: bytes) -> bytes:
     return encode_json(dict([text_field("key", key), text_field("value", value)])) + b"\n"
 
 
-def records_told(number: int) -> str:
-    """Format a number of records, such as "1 record" or "1,200 records"."""
-    return f"{number:,} record{'' if number == 1 else 's'}"
-
-
 def decode_record(line: bytes) -> tuple[bytes, bytes]:
     """Return the key and value in a line of JSON, which need not be canonical. Raises BadRecord if it is invalid."""
     try:
@@ -62,33 +57,33 @@ def record_of(document: object) -> tuple[bytes, bytes]:
     """Return the key and value of a record written by `dump` or `range --json`. Raises BadRecord if it is invalid."""
     if not isinstance(document, dict):
         raise BadRecord("not a JSON object")
-    unknown = [name for name in document if name not in FIELDS and name not in TOLD_FIELDS]
+    unknown = [name for name in document if name not in FIELDS and name not in METADATA_FIELDS]
     if unknown:
         raise BadRecord(f"unknown field {unknown[0]!r}: a record has only a key and a value")
     return _one_of(document, "key"), _one_of(document, "value")
 
 
 def _one_of(document: dict[str, object], name: str) -> bytes:
-    given = [field for field in (name, f"{name}_base64") if field in document]
-    if len(given) != 1:
+    present = [field for field in (name, f"{name}_base64") if field in document]
+    if len(present) != 1:
         raise BadRecord(f"exactly one of {name!r} and '{name}_base64' is required")
-    return bytes_of(document, given[0], coded=given[0] != name)
+    return bytes_of(document, present[0], is_base64=present[0] != name)
 
 
-def bytes_of(document: dict[str, object], name: str, *, coded: bool) -> bytes:
-    """Return the bytes of a field, decoding base64 if `coded` is set. Raises BadRecord if the field is invalid."""
+def bytes_of(document: dict[str, object], name: str, *, is_base64: bool) -> bytes:
+    """Return the bytes of a field, decoding base64 if `is_base64` is set. Raises BadRecord if the field is invalid."""
     text = document[name]
     if not isinstance(text, str):
         raise BadRecord(f"{name!r} must be a string, not {json.dumps(text)[:40]}: put it in quotes")
     try:
-        return base64.b64decode(text, validate=True) if coded else text.encode()
+        return base64.b64decode(text, validate=True) if is_base64 else text.encode()
     except UnicodeEncodeError as error:
-        raise BadRecord(f"{name!r}: {_not_text(text, error.start)}") from error
+        raise BadRecord(f"{name!r}: {_surrogate_problem(text, error.start)}") from error
     except ValueError as error:
         raise BadRecord(f"{name!r}: {text[:40]!r} is not base64: {error}") from error
 
 
-def _not_text(text: str, at: int) -> str:
+def _surrogate_problem(text: str, at: int) -> str:
     """Explain a lone surrogate, which is either an invalid UTF-8 byte (see `input_text`) or an unpaired escape."""
     code = ord(text[at])
     if 0xDC80 <= code <= 0xDCFF:

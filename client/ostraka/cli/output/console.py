@@ -15,11 +15,11 @@ from ostraka.cli.formats.records import encode_json
 
 # Characters that a terminal interprets instead of displaying: control characters (including the C1 controls, which act
 # like escape sequences), bidirectional marks, line separators and invisible characters.
-_OBEYED = (
+_CONTROL_CLASS = (
     "[\x00-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff\ufff9-\ufffb\U000e0000-\U000e007f]"
 )
-_CONTROL = re.compile(_OBEYED)
-_CONTROL_IN_LINES = re.compile(rf"(?!\r?\n|\t){_OBEYED}")
+_CONTROL = re.compile(_CONTROL_CLASS)
+_CONTROL_IN_LINES = re.compile(rf"(?!\r?\n|\t){_CONTROL_CLASS}")
 
 
 def write(data: bytes) -> None:
@@ -44,10 +44,10 @@ def write_key(data: bytes) -> None:
 
 def write_json(document: object) -> None:
     """Write `document` as one line of JSON in UTF-8."""
-    write(harmless_json(encode_json(document)) + b"\n")
+    write(escape_json(encode_json(document)) + b"\n")
 
 
-def harmless_json(document: bytes) -> bytes:
+def escape_json(document: bytes) -> bytes:
     """Return equivalent JSON in which the characters that a terminal would interpret are escaped."""
     text = document.decode()
     return document if text.isprintable() else _CONTROL.sub(_json_escape, text).encode()
@@ -62,8 +62,8 @@ def printable(data: bytes) -> str:
     return _text(data, _CONTROL)
 
 
-def _text(data: bytes, obeyed: re.Pattern[str]) -> str:
-    return obeyed.sub(_escape, data.decode("utf-8", "backslashreplace"))
+def _text(data: bytes, control: re.Pattern[str]) -> str:
+    return control.sub(_escape, data.decode("utf-8", "backslashreplace"))
 
 
 def _escape(match: re.Match[str]) -> str:

@@ -17,7 +17,7 @@ from typing import BinaryIO
 import click
 
 # Paths of descriptors that the shell has already opened. They may refer to a regular file opened for appending.
-_OPEN_ALREADY = re.compile(r"/dev/(stdout|stderr|fd/\d+)|/proc/[\w-]+/fd/\d+")
+_OPEN_DESCRIPTOR = re.compile(r"/dev/(stdout|stderr|fd/\d+)|/proc/[\w-]+/fd/\d+")
 
 
 @contextmanager
@@ -32,31 +32,35 @@ def opened(file: Path) -> Iterator[BinaryIO]:
         sys.stdout.buffer.flush()  # Detect a full disk before reporting success.
         return
     try:
-        with _into(file) if _is_no_file(file) else replacing(Path(os.path.realpath(file))) as out:
+        with _open_for_append(file) if _is_special(file) else replacing(Path(os.path.realpath(file))) as out:
             yield out
     except BrokenPipeError:
         raise
     except OSError as error:
         # These errors come from the directory, or from a file that is a mount point. The file may still be writable.
-        fixed = error.errno in (errno.EACCES, errno.EBUSY, errno.EPERM)
-        hint = f"; the file cannot be replaced, so try writing to it directly: ostraka dump > {file}" if fixed else ""
+        is_irreplaceable = error.errno in (errno.EACCES, errno.EBUSY, errno.EPERM)
+        hint = (
+            f"; the file cannot be replaced, so try writing to it directly: ostraka dump > {file}"
+            if is_irreplaceable
+            else ""
+        )
         raise click.ClickException(f"cannot write {file}: {error.strerror}{hint}") from error
 
 
 def is_stream(file: Path) -> bool:
     """Return whether `file` is `-`, a pipe, a device or an open descriptor, and so has no place for related files."""
-    return str(file) == "-" or _is_no_file(file)
+    return str(file) == "-" or _is_special(file)
 
 
-def _is_no_file(file: Path) -> bool:
+def _is_special(file: Path) -> bool:
     """Return whether `file` is a pipe, a device or an open descriptor. A missing path counts as a regular file."""
     try:
-        return not stat.S_ISREG(file.stat().st_mode) or _OPEN_ALREADY.fullmatch(str(file)) is not None
+        return not stat.S_ISREG(file.stat().st_mode) or _OPEN_DESCRIPTOR.fullmatch(str(file)) is not None
     except FileNotFoundError:
         return False
 
 
-def _into(file: Path) -> BinaryIO:
+def _open_for_append(file: Path) -> BinaryIO:
     return os.fdopen(os.open(file, os.O_WRONLY | os.O_APPEND), "wb")
 
 
@@ -67,9 +71,9 @@ def replacing(file: Path, mode: int | None = None) -> AbstractContextManager[Bin
     Windows it inherits the permissions of its directory instead. Raises OSError if the file cannot be written.
     """
     if sys.platform != "win32" and find_spec("fcntl") is not None:
-        from ostraka.cli.output import files_posix as output_file_posix
+        from ostraka.cli.output import files_posix
 
-        return output_file_posix.replacing(file, mode)
+        return files_posix.replacing(file, mode)
     return _replacing_portably(file, 0o666 if mode is None else mode)
 
 

@@ -17,12 +17,12 @@ assert sys.platform != "win32"
 
 @contextmanager
 def replacing(file: Path, mode: int | None = None) -> Iterator[BinaryIO]:
-    """Implement `output_file.replacing`."""
-    partial, descriptor = _partial(file)
+    """Implement `files.replacing`."""
+    partial, descriptor = _open_partial(file)
     with os.fdopen(descriptor, "wb") as out:
         try:
             if mode is None:
-                _permit_as(file, descriptor)
+                _copy_permissions(file, descriptor)
             else:
                 os.fchmod(descriptor, mode & ~_umask())
             yield out
@@ -35,22 +35,22 @@ def replacing(file: Path, mode: int | None = None) -> Iterator[BinaryIO]:
     _sync_directory(file.parent)
 
 
-def _partial(file: Path) -> tuple[Path, int]:
+def _open_partial(file: Path) -> tuple[Path, int]:
     """Open and lock an empty temporary file next to `file`. Concurrent writers each get their own.
 
     A temporary file left by a killed process is reused, so that such files do not accumulate.
     """
     for number in count(1):
         partial = file.with_name(f"{file.name}.partial" if number == 1 else f"{file.name}.{number}.partial")
-        while (descriptor := _locked(partial)) is not None:
-            if _is_still(partial, descriptor):
+        while (descriptor := _try_lock(partial)) is not None:
+            if _is_same_file(partial, descriptor):
                 os.ftruncate(descriptor, 0)
                 return partial, descriptor
             os.close(descriptor)
     raise AssertionError("unreachable: count() never ends")
 
 
-def _locked(partial: Path) -> int | None:
+def _try_lock(partial: Path) -> int | None:
     """Open and lock `partial`. Return None if another process is writing it or another user owns it."""
     try:
         descriptor = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
@@ -68,7 +68,7 @@ def _locked(partial: Path) -> int | None:
     return None
 
 
-def _is_still(path: Path, descriptor: int) -> bool:
+def _is_same_file(path: Path, descriptor: int) -> bool:
     """Return whether `path` still names the open file. The previous lock holder may have renamed or removed it."""
     try:
         return os.path.samestat(path.lstat(), os.fstat(descriptor))
@@ -76,7 +76,7 @@ def _is_still(path: Path, descriptor: int) -> bool:
         return False
 
 
-def _permit_as(file: Path, descriptor: int) -> None:
+def _copy_permissions(file: Path, descriptor: int) -> None:
     """Copy the mode and, if permitted, the owner of `file` to an open file. Use the default mode if it is missing."""
     try:
         before = file.stat()

@@ -28,16 +28,16 @@ def progress(
     columns = (TextColumn(label), BarColumn(), TaskProgressColumn(), TextColumn(f"{{task.completed:,.0f}} {unit}"))
     with Progress(*columns, TimeElapsedColumn(), console=Console(stderr=True)) as bar:
         task = bar.add_task(label, total=total)
-        calls = waiting = 0
+        calls = unreported = 0
 
         def advance(done: int) -> None:
-            nonlocal calls, waiting
-            calls, waiting = calls + 1, waiting + done
+            nonlocal calls, unreported
+            calls, unreported = calls + 1, unreported + done
             if calls % calls_per_update == 0:
-                bar.advance(task, waiting)
-                waiting = 0
+                bar.advance(task, unreported)
+                unreported = 0
 
         try:
             yield advance
         finally:
-            bar.advance(task, waiting)
+            bar.advance(task, unreported)

@@ -10,8 +10,8 @@ from rich.cells import cell_len, chop_cells
 
 GAP = "  "
 INDENT = "    "  # Indents the columns that move to a second line because the terminal is too narrow.
-BROKEN_MIN = 10  # The minimum width of a column whose words may be broken.
-ALIGNED_MAX = 4000  # Alignment after a cell that is wider than this would not help a reader.
+BREAKABLE_WIDTH_MIN = 10  # The minimum width of a column whose words may be broken.
+ALIGNED_WIDTH_MAX = 4000  # Alignment after a cell that is wider than this would not help a reader.
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,28 +28,28 @@ class Column:
     def narrowest(self) -> int:
         """Return the smallest width in which the column can be shown."""
         longest = max(cell_len(word) for cell in self.cells for word in cell.split(" "))
-        return min(longest, BROKEN_MIN) if self.breakable else longest
+        return min(longest, BREAKABLE_WIDTH_MIN) if self.breakable else longest
 
 
 def aligned(columns: Sequence[Column]) -> Iterator[str]:
     """Yield the rows of a table for a file or pipe. Each row is one line, however long it is."""
-    columns = [replace(column, width=_worth_while(column.cells)) for column in columns]
+    columns = [replace(column, width=_aligned_width(column.cells)) for column in columns]
     for cells in zip(*(column.cells for column in columns), strict=True):
         yield _line(columns, cells)
 
 
-def _worth_while(cells: Sequence[str]) -> int:
+def _aligned_width(cells: Sequence[str]) -> int:
     """Return the width of the widest cell, or a smaller width if the column would be mostly padding.
 
     Otherwise a single 100 kB value would make every line that long. A cell that exceeds the width shifts the rest of
     its row to the right.
     """
     widths = sorted(map(cell_len, cells))
-    blanks_max = 2 * sum(widths) + 40 * len(widths)
-    blanks, width = 0, 0
+    padding_max = 2 * sum(widths) + 40 * len(widths)
+    padding, width = 0, 0
     for narrower, wider in enumerate(widths):
-        blanks += narrower * (wider - width)
-        if blanks > blanks_max or wider > ALIGNED_MAX:
+        padding += narrower * (wider - width)
+        if padding > padding_max or wider > ALIGNED_WIDTH_MAX:
             break
         width = wider
     return width
@@ -78,21 +78,21 @@ def _total(columns: Sequence[Column]) -> int:
 
 def _narrowed(columns: Sequence[Column], width: int) -> list[Column]:
     """Narrow the widest columns just enough to fit `width`, but not below their minimum widths."""
-    least = [min(column.width, column.narrowest()) for column in columns]
+    minimums = [min(column.width, column.narrowest()) for column in columns]
     low, high = 0, width
     while low < high:
         cap = (low + high + 1) // 2
-        if _total(_capped(columns, least, cap)) <= width:
+        if _total(_capped(columns, minimums, cap)) <= width:
             low = cap
         else:
             high = cap - 1
-    return _capped(columns, least, low or width - len(INDENT))
+    return _capped(columns, minimums, low or width - len(INDENT))
 
 
-def _capped(columns: Sequence[Column], least: Sequence[int], cap: int) -> list[Column]:
+def _capped(columns: Sequence[Column], minimums: Sequence[int], cap: int) -> list[Column]:
     return [
-        replace(column, width=max(narrow, min(column.width, cap)))
-        for column, narrow in zip(columns, least, strict=True)
+        replace(column, width=max(minimum, min(column.width, cap)))
+        for column, minimum in zip(columns, minimums, strict=True)
     ]
 
 
@@ -124,6 +124,6 @@ def _wrapped(cell: str, width: int) -> list[str]:
 def _line(columns: Sequence[Column], cells: Sequence[str]) -> str:
     padded = []
     for column, cell in zip(columns, cells, strict=True):
-        blanks = " " * (column.width - cell_len(cell))
-        padded.append(blanks + cell if column.right else cell + blanks)
+        padding = " " * (column.width - cell_len(cell))
+        padded.append(padding + cell if column.right else cell + padding)
     return GAP.join(padded).rstrip(" ")

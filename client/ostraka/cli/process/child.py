@@ -15,7 +15,7 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from threading import Event, Thread
 
-from ostraka.cli.process import subreaper as supervisor
+from ostraka.cli.process import subreaper
 from ostraka.cli.process.signals import Received
 from ostraka.cli.process.tree import ProcessTree, read_proc, read_ps
 
@@ -64,13 +64,13 @@ class Child(ABC):
 
 def start(command: Sequence[str], environment: Mapping[str, str], mask: Collection[int]) -> Child:
     """Start `command` with the best tracking that the platform offers. Raises OSError if no process can be created."""
-    if supervisor.is_available():
+    if subreaper.is_available():
         return SupervisedChild(command, environment, mask)
     return PolledChild(command, environment)
 
 
 class SupervisedChild(Child):
-    """Runs the command under the process in `supervisor.py`, which no descendant can escape. It requires Linux."""
+    """Runs the command under the process in `subreaper.py`, which no descendant can escape. It requires Linux."""
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str], mask: Collection[int]) -> None:
         super().__init__()
@@ -78,7 +78,7 @@ class SupervisedChild(Child):
         try:
             os.set_inheritable(writer, True)
             self._supervisor = subprocess.Popen(
-                supervisor.command_line(writer, mask, command), env=environment, pass_fds=_inheritable_descriptors()
+                subreaper.command_line(writer, mask, command), env=environment, pass_fds=_inheritable_descriptors()
             )
         except OSError:
             os.close(self._reports)
@@ -121,7 +121,7 @@ class SupervisedChild(Child):
         self.is_fully_tracked = False
         self.terminate(force=True)
         if not self.exited.is_set():
-            self.code = supervisor.shell_code(self._supervisor.wait()) or 1
+            self.code = subreaper.shell_code(self._supervisor.wait()) or 1
         self.exited.set()
         self.ended.set()
 
@@ -145,7 +145,7 @@ class PolledChild(Child):
     def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
         super().__init__()
         self._loop = asyncio.get_running_loop()
-        self._process = supervisor.spawn(command, environment)
+        self._process = subreaper.spawn(command, environment)
         self.pid = self._process.pid
         self.tree = ProcessTree(self.pid, read_ps if hasattr(signal, "SIGSTOP") else dict, include_root=True)
         self._closed = Event()
@@ -183,7 +183,7 @@ class PolledChild(Child):
         returncode = self._process.returncode
         running = self.tree.running()
         if returncode is not None:
-            self.code = supervisor.shell_code(returncode)
+            self.code = subreaper.shell_code(returncode)
             self.exited.set()
             if not running:
                 self.ended.set()

@@ -7,7 +7,7 @@ Invariants:
 2. If the lock is lost, the tree is stopped. A stop is reported only if it was observed.
 3. The tree does not run while this process is suspended by job control, because the lock is not renewed then.
 
-SIGSTOP cannot be caught, so invariant 3 does not cover it. `supervisor.py` covers SIGKILL.
+SIGSTOP cannot be caught, so invariant 3 does not cover it. `subreaper.py` covers SIGKILL.
 """
 
 from __future__ import annotations
@@ -96,12 +96,12 @@ class GuardedCommand:
             if self._policy.leave_background:
                 return child.code
             if sys.stderr.isatty():
-                tell(f"{self._program} has exited; waiting for its background processes ({self._pids()})")
+                notify(f"{self._program} has exited; waiting for its background processes ({self._pids()})")
             await _any_of(child.ended, lost, self._terminating)
         if not child.ended.is_set():
             await self._stop()
         elif was_tracked and not child.is_fully_tracked:
-            tell(f"warning: the supervisor of {self._program} was killed, so some processes may still be running")
+            notify(f"warning: the supervisor of {self._program} was killed, so some processes may still be running")
         return child.code
 
     async def _stop(self) -> None:
@@ -112,7 +112,9 @@ class GuardedCommand:
             await self._wait_for_end(self._policy.kill_after)
         await self._kill()
         if not child.ended.is_set() and not self._guard.lost.is_set():
-            tell(f"warning: {self._program} could not be stopped ({self._pids()}); holding lock {name} until it exits")
+            notify(
+                f"warning: {self._program} could not be stopped ({self._pids()}); holding lock {name} until it exits"
+            )
             await _any_of(child.ended, self._guard.lost)
         if not self._guard.lost.is_set():
             return
@@ -177,11 +179,11 @@ class GuardedCommand:
 
 def report_start_error(program: str, error: OSError) -> int:
     """Print why `program` could not be started, and return the exit code that a shell uses for that error."""
-    tell(f"Error: cannot run {program}: {error.strerror}")
+    notify(f"Error: cannot run {program}: {error.strerror}")
     return NOT_FOUND if isinstance(error, FileNotFoundError) else CANNOT_EXECUTE
 
 
-def tell(message: str) -> None:
+def notify(message: str) -> None:
     """Print a message to standard error. A closed terminal or pipe must not change the outcome of the command."""
     with suppress(OSError):
         click.echo(message, err=True)

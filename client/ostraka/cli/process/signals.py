@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import NamedTuple, Self
 
-from ostraka.cli.process import subreaper as supervisor
+from ostraka.cli.process import subreaper
 
 
 def _numbers(names: str) -> frozenset[int]:
@@ -27,7 +27,7 @@ TERMINATING = _numbers("SIGINT SIGTERM SIGHUP SIGQUIT SIGBREAK")
 SUSPENDING = _numbers("SIGTSTP SIGTTIN SIGTTOU")
 _HARMLESS = _numbers("SIGWINCH SIGURG SIGINFO")
 _FROM_TERMINAL = _numbers("SIGINT SIGQUIT SIGBREAK SIGWINCH") | SUSPENDING
-_NEVER_TAKEN = _numbers("SIGKILL SIGSTOP SIGCHLD SIGCONT")
+_NEVER_INTERCEPTED = _numbers("SIGKILL SIGSTOP SIGCHLD SIGCONT")
 _HANDLED = TERMINATING | _HARMLESS | _numbers("SIGUSR1 SIGUSR2 SIGALRM SIGVTALRM SIGPROF SIGXCPU")
 """The signals that are taken with handlers. A Python handler cannot recover from a fault such as SIGSEGV."""
 _SI_KERNEL = 0x80
@@ -51,9 +51,11 @@ class Signals:
     def __init__(self) -> None:
         self.receiver: Callable[[Received], object] = self._cancel
         self.original_mask: set[int] = set()
-        self._uses_sigwait = supervisor.is_available()  # Only a supervisor restores the command's signal mask.
-        self._handlers = {int(number): signal.getsignal(number) for number in signal.valid_signals() - _NEVER_TAKEN}
-        self._taken = {number for number, handler in self._handlers.items() if handler is not signal.SIG_IGN}
+        self._uses_sigwait = subreaper.is_available()  # Only a supervisor restores the command's signal mask.
+        self._handlers = {
+            int(number): signal.getsignal(number) for number in signal.valid_signals() - _NEVER_INTERCEPTED
+        }
+        self._intercepted = {number for number, handler in self._handlers.items() if handler is not signal.SIG_IGN}
         self._received: set[Received] = set()
         self._cancelled_by: int | None = None
         self._task: asyncio.Task[object] | None = None
@@ -62,10 +64,10 @@ class Signals:
 
     def __enter__(self) -> Self:
         if sys.platform == "linux" and self._uses_sigwait:
-            self.original_mask = set(signal.pthread_sigmask(signal.SIG_BLOCK, self._taken))
-            self._taken -= self.original_mask
+            self.original_mask = set(signal.pthread_sigmask(signal.SIG_BLOCK, self._intercepted))
+            self._intercepted -= self.original_mask
         else:
-            self._taken &= _HANDLED
+            self._intercepted &= _HANDLED
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -75,23 +77,25 @@ class Signals:
         if sys.platform == "linux" and self._uses_sigwait:
             if self._reader is not None and self._reader.ident is not None:
                 with suppress(ProcessLookupError):
-                    signal.pthread_kill(self._reader.ident, min(self._taken))
+                    signal.pthread_kill(self._reader.ident, min(self._intercepted))
                 self._reader.join()
             signal.pthread_sigmask(signal.SIG_SETMASK, self.original_mask)
         else:
-            for number in self._taken:
+            for number in self._intercepted:
                 if self._handlers[number] is not None:
                     signal.signal(number, self._handlers[number])
 
     async def run(self, work: Callable[[], Awaitable[int]]) -> int:
         """Start delivering signals and return the exit code of `work`, or 128 + N if signal N cancels it."""
         loop, self._task = asyncio.get_running_loop(), asyncio.current_task()
-        if self._uses_sigwait and self._taken:
+        if self._uses_sigwait and self._intercepted:
             self._reader = threading.Thread(target=self._read, args=(loop, threading.get_ident()), daemon=True)
             self._reader.start()
         else:
-            for number in self._taken:
-                signal.signal(number, lambda number, _: self._post(loop, Received(number, _probably_typed(number))))
+            for number in self._intercepted:
+                signal.signal(
+                    number, lambda number, _: self._post(loop, Received(number, _is_likely_from_terminal(number)))
+                )
         try:
             return await work()
         except asyncio.CancelledError:
@@ -109,8 +113,8 @@ class Signals:
     def suspend(self) -> None:
         """Let a received SIGTSTP, SIGTTIN or SIGTTOU suspend this process, and return when it is resumed."""
         if sys.platform == "linux":
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, SUSPENDING & self._taken)
-            signal.pthread_sigmask(signal.SIG_BLOCK, SUSPENDING & self._taken)
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, SUSPENDING & self._intercepted)
+            signal.pthread_sigmask(signal.SIG_BLOCK, SUSPENDING & self._intercepted)
 
     def reraise_interrupt(self, code: int) -> None:
         """Die from SIGINT if it caused the exit code `code` and the calling shell may have received it too.
@@ -130,7 +134,7 @@ class Signals:
         if sys.platform != "linux":
             return
         while True:
-            info = signal.sigwaitinfo(self._taken)
+            info = signal.sigwaitinfo(self._intercepted)
             if self._closed:
                 return
             if info.si_signo in SUSPENDING:
@@ -153,7 +157,7 @@ class Signals:
             self.ignore()
 
 
-def _probably_typed(number: int) -> bool:
+def _is_likely_from_terminal(number: int) -> bool:
     """Guess whether the terminal sent a signal, on platforms that do not report the sender."""
     if number not in _FROM_TERMINAL:
         return False

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from ostraka.cli.txn_syntax.tokens import BadLine, Word, words_and_signs
+from ostraka.cli.txn_syntax.tokens import BadLine, Token, tokenize_compare
 from ostraka.txn import Compare, absent, create_revision, exists, lease, mod_revision, value, version
 
 _FIELDS: Final[Mapping[str, Callable[..., Any]]] = {
@@ -15,7 +15,7 @@ _FIELDS: Final[Mapping[str, Callable[..., Any]]] = {
     "mod": mod_revision, "mod_revision": mod_revision, "m": mod_revision,
     "lease": lease,
 }  # fmt: skip
-_ALONE: Final[Mapping[str, Callable[..., Compare]]] = {"absent": absent, "exists": exists}
+_PREDICATES: Final[Mapping[str, Callable[..., Compare]]] = {"absent": absent, "exists": exists}
 _OPERATORS: Final[Mapping[str, Callable[[Any, Any], Compare]]] = {
     "=": lambda field, operand: field == operand,
     "==": lambda field, operand: field == operand,
@@ -27,38 +27,38 @@ _OPERATORS: Final[Mapping[str, Callable[[Any, Any], Compare]]] = {
 EXAMPLES: Final = 'value("a") = "1", mod("a") > 41, version(prefix="a/") = 0, absent("a")'
 
 
-def begins_compare(line: str) -> bool:
+def starts_like_compare(line: str) -> bool:
     """Return whether the line starts like a compare. No operation starts in the same way."""
     name, parenthesis, _ = line.partition("(")
-    return parenthesis != "" and name.strip().lower() in (*_FIELDS, *_ALONE)
+    return parenthesis != "" and name.strip().lower() in (*_FIELDS, *_PREDICATES)
 
 
 def compare(line: str) -> Compare:
     """Parse a line as a compare. Raises BadLine if it is invalid."""
-    found = words_and_signs(line)
-    name = str(found[0]).lower()
-    if name not in _FIELDS and name not in _ALONE:
+    tokens = tokenize_compare(line)
+    name = str(tokens[0]).lower()
+    if name not in _FIELDS and name not in _PREDICATES:
         raise BadLine(
             f"expected a compare, not {name!r}. Examples: {EXAMPLES}. To start the operations, add an empty line first"
         )
     try:
-        close = found.index(Word(b")", "sign"))
+        close = tokens.index(Token(b")", "sign"))
     except ValueError:
         raise BadLine(f'{name} needs a key in parentheses: {name}("key")') from None
-    where, rest = _where(name, found[1:close]), found[close + 1 :]
-    if name in _ALONE:
+    keys, rest = _key_arguments(name, tokens[1:close]), tokens[close + 1 :]
+    if name in _PREDICATES:
         if rest:
             raise BadLine(f"{name}(...) takes no operator or operand: remove {str(rest[0])!r} and the rest of the line")
-        return _ALONE[name](**where)
+        return _PREDICATES[name](**keys)
     if len(rest) != 2 or rest[0].kind != "sign" or str(rest[0]) not in _OPERATORS or rest[1].kind == "sign":
         raise BadLine(f"expected =, !=, > or < and one operand after the parenthesis, such as {name}(...) = 1")
-    return _OPERATORS[str(rest[0])](_FIELDS[name](**where), _operand(name, rest[1]))
+    return _OPERATORS[str(rest[0])](_FIELDS[name](**keys), _operand(name, rest[1]))
 
 
-def _where(name: str, inside: list[Word]) -> dict[str, bytes]:
+def _key_arguments(name: str, inside: list[Token]) -> dict[str, bytes]:
     """Convert the words in a compare's parentheses to keyword arguments for the SDK."""
-    shape = "".join(str(word) if word.kind == "sign" else "w" for word in inside)
-    texts = [word.text for word in inside if word.kind != "sign"]
+    shape = "".join(str(token) if token.kind == "sign" else "w" for token in inside)
+    texts = [token.text for token in inside if token.kind != "sign"]
     if shape == "(w=w" and texts[0].lower() == b"prefix" and texts[1]:
         return {"prefix": texts[1]}
     if shape == "(w" and texts[0]:
@@ -70,10 +70,10 @@ def _where(name: str, inside: list[Word]) -> dict[str, bytes]:
     )
 
 
-def _operand(name: str, word: Word) -> bytes | int:
+def _operand(name: str, token: Token) -> bytes | int:
     if _FIELDS[name] is value:
-        return word.text
-    number = word.number
+        return token.text
+    number = token.number
     if number is None:
-        raise BadLine(f"{name} must be compared with a non-negative integer, not {str(word)!r}")
+        raise BadLine(f"{name} must be compared with a non-negative integer, not {str(token)!r}")
     return number

@@ -5,65 +5,70 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
-from ostraka.cli.txn_syntax.tokens import BadLine, Word, as_bytes, words
+from ostraka.cli.txn_syntax.tokens import BadLine, Token, as_bytes, tokenize
 from ostraka.position import Position
 from ostraka.txn import Count, Delete, Get, Operation, Put, Range
 
 
 class _Verb(NamedTuple):
     usage: str
-    make: Callable[[list[bytes], dict[str, Any]], Operation[Any]]
-    words: range
+    build: Callable[[list[bytes], dict[str, Any]], Operation[Any]]
+    arity: range
     """The permitted numbers of positional arguments."""
-    options: Mapping[str, Callable[[Word], object] | None] = {}
+    options: Mapping[str, Callable[[Token], object] | None] = {}
     """The parser for each option's value, or None for a flag."""
 
 
-def _number(word: Word) -> int:
-    if not word.number:
-        raise BadLine(f"expected a positive integer, not {str(word)!r}")
-    return word.number
+def _number(token: Token) -> int:
+    if not token.number:
+        raise BadLine(f"expected a positive integer, not {str(token)!r}")
+    return token.number
 
 
-def _revision(word: Word) -> int | Position:
+def _revision(token: Token) -> int | Position:
     try:
-        return Position.parse(str(word)) if word.text.startswith(b"@") else _number(word)
+        return Position.parse(str(token)) if token.text.startswith(b"@") else _number(token)
     except ValueError as error:
         raise BadLine(str(error)) from None
 
 
-def _text(word: Word) -> bytes:
-    if not word.text:
+def _text(token: Token) -> bytes:
+    if not token.text:
         raise BadLine("--prefix and --range-end must not be empty")
-    return word.text
+    return token.text
 
 
-def _order(word: Word) -> str:
-    if str(word).lower() not in ("key", "version", "create", "mod", "value"):
-        raise BadLine(f"--sort-by must be key, version, create, mod or value, not {str(word)!r}")
-    return str(word).lower()
+def _order(token: Token) -> str:
+    if str(token).lower() not in ("key", "version", "create", "mod", "value"):
+        raise BadLine(f"--sort-by must be key, version, create, mod or value, not {str(token)!r}")
+    return str(token).lower()
 
 
-def _delete(texts: list[bytes], options: dict[str, Any]) -> Operation[Any]:
-    if bool(texts) == ("prefix" in options) or ("range_end" in options and not texts):
+def _delete(arguments: list[bytes], options: dict[str, Any]) -> Operation[Any]:
+    if bool(arguments) == ("prefix" in options) or ("range_end" in options and not arguments):
         raise BadLine("del needs either a KEY or --prefix")
-    return Delete(texts[0] if texts else None, options.pop("range_end", None), **options)
+    return Delete(arguments[0] if arguments else None, options.pop("range_end", None), **options)
 
 
-def _range(texts: list[bytes], options: dict[str, Any]) -> Operation[Any]:
-    if texts and "prefix" in options:
+def _range(arguments: list[bytes], options: dict[str, Any]) -> Operation[Any]:
+    if arguments and "prefix" in options:
         raise BadLine("range cannot combine --prefix with START or END")
     if not options.pop("count", False):
-        return Range(*texts, **options)
+        return Range(*arguments, **options)
     if options.keys() - {"prefix", "revision"}:
         raise BadLine("--count can be combined only with --prefix and --revision")
-    return Count(*texts, **options)
+    return Count(*arguments, **options)
 
 
 _VERBS: Final = {
-    "put": _Verb("put KEY VALUE [--prev]", lambda texts, options: Put(*texts, **options), range(2, 3), {"prev": None}),
+    "put": _Verb(
+        "put KEY VALUE [--prev]", lambda arguments, options: Put(*arguments, **options), range(2, 3), {"prev": None}
+    ),
     "get": _Verb(
-        "get KEY [--revision N]", lambda texts, options: Get(*texts, **options), range(1, 2), {"revision": _revision}
+        "get KEY [--revision N]",
+        lambda arguments, options: Get(*arguments, **options),
+        range(1, 2),
+        {"revision": _revision},
     ),
     "del": _Verb(
         "del KEY [--range-end END] [--prev] or del --prefix PREFIX [--prev]",
@@ -93,40 +98,40 @@ USAGES: Final = tuple(verb.usage for verb in _VERBS.values())
 
 def operation(line: str) -> Operation[Any]:
     """Parse a line as an operation. Raises BadLine if it is invalid."""
-    name, *rest = words(line)
+    name, *rest = tokenize(line)
     verb = _VERBS.get(str(name).lower())
     if verb is None:
         raise BadLine(
             f"unknown operation {str(name)!r}: use one of {', '.join(_VERBS)}, or end the list with an empty line"
         )
-    texts, options = _sorted_out(rest, verb)
-    if len(texts) not in verb.words or (texts and not texts[0]):
+    arguments, options = _split_arguments(rest, verb)
+    if len(arguments) not in verb.arity or (arguments and not arguments[0]):
         raise BadLine(f"expected {verb.usage}; quote arguments that contain spaces, and do not use an empty key")
-    return verb.make(texts, options)
+    return verb.build(arguments, options)
 
 
-def _sorted_out(rest: list[Word], verb: _Verb) -> tuple[list[bytes], dict[str, Any]]:
-    texts: list[bytes] = []
+def _split_arguments(rest: list[Token], verb: _Verb) -> tuple[list[bytes], dict[str, Any]]:
+    arguments: list[bytes] = []
     options: dict[str, Any] = {}
     following = iter(rest)
-    for word in following:
-        if not word.is_option:
-            texts.append(word.text)
+    for token in following:
+        if not token.is_option:
+            arguments.append(token.text)
             continue
-        name, equals, value = str(word).removeprefix("--").partition("=")
-        if name not in verb.options or not str(word).startswith("--"):
-            raise BadLine(f"unknown option {word}: expected {verb.usage}. If it is a key or value, quote it")
+        name, equals, value = str(token).removeprefix("--").partition("=")
+        if name not in verb.options or not str(token).startswith("--"):
+            raise BadLine(f"unknown option {token}: expected {verb.usage}. If it is a key or value, quote it")
         if equals and (verb.options[name] is None or value[:1] in ("", '"', "'")):
             raise BadLine(f"write --{name} without =, and put a space before its value if it takes one: {verb.usage}")
-        given = iter([Word(as_bytes(value), "bare")]) if equals else following
-        options[name.replace("-", "_")] = _value_of(word, verb.options[name], given)
-    return texts, options
+        values = iter([Token(as_bytes(value), "bare")]) if equals else following
+        options[name.replace("-", "_")] = _value_of(token, verb.options[name], values)
+    return arguments, options
 
 
-def _value_of(option: Word, make: Callable[[Word], object] | None, following: Any) -> object:
-    if make is None:
+def _value_of(option: Token, build: Callable[[Token], object] | None, following: Any) -> object:
+    if build is None:
         return True
-    word = next(following, None)
-    if word is None:
+    token = next(following, None)
+    if token is None:
         raise BadLine(f"{option} requires a value")
-    return make(word)
+    return build(token)

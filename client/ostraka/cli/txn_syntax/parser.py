@@ -13,12 +13,12 @@ import re
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from ostraka.cli.txn_syntax.compares import begins_compare, compare
+from ostraka.cli.txn_syntax.compares import compare, starts_like_compare
 from ostraka.cli.txn_syntax.operations import operation
 from ostraka.cli.txn_syntax.tokens import BadLine
 from ostraka.txn import Compare, Operation
 
-PARAGRAPHS: Final = ("compares", "operations to run if all compares are true", "operations to run otherwise")
+SECTIONS: Final = ("compares", "operations to run if all compares are true", "operations to run otherwise")
 COMPARES, THEN, OTHERWISE, ENDED = range(4)
 
 _NAMES: Final = {"compares": COMPARES, "if": COMPARES, "then": THEN, "otherwise": OTHERWISE, "else": OTHERWISE}
@@ -27,7 +27,7 @@ _COMMENTED_HEADING: Final = re.compile(r"#+\s*(then|otherwise|else)\s*(?::.*)?",
 
 
 @dataclass
-class Draft:
+class TxnParser:
     """A transaction that is being parsed line by line."""
 
     compares: list[Compare] = field(default_factory=list)
@@ -35,9 +35,9 @@ class Draft:
     otherwise: list[Operation[Any]] = field(default_factory=list)
     lines: dict[Operation[Any], str] = field(default_factory=dict)
     """The source line of each operation."""
-    paragraph: int = COMPARES
+    section: int = COMPARES
     """The current section, or ENDED after the last one."""
-    _headed: bool = False
+    _after_heading: bool = False
     """Whether the current section has a heading and no content yet."""
     _headings: set[int] = field(default_factory=set)
     _comment: int | None = None
@@ -47,50 +47,52 @@ class Draft:
         """Parse the next line, with or without its newline. After a BadLine error, parsing can continue."""
         line = line.strip()
         if line.startswith("#"):
-            if called := _COMMENTED_HEADING.fullmatch(line):
-                self._comment = _NAMES[called[1].lower()]
+            if named := _COMMENTED_HEADING.fullmatch(line):
+                self._comment = _NAMES[named[1].lower()]
         elif heading := _HEADING.fullmatch(line):
             self._begin(_NAMES[heading[1].lower()], line)
         elif not line:
-            if not self._headed:
-                self.paragraph += 1
-        elif self.paragraph == COMPARES or (begins_compare(line) and not self.lines and self._headings <= {COMPARES}):
+            if not self._after_heading:
+                self.section += 1
+        elif self.section == COMPARES or (
+            starts_like_compare(line) and not self.lines and self._headings <= {COMPARES}
+        ):
             self.compares.append(compare(line))
-            self.paragraph, self._headed = COMPARES, False
+            self.section, self._after_heading = COMPARES, False
         else:
             self._add_operation(line)
 
-    def _begin(self, paragraph: int, heading: str) -> None:
-        begun = {COMPARES: self.compares, THEN: self.then, OTHERWISE: self.otherwise}
-        if any(each >= paragraph for each, content in begun.items() if content or each in self._headings):
+    def _begin(self, section: int, heading: str) -> None:
+        contents = {COMPARES: self.compares, THEN: self.then, OTHERWISE: self.otherwise}
+        if any(each >= section for each, content in contents.items() if content or each in self._headings):
             raise BadLine(
                 f"{heading!r} is repeated or out of order: the order is compares, then, otherwise, each at most once"
             )
-        self._headings.add(paragraph)
-        self.paragraph, self._headed, self._comment = paragraph, True, None
+        self._headings.add(section)
+        self.section, self._after_heading, self._comment = section, True, None
 
     def _add_operation(self, line: str) -> None:
-        done = operation(line)
-        self._check_place()
-        (self.then if self.paragraph == THEN else self.otherwise).append(done)
-        self.lines[done] = line
-        self._headed, self._comment = False, None
+        parsed = operation(line)
+        self._check_section()
+        (self.then if self.section == THEN else self.otherwise).append(parsed)
+        self.lines[parsed] = line
+        self._after_heading, self._comment = False, None
 
-    def _check_place(self) -> None:
+    def _check_section(self) -> None:
         """Raise BadLine if it is ambiguous which list the next operation belongs to."""
         remedy = "write `then:` or `otherwise:` on a line above it"
-        if self.paragraph >= ENDED:
+        if self.section >= ENDED:
             raise BadLine(
                 "unexpected operation after the end of the transaction, which has three sections that each "
                 f"end with an empty line. Remove the extra empty lines, or {remedy}"
             )
-        by_empty_lines = self.paragraph == OTHERWISE and OTHERWISE not in self._headings
+        by_empty_lines = self.section == OTHERWISE and OTHERWISE not in self._headings
         if by_empty_lines and not self.otherwise and (self._headings or not self.then):
             raise BadLine(
                 f"it is ambiguous whether this operation runs when the compares succeed or when they fail: {remedy}"
             )
-        if self._comment not in (None, self.paragraph):
+        if self._comment not in (None, self.section):
             raise BadLine(
                 "the comment above names a different list, but this line is among the "
-                f"{PARAGRAPHS[self.paragraph]}: {remedy}, without #"
+                f"{SECTIONS[self.section]}: {remedy}, without #"
             )

@@ -11,15 +11,15 @@ _ESCAPE: Final = re.compile(rb"\\(?:x([0-9a-fA-F]{2})|(.))", re.DOTALL)
 _ESCAPED: Final = {b"n": b"\n", b"t": b"\t", b"r": b"\r", b"0": b"\0", b'"': b'"', b"'": b"'", b"\\": b"\\"}
 
 _QUOTED: Final = r'"(?P<quoted>(?:[^"\\]|\\.)*)"' + r"|'(?P<raw>[^']*)'"
-_BETWEEN_BLANKS: Final = re.compile(rf"(?:{_QUOTED}|(?P<bare>[^\s\"'][^\s]*))(?=\s|$)\s*")
-_AND_SIGNS: Final = re.compile(rf"(?:{_QUOTED}|(?P<sign>==|!=|[=<>(),])|(?P<bare>[^\s\"'=<>(),!]+))\s*")
+_WORD: Final = re.compile(rf"(?:{_QUOTED}|(?P<bare>[^\s\"'][^\s]*))(?=\s|$)\s*")
+_WORD_OR_SIGN: Final = re.compile(rf"(?:{_QUOTED}|(?P<sign>==|!=|[=<>(),])|(?P<bare>[^\s\"'=<>(),!]+))\s*")
 
 
 class BadLine(ValueError):
     """A line of a transaction is invalid. The message gives the reason and the expected syntax."""
 
 
-class Word(NamedTuple):
+class Token(NamedTuple):
     """A token: a word with its quotes and escapes removed, or an operator or punctuation mark."""
 
     text: bytes
@@ -51,41 +51,43 @@ def as_bytes(text: str) -> bytes:
     return text.encode(errors="surrogateescape")
 
 
-def words(line: str) -> list[Word]:
+def tokenize(line: str) -> list[Token]:
     """Split a line at whitespace outside quotes. Raises BadLine if the line is malformed."""
-    return _cut(line, _BETWEEN_BLANKS)
+    return _split(line, _WORD)
 
 
-def words_and_signs(line: str) -> list[Word]:
-    """Split a line like `words`, but also return =, !=, <, >, parentheses and commas as separate tokens."""
-    return _cut(line, _AND_SIGNS)
+def tokenize_compare(line: str) -> list[Token]:
+    """Split a line like `tokenize`, but also return =, !=, <, >, parentheses and commas as separate tokens."""
+    return _split(line, _WORD_OR_SIGN)
 
 
-def _cut(line: str, pattern: re.Pattern[str]) -> list[Word]:
-    found, place, line = [], 0, line.strip()
+def _split(line: str, pattern: re.Pattern[str]) -> list[Token]:
+    found, offset, line = [], 0, line.strip()
     if character := invisible(line):
         raise BadLine(
             f"the line contains the invisible character {character}: retype the line, or use \\xNN escapes in "
             "double quotes"
         )
-    while place < len(line):
-        match = pattern.match(line, place)
+    while offset < len(line):
+        match = pattern.match(line, offset)
         if match is None or match.lastgroup is None:
-            raise BadLine(f"syntax error at {line[place:]!r}: check for a missing quote")
+            raise BadLine(f"syntax error at {line[offset:]!r}: check for a missing quote")
         if match.lastgroup == "bare":
             _check_bare(match["bare"])
         text = as_bytes(match[match.lastgroup])
-        found.append(Word(_ESCAPE.sub(_unescaped, text) if match.lastgroup == "quoted" else text, match.lastgroup))
-        place = match.end()
+        found.append(Token(_ESCAPE.sub(_unescaped, text) if match.lastgroup == "quoted" else text, match.lastgroup))
+        offset = match.end()
     return found
 
 
-def _check_bare(word: str) -> None:
+def _check_bare(token: str) -> None:
     """Raise BadLine if a word processor, wiki or chat program has substituted typographic quotes or dashes."""
-    if word[0] in TYPOGRAPHIC_QUOTES + "`":
-        raise BadLine(f"{word} has typographic quotes, which would become part of the text: use \" or '")
-    if word[0] in TYPOGRAPHIC_DASHES and word[1:2].isalpha():
-        raise BadLine(f"{word} starts with a typographic dash: write --{word[1:]}, or quote it if it is a key or value")
+    if token[0] in TYPOGRAPHIC_QUOTES + "`":
+        raise BadLine(f"{token} has typographic quotes, which would become part of the text: use \" or '")
+    if token[0] in TYPOGRAPHIC_DASHES and token[1:2].isalpha():
+        raise BadLine(
+            f"{token} starts with a typographic dash: write --{token[1:]}, or quote it if it is a key or value"
+        )
 
 
 def _unescaped(match: re.Match[bytes]) -> bytes:

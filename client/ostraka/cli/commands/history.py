@@ -1,0 +1,59 @@
+"""The commands for the history of the keys: `position` names a point in it, and `compact` discards its oldest part."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import TYPE_CHECKING
+
+import click
+
+from ostraka.cli.parameters import REVISION, at_option
+from ostraka.cli.session import Session, pass_session
+
+if TYPE_CHECKING:
+    from ostraka.position import Position
+
+
+@click.command()
+@at_option
+@pass_session
+def position(session: Session, at: datetime | None) -> None:
+    """Print a position: a snapshot across all shards.
+
+    A position identifies the current state of the cluster or, with --at, an earlier state. It is a string that starts
+    with @. Each shard has its own revision numbers, so in a cluster with several shards, pass a position wherever a
+    command expects a revision.
+
+    \b
+    Examples:
+      now=$(ostraka position)
+      ostraka range --prefix user/ --revision "$now"
+      ostraka compact "$(ostraka position --at 30m)"
+    """
+    found = session.run(lambda client: client.position(at=at))
+    session.print({"position": str(found), "revisions": list(found.revisions)}, str(found))
+
+
+@click.command()
+@click.argument("revision", type=REVISION)
+@pass_session
+def compact(session: Session, revision: int | Position) -> None:
+    """Discard the history before REVISION.
+
+    REVISION and later revisions remain readable with --revision. Current values are never affected. Nodes automatically
+    compact history that is older than their retention setting; run this command to free space sooner.
+
+    The command fails with exit code 4 if REVISION has already been compacted or does not exist yet. In a cluster with
+    several shards, pass a position from `ostraka position` as REVISION.
+
+    \b
+    Examples:
+      ostraka compact 1000
+      ostraka get greeting --json | jq .mod_revision | xargs ostraka compact
+      ostraka compact "$(ostraka position --at 30m)"
+    """
+    session.run(lambda client: client.compact(revision))
+    if isinstance(revision, int):
+        session.print({"compact_revision": revision}, f"compacted: the oldest revision that can be read is {revision}")
+    else:
+        session.print({"compact_position": str(revision)}, "compacted: the history before this position was discarded")

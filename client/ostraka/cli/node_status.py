@@ -1,0 +1,48 @@
+"""Requests the status of each node of a cluster, for the commands that inspect it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, NamedTuple
+
+from ostraka.errors import OstrakaError
+
+if TYPE_CHECKING:
+    from ostraka.aio import Client
+    from ostraka.v1.cluster_pb2 import Member, ShardsResponse, StatusResponse
+
+
+class NodeStatus(NamedTuple):
+    """A node's name and client address, with its status or the error that the request raised."""
+
+    node: str
+    address: str
+    response: StatusResponse | OstrakaError
+
+
+async def request_each(client: Client, members: Iterable[Member], timeout: float | None = None) -> list[NodeStatus]:
+    """Request the status of each member concurrently, and return the results in the order of `members`."""
+
+    async def request(node: str, address: str) -> NodeStatus:
+        try:
+            return NodeStatus(node, address, await client.status(address, timeout=timeout))
+        except OstrakaError as error:
+            return NodeStatus(node, address, error)
+
+    return await asyncio.gather(*(request(member.node, member.client_address) for member in members))
+
+
+async def request_all(client: Client) -> list[NodeStatus]:
+    """Request the status of every node of the cluster."""
+    return await request_each(client, (await client.members()).members)
+
+
+async def request_with_shards(client: Client) -> tuple[ShardsResponse, list[StatusResponse]]:
+    """Return the list of shards, and the status of every node that responds."""
+    return await client.shards(), responses(await request_all(client))
+
+
+def responses(statuses: Iterable[NodeStatus]) -> list[StatusResponse]:
+    """Return the responses of the nodes that responded."""
+    return [each.response for each in statuses if not isinstance(each.response, OstrakaError)]

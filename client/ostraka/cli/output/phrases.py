@@ -1,0 +1,23 @@
+"""Formats counts, durations and lists of numbers for messages and tables."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+
+def counted(number: int, noun: str) -> str:
+    """Format a count with its noun, such as "1 record" or "1,200 records"."""
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"
+
+
+def seconds(ms: int) -> str:
+    """Format milliseconds as seconds, such as "1.5 s"."""
+    return f"{ms / 1000:.1f} s"
+
+
+def numbers(values: Sequence[int]) -> str:
+    """Format ascending numbers compactly, such as "1-3,7"."""
+    present = set(values)
+    firsts = [value for value in values if value - 1 not in present]
+    lasts = [value for value in values if value + 1 not in present]
+    return ",".join(str(a) if a == b else f"{a}-{b}" for a, b in zip(firsts, lasts, strict=True))
