@@ -6,7 +6,6 @@ Exit code 1 where too many survive.
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import subprocess
 import sys
@@ -28,8 +27,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--sample", type=int, default=300, help="how many (default: %(default)s)")
     parser.add_argument("--seed", type=int, help="what they are drawn with (default: another each time)")
     parser.add_argument("--processes", type=int, default=os.cpu_count(), help="how many work at a time")
-    parser.add_argument("--publish", action="store_true", help="write what comes of it into docs/testing.md")
-    parser.add_argument("--json", action="store_true", help="end with a line of JSON: passed, figures")
     options = parser.parse_args(arguments)
     seed = SystemRandom().randrange(1 << 32) if options.seed is None else options.seed
     commit = subprocess.check_output(["git", "rev-parse", "--short=12", "HEAD"], cwd=ROOT, text=True).strip()
@@ -41,15 +38,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except FailsUnedited as failed:
         _tell(f"no mutant can be judged: {failed} fails without any")
         return 1
-    result = score.summary(judged, seed, commit)
-    _tell(f"{score.render(result)}\n\n{score.render_survivors(result, score.reasons())}")
-    if options.publish:
-        score.publish(result)
-    passed = score.passed(result)
-    if options.json:
-        noticed, total = score.killed(result)
-        _tell(json.dumps({"passed": passed, "figures": {"killed": f"{noticed}/{total}", "seed": seed}}))
-    return 0 if passed else 1
+    result = score.summary(judged, seed)
+    _tell(f"{score.render(result)}\n\n{score.render_survivors(result)}")
+    return 0 if score.passed(result) else 1
 
 
 def _judge(mutants: Sequence[Mutant], first_seed: int, processes: int) -> Iterator[tuple[Mutant, Verdict]]:

@@ -72,11 +72,9 @@ def test_what_is_called_by_imports_matters_to_all_tests_and_short_ones_come_firs
     assert callers_of("a.py:table", reaches) == ["short", "long"]
 
 
-def test_survivors_are_told_with_their_reasons() -> None:
+def test_the_report_has_the_score_and_lists_the_survivors() -> None:
     mutant = Mutant("paxos", QUORUM, Edit(0, 1, "", "majority"), "a < b", "a <= b")
-    result = score.summary([(mutant, Verdict.SURVIVED), (mutant, Verdict.HANGS)], 17, "abc")
+    result = score.summary([(mutant, Verdict.SURVIVED), (mutant, Verdict.HANGS)], 17)
     assert score.killed(result) == (1, 2) and not score.passed(result)
-    told = score.render_survivors(result, {str(mutant): "equivalent: they differ"})
     assert "1 of 2 mutants killed, 50.0%" in score.render(result)
-    assert "| `quorum.py: majority` | `` a < b `` → `` a <= b `` | equivalent: they differ |" in told
-    assert score.NOT_LOOKED_AT in score.render_survivors(result, {})
+    assert score.render_survivors(result) == f"survived: {QUORUM} majority: a < b => a <= b"
