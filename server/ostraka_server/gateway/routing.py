@@ -1,0 +1,185 @@
+"""The routing table: which shard holds which keys, and which nodes host and lead each shard.
+
+Everything in the table is a hint. A node that lags sends a request to the wrong place, and the replica that receives it
+has the last word. The system group also stores the layout (`cluster/layout_publisher.py`), but only to allocate each
+shard number once. Routing never waits for it.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import pairwise
+
+from google.protobuf.message import DecodeError
+
+from ostraka_server.disk.log import MAX_GROUPS
+from ostraka_server.wire.layout_pb2 import Layout as StoredLayout
+
+SYSTEM_GROUP = 0
+SYSTEM_SHARD = 0
+FIRST_GROUP = 1
+FIRST_SHARD = 1
+
+SHARDS: Mapping[int, int] = {SYSTEM_GROUP: SYSTEM_SHARD, FIRST_GROUP: FIRST_SHARD}
+"""Maps the groups of a new cluster to their shards. Every later shard has the same number as its group."""
+
+SHARDS_MAX = MAX_GROUPS // 2
+"""Each shard uses two group numbers: its own, and one that is reserved for its next child shard."""
+
+LAYOUT_KEY = b"layout"
+"""The key of the stored layout in the system group, whose keys clients cannot access."""
+
+
+class MalformedLayout(ValueError):
+    """The stored bytes are not a valid layout."""
+
+
+@dataclass(frozen=True, slots=True)
+class Shard:
+    """A shard and its key range [start, end). An `end` of b"" means unbounded."""
+
+    shard: int
+    group: int
+    start: bytes
+    end: bytes
+    revision: int = 0
+    """The revision of the split that created the shard. The shard shares its parent's history up to this revision."""
+    next: int = 0
+    """The number that is reserved for the next child shard, or 0 if there is none yet."""
+
+
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """Shards in key order, which cover every key once. Splits add shards, so a later layout has a higher number."""
+
+    number: int
+    shards: tuple[Shard, ...]
+    allotted: int = 0
+    """The highest number that was ever used or reserved for a shard."""
+    _starts: list[bytes] = field(init=False, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        assert _cover_every_key_once(self.shards)
+        object.__setattr__(self, "_starts", [shard.start for shard in self.shards])
+
+    def shard_of(self, key: bytes) -> Shard:
+        """Return the shard that holds `key`."""
+        return self.shards[bisect_right(self._starts, key) - 1]
+
+    def within(self, start: bytes, end: bytes | None) -> Sequence[Shard]:
+        """Return the shards that overlap [start, end), at least one. An `end` of None means unbounded."""
+        first = bisect_right(self._starts, start) - 1
+        last = len(self.shards) if end is None else bisect_left(self._starts, end)
+        return self.shards[first : max(last, first + 1)]
+
+    def encode(self) -> bytes:
+        """Return the value to store under `LAYOUT_KEY`."""
+        stored = StoredLayout(number=self.number, allotted=self.allotted)
+        for s in self.shards:
+            stored.shards.add(shard=s.shard, group=s.group, start=s.start, end=s.end, next=s.next)
+        return stored.SerializeToString()
+
+    @classmethod
+    def decode(cls, stored: bytes) -> Layout:
+        """Parse the result of `encode`. Raises MalformedLayout."""
+        try:
+            layout = StoredLayout.FromString(stored)
+        except DecodeError as error:
+            raise MalformedLayout("the stored shard layout cannot be decoded") from error
+        shards = tuple(Shard(s.shard, s.group, s.start, s.end, next=s.next) for s in layout.shards)
+        if not _cover_every_key_once(shards):
+            raise MalformedLayout(f"the shards in layout {layout.number} overlap or leave a gap in the key space")
+        return cls(layout.number, shards, layout.allotted)
+
+
+def allot(present: Layout, known: Layout) -> Layout:
+    """Merge this node's layout into the stored one, `known`, and reserve a child number for every shard.
+
+    Existing reservations are kept. A shard can use its reserved number without asking the system group, so no more
+    numbers are reserved than the log supports groups.
+    """
+    highest = max(known.allotted, *(max(each.group, each.next) for each in (*present.shards, *known.shards)))
+    by_start = {each.start: each for each in (*known.shards, *present.shards)}  # This node's layout may be older.
+    taken, reserved = {each.group for each in by_start.values()}, {each.group: each.next for each in known.shards}
+    shards = []
+    for start, end in pairwise((*sorted(by_start), b"")):
+        number = reserved.get(by_start[start].group, 0)
+        if not number or number in taken:
+            number = highest + 1 if highest + 1 < MAX_GROUPS else 0
+            highest = max(highest, number)
+        shards.append(replace(by_start[start], end=end, next=number))
+    return Layout(len(shards), tuple(shards), highest)
+
+
+def _cover_every_key_once(shards: Iterable[Shard]) -> bool:
+    shards = tuple(shards)
+    if not shards or shards[0].start or shards[-1].end:
+        return False
+    return all(left.start < left.end == right.start for left, right in pairwise(shards))
+
+
+FIRST_LAYOUT = Layout(1, (Shard(FIRST_SHARD, FIRST_GROUP, b"", b""),))
+
+
+@dataclass(frozen=True, slots=True)
+class ShardDescriptor:
+    """What a node knows about the location of one shard."""
+
+    shard: Shard
+    """The shard's numbers and key range."""
+    epoch: int = 0
+    """The epoch to which `replicas` applies, or 0 if only the key range is known."""
+    replicas: tuple[str, ...] = ()
+    """The names of the nodes that have a replica."""
+    leader: str | None = None
+    """The name of the leader's node, or None if it is unknown."""
+
+
+class RoutingTable:
+    """The descriptors of all groups that a node knows of, and the layout that follows from them.
+
+    The layout is the union of the shard boundaries in all descriptors, so it only grows.
+    """
+
+    def __init__(self) -> None:
+        self.layout = FIRST_LAYOUT
+        self._descriptors = {group: ShardDescriptor(Shard(shard, group, b"", b"")) for group, shard in SHARDS.items()}
+        self._listeners: list[Callable[[int], object]] = []
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether one shard holds all keys."""
+        return len(self.layout.shards) == 1
+
+    def subscribe(self, listener: Callable[[int], object]) -> None:
+        """Call `listener` with a group's number after each update of its descriptor."""
+        self._listeners.append(listener)
+
+    def update(self, *descriptors: ShardDescriptor) -> None:
+        """Add or replace descriptors. A new shard takes its keys from the shard that held its first key."""
+        known = len(self._descriptors)
+        self._descriptors.update((each.shard.group, each) for each in descriptors)
+        if len(self._descriptors) > known:
+            shards = {
+                each.shard.start: each.shard for group, each in self._descriptors.items() if group != SYSTEM_GROUP
+            }
+            bounds = pairwise((*sorted(shards), b""))
+            self.layout = Layout(len(shards), tuple(replace(shards[start], end=end) for start, end in bounds))
+        for descriptor in descriptors:
+            for listener in self._listeners:
+                listener(descriptor.shard.group)
+
+    def descriptor(self, group: int) -> ShardDescriptor | None:
+        """Return the descriptor of a group, or None if this node does not know the group."""
+        return self._descriptors.get(group)
+
+    def leader_of(self, group: int) -> str | None:
+        """Return the node that leads a group, or None if it is unknown."""
+        descriptor = self._descriptors.get(group)
+        return None if descriptor is None else descriptor.leader
+
+    def shard(self, number: int) -> Shard | None:
+        """Return the shard of the layout that has this number, if there is one."""
+        return next((each for each in self.layout.shards if each.shard == number), None)

@@ -1,0 +1,195 @@
+"""The shard client, through which a node sends every request to a shard, whether or not it has a replica of that shard.
+
+Rule 1. A call is in flight to at most one place. It is routed again only if it definitely had no effect or is a read,
+so a write is never delivered twice.
+Rule 2. A forwarded call is not forwarded again. A relayed call is forwarded once, directly to the leader.
+Rule 3. A call that is cancelled or times out here is also cancelled at the node to which it was sent.
+Rule 4. A call does not keep waiting for a node that is no longer the leader, or to which the link has failed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+from typing import Protocol
+
+from ostraka.clock import Clock
+from ostraka.errors import Status
+from ostraka.v1.common_pb2 import Reason
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka_server.calls import errors
+from ostraka_server.calls.call import BETWEEN_NODES, Call
+from ostraka_server.calls.deadlines import DeadlineQueue
+from ostraka_server.gateway.local import LocalReplicas, Submit
+from ostraka_server.gateway.routing import SHARDS
+from ostraka_server.shard.group import Group
+
+REDIRECTS_MAX = 2
+"""How many times in a row a call follows a node that names another leader. Nodes may name each other."""
+
+CHECK_INTERVAL_S = 0.25
+"""How often the calls in flight are checked for a change of leader or a failed link."""
+
+FORMER_LEADER_GRACE_S = 0.7
+"""How long a former leader may take to respond. After a leader transfer it still reports the outcome of its writes."""
+
+Cancel = Callable[[], bool]
+"""Cancels a remote request, after which no reply is delivered. Returns whether the request may have been sent."""
+
+
+class Remote(Protocol):
+    """Carries requests to other nodes. See `peers/rpc.py`."""
+
+    def send(self, node: str, call: Call, on_reply: Callable[[Reply], None], *, relay: bool) -> Cancel | None:
+        """Send a call at most once, or return None if there is no connection to the node.
+
+        `on_reply` is called later with the node's reply, or with an error if the connection is lost. `relay` allows the
+        node to forward the call.
+        """
+
+
+class Router(Protocol):
+    """Finds the shard of a call by its keys. See `gateway.py`."""
+
+    def begin(self, call: Call) -> None:
+        """Route a new call."""
+
+    def reroute(self, group: int, call: Call) -> None:
+        """Route a call again after `group` has definitely not applied it."""
+
+
+@dataclass(slots=True, eq=False)
+class _InFlight:
+    group: int
+    node: str
+    """The node to which the call was sent, which is either the leader or a relay."""
+    leaders: tuple[str | None, ...]
+    """The leaders that the call has been sent to so far, directly or not."""
+    cancel: Cancel
+    abandon_at: float = inf
+
+
+class ShardClient:
+    """Sends calls to the local replica of a shard, to its leader, or to a node that can reach its leader."""
+
+    def __init__(
+        self,
+        node: str,
+        local: LocalReplicas,
+        router: Router,
+        *,
+        remote: Remote,
+        relays: Callable[[str | None], Sequence[str]],
+        addresses: Mapping[str, str],
+        clock: Clock,
+    ) -> None:
+        """`relays` is `Links.relays`. `addresses` has each node's client address, for errors that name a leader."""
+        self.local = local
+        self.table = local.table
+        self.forwarded_calls = 0
+        """The number of requests forwarded, not counting two-phase commit steps. A retry counts again."""
+        self._node = node
+        self._router = router
+        self._remote = remote
+        self._relays = relays
+        self._addresses = addresses
+        self._clock = clock
+        self._in_flight: DeadlineQueue[_InFlight] = DeadlineQueue(clock, on_drop=self._cancel)
+        self._relayed = 0
+        self._is_check_scheduled = False
+
+    async def request(self, command: Command, deadline: float) -> Reply:
+        """Send one of this node's own commands to the shard that holds its keys, and return the reply.
+
+        The command waits for a leader until the deadline. It bypasses admission control on this node. If the caller is
+        cancelled, so is the request, and a write that has not been proposed yet is dropped.
+        """
+        reply: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+        call = Call(
+            command.SerializeToString(),
+            command,
+            deadline,
+            lambda result: None if reply.done() else reply.set_result(result),
+            received_at=self._clock.now(),
+            forwarded=command.HasField("commit"),  # A commit is valid only under its coordinator's own ballot.
+        )
+        self._router.begin(call)
+        try:
+            return await reply
+        finally:
+            if not call.is_done:
+                call.respond(errors.cancelled())
+
+    def send(self, group: int, call: Call, submit: Submit = Group.submit) -> bool:
+        """Send a call to a group. Return False, without sending it, if no leader is known or reachable.
+
+        `submit` receives the call if the local replica is the one to serve it.
+        """
+        leader = self.table.leader_of(group)
+        is_cut_off = not call.forwarded and bool(self._relays(leader))
+        if self.local.try_execute(group, call, submit, reaches_leader=leader is not None and not is_cut_off):
+            return True
+        if not call.forwarded or call.is_relayed:
+            return self._forward(group, call, (leader,))
+        if leader is None or leader == self._node:
+            return False
+        call.respond(errors.not_leader(SHARDS.get(group, group), leader, self._addresses[leader]))
+        return True
+
+    def _forward(self, group: int, call: Call, leaders: tuple[str | None, ...]) -> bool:
+        """Send a call to the last of `leaders`, through a relay if necessary. Return whether that was possible."""
+        node = leaders[-1]
+        if relays := () if call.is_relayed else self._relays(node):
+            self._relayed += 1  # Take turns, because not every relay may reach a leader that is unknown here.
+            node = relays[self._relayed % len(relays)]
+        if node is None or node == self._node:
+            return False
+        cancel = self._remote.send(node, call, partial(self._receive, call), relay=bool(relays))
+        if cancel is None:
+            return False
+        if len(leaders) == 1 and call.kind not in BETWEEN_NODES:
+            self.forwarded_calls += call.size
+        self._in_flight.add(call, _InFlight(group, node, leaders, cancel))
+        self._schedule_check()
+        return True
+
+    def _receive(self, call: Call, reply: Reply) -> None:
+        sent, error = self._in_flight.remove(call), reply.error
+        if error.code != Status.UNAVAILABLE or not (error.detail.surely_not_done or call.is_read):
+            return call.respond(reply)
+        # The other node may know of a leader or a split that this node has not learned of yet.
+        is_redirect = error.detail.reason == Reason.NOT_LEADER and error.detail.leader_node in self._addresses
+        may_follow = is_redirect and len(sent.leaders) <= REDIRECTS_MAX
+        if not (may_follow and self._forward(sent.group, call, (*sent.leaders, error.detail.leader_node))):
+            self._router.reroute(sent.group, call)
+
+    def _cancel(self, call: Call, sent: _InFlight) -> None:
+        """Cancel the remote request of a call that has been cancelled or has timed out (rule 3)."""
+        was_sent = sent.cancel()
+        if not call.is_done:
+            call.respond(errors.deadline(surely_not_done=not was_sent))
+
+    def _schedule_check(self) -> None:
+        if self._in_flight and not self._is_check_scheduled:
+            self._is_check_scheduled = True
+            self._clock.call_at(self._clock.now() + CHECK_INTERVAL_S, self._abandon_stranded)
+
+    def _abandon_stranded(self) -> None:
+        """Stop waiting for nodes that are unlikely to respond (rule 4). A slow leader or an election is no reason."""
+        self._is_check_scheduled, now = False, self._clock.now()
+        for call, sent in self._in_flight.items():
+            leader = self.table.leader_of(sent.group)
+            is_superseded = leader is not None and leader not in sent.leaders
+            if call.is_done or not (is_superseded or self._relays(sent.node)):
+                sent.abandon_at = inf
+            elif now < sent.abandon_at:
+                sent.abandon_at = min(sent.abandon_at, now + FORMER_LEADER_GRACE_S)
+            else:
+                why = f"node {leader} has become the leader" if is_superseded else "the link to it is down"
+                reply = errors.connection_lost(sent.node, surely_not_done=not sent.cancel())
+                reply.error.message += f" (it did not respond, and {why})"
+                self._receive(call, reply)
+        self._schedule_check()
