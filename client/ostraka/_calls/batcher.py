@@ -1,31 +1,29 @@
-"""Puts, gets and other small writes, batched: those that are made in the same turn of the event loop share one command.
+"""Combines concurrent puts, gets and other small writes into batches, each of which is sent as one command.
 
-A command costs about the same, here and on every node, whatever is in it: a number in the session, a place in the log,
-an answer. So calls that are made at the same time share that cost.
+A command needs a sequence number, a log entry and a response regardless of its size, so it costs the client and the
+nodes about the same whether it contains one call or a hundred.
 
 Rules:
-1. A call waits for the end of its turn of the loop. Where there are several shards it also waits while other batches
-   are under way, unless its own is full or far larger: callers who are answered by many shards would else ask at ever
-   more moments, until each is in a batch of its own. It waits for `HELD_SHARE` of its time at most, and for no
-   batch that seems to hang: that takes over `HELD_S`, and `HELD_TIMES` as long as quick ones have lately.
-   Batches that leave together also share messages, turns and syncs of the nodes.
-   A call that stays alone is sent by its caller's own task.
-2. The calls of a batch share what becomes of its command: an error is true of each of them.
-3. A refusal may be meant for one of them only, or for batches: then each call is sent by itself.
-4. A call that is cancelled cannot be taken out of a batch that was sent, since a write in doubt is repeated in the
-   same bytes. The batch goes on for the others, and the writer holds later writes of the shard back until it has ended.
-   When all of its calls are cancelled, so is the batch.
-5. A batch of writes goes by its lowest key, as it does on the nodes: its shard may have been split, and the session has
-   to be one of the part that answers.
-6. Gets of all shards share a batch, since any node can answer it, and wait for no others. Where it is refused, as it is
-   when a shard would keep the others waiting, they go by shards for `APART_S`.
+1. Calls share a batch if they have the same kind, shard and timeout. Each such lane is independent of all others, so a
+   slow or leaderless shard never delays the calls to another shard.
+2. If a lane is idle, its batch is sent in the next iteration of the event loop. Otherwise the batch accumulates calls
+   until the previous batch has its response, or has been in flight for `HOLD_S`. Without this, the responses of several
+   shards would resume the callers in ever smaller groups. A batch does not wait if it would gain nothing: if the
+   cluster has only one shard, or if the batch has `HALF_MIN` calls from the start.
+3. The calls of a batch share the outcome of its command: an error is true for each of them.
+4. The exception is a rejection that may concern only one call, or batching itself. Each call is then sent separately.
+5. A cancelled call cannot be removed from a batch that was sent, because a write is retried with identical bytes. The
+   batch continues for the other calls, and the writer delays later writes to the shard until it has ended. If all
+   calls of a batch are cancelled, the batch is cancelled too.
+6. A batch of writes is routed by its lowest key, as it is on the nodes. Its shard may have been split, and the session
+   must belong to the part that responds.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+import math
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from itertools import takewhile
 from typing import Any, Final, Generic, TypeVar
@@ -33,7 +31,8 @@ from typing import Any, Final, Generic, TypeVar
 from ostraka._calls.caller import Caller
 from ostraka._calls.writer import Writer
 from ostraka._codec import by_key, get_result, put_result
-from ostraka.clock import Clock, Timer, next_turn
+from ostraka.background import Background
+from ostraka.clock import Clock
 from ostraka.errors import (
     ConnectionLost,
     InvalidRequest,
@@ -43,58 +42,54 @@ from ostraka.errors import (
     TooLarge,
     from_wire,
 )
-from ostraka.transport.connection import resolve_in_halves
+from ostraka.transport.connection import HALF_MIN, resolve_in_halves
 from ostraka.v1.common_pb2 import CLAIMED
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.values import KeyValue, PutResult
 
 CALLS_MAX: Final = 256
-"""In one command."""
+"""The maximum number of calls in one batch."""
 CALL_BYTES_MAX: Final = 4096
-"""A larger put costs by its bytes, and gets a command of its own. So a command has a MiB at most."""
+"""A larger write is not batched, because its cost is dominated by its size. This limits a batch to 1 MiB."""
+HOLD_S: Final = 0.05
+"""The maximum time for which a batch in flight delays the next one. It may be stuck at a frozen node or a busy key."""
+HOLD_SHARE: Final = 0.05
+"""The same limit as a fraction of the timeout. It also bounds how much earlier than its own deadline a call can fail,
+because a batch has the deadline of its first call."""
 
-HELD_S: Final = 0.05
-HELD_TIMES: Final = 8
-"""Where all is slow, a fixed time would break batches up, and make it slower still."""
-TIMES_KEPT: Final = 16
-HELD_SHARE: Final = 0.05
-"""Of a call's timeout."""
-FAR_LARGER: Final = 4
-"""A batch with over so many times the calls that are under way would hardly grow by waiting for their callers."""
-APART_S: Final = 5.0
-ANY_SHARD: Final = -1
-
-Row = tuple[bytes, bytes]
-"""Key and value."""
-Asked = TypeVar("Asked")
-Answer = TypeVar("Answer")
+Request = TypeVar("Request")
+Result = TypeVar("Result")
 Task = asyncio.Task[None]
+Lane = tuple[int, float]
+"""A shard and a timeout."""
 
 
 class Batcher:
-    """The puts and gets of one client that have no options, and its other writes about one key or lock."""
+    """Batches the puts and gets that have no options, and other small writes to one key, lease or lock.
+
+    Each call ends within its `timeout`, and raises OstrakaError if it fails.
+    """
 
     def __init__(self, caller: Caller, writer: Writer, clock: Clock) -> None:
         self._caller = caller
         self._writer = writer
         self._clock = clock
-        self._puts = _Queue(self._send_puts, caller, clock, interrupted=OutcomeUnknown, abandon=writer.abandon)
-        self._gets = _GetQueue(self._send_gets, caller, clock, interrupted=ConnectionLost)
-        self._writes = _Queue(self._send_writes, caller, clock, interrupted=OutcomeUnknown, abandon=writer.abandon)
+        self._puts = _Queue(self._send_puts, caller, clock, writer)
+        self._gets = _Queue(self._send_gets, caller, clock, None)
+        self._writes = _Queue(self._send_writes, caller, clock, writer)
 
     def put(self, key: bytes, value: bytes, timeout: float) -> Coroutine[Any, Any, PutResult]:
-        """To be awaited. Raises OstrakaError, within `timeout` seconds."""
-        if not key or len(key) + len(value) > CALL_BYTES_MAX:  # what is refused must not have others in doubt
+        """Return a coroutine that sets a key."""
+        if not key or len(key) + len(value) > CALL_BYTES_MAX:  # An invalid put must not leave other puts in doubt.
             return self._put_alone(key, value, timeout)
         return self._puts.call((key, value), key, timeout)
 
     def get(self, key: bytes, timeout: float) -> Coroutine[Any, Any, KeyValue | None]:
-        """To be awaited. Raises OstrakaError, within `timeout` seconds."""
+        """Return a coroutine that reads a key linearizably."""
         return self._gets.call(key, key, timeout)
 
     async def write(self, command: Command, key: bytes, timeout: float) -> Reply:
-        """The reply, never an error, to any write that a `BatchRequest` takes. Raises OstrakaError, within `timeout`
-        seconds."""
+        """Execute any write that a `BatchRequest` accepts, and return its successful reply."""
         if command.ByteSize() > CALL_BYTES_MAX:
             return await self._writer.write(command, key, timeout)
         deadline = self._clock.now() + timeout
@@ -107,7 +102,7 @@ class Batcher:
         raise from_wire(reply.error, write=True, origin="in a batch")
 
     async def close(self) -> None:
-        """Return once every batch has ended, which closing the caller brings about."""
+        """Wait until every batch has ended. Close the caller first, which ends them."""
         for queue in (self._puts, self._gets, self._writes):
             await queue.close()
 
@@ -116,7 +111,7 @@ class Batcher:
         command.put.key, command.put.value = key, value
         return put_result((await self._writer.write(command, key, timeout)).put)
 
-    async def _send_puts(self, rows: Sequence[Row], timeout: float) -> Sequence[PutResult]:
+    async def _send_puts(self, rows: Sequence[tuple[bytes, bytes]], timeout: float) -> Sequence[PutResult]:
         if len(rows) == 1:
             return [await self._put_alone(*rows[0], timeout)]
         keys, values = zip(*rows, strict=True)
@@ -145,256 +140,153 @@ class Batcher:
             return [get_result((await self._read(command, keys[0], timeout)).get)]
         different = list(dict.fromkeys(keys))
         command.gets.keys.extend(different)
-        command.gets.any_shards, command.gets.takes_columns = self._caller.is_divided, True
+        command.gets.takes_columns = True
         page = (await self._read(command, keys[0], timeout)).range
-        if page.count < len(different):  # the answer was full: the rest is asked for again
-            looked_at = frozenset(different[: page.count])
-            keys = list(takewhile(looked_at.__contains__, keys))
+        if page.count < len(different):  # The response was full, so the queue sends the remaining keys again.
+            were_read = frozenset(different[: page.count])
+            keys = list(takewhile(were_read.__contains__, keys))
         return list(map(by_key(page).get, keys))
 
     async def _read(self, command: Command, key: bytes, timeout: float) -> Reply:
         return await self._caller.read(command.SerializeToString(), key, timeout=timeout)
 
 
-class _Call(Generic[Asked, Answer]):
-    """What is asked for, who waits for it, and in which batch it is at present."""
+class _Call(Generic[Request, Result]):
+    """One caller's request, the future of its result, and the batch that currently contains it."""
 
-    __slots__ = ("answer", "asked", "batch")
+    __slots__ = ("batch", "request", "result")
 
-    def __init__(self, asked: Asked, answer: asyncio.Future[Answer], batch: _Batch[Asked, Answer]) -> None:
-        self.asked = asked
-        self.answer = answer
+    def __init__(self, request: Request, result: asyncio.Future[Result], batch: _Batch[Request, Result]) -> None:
+        self.request = request
+        self.result = result
         self.batch = batch
 
-    def complete(self, answer: Answer) -> None:
-        """Let its caller go on, unless that was cancelled."""
-        if not self.answer.done():
-            self.answer.set_result(answer)
+    def complete(self, result: Result) -> None:
+        """Resume the caller, unless it was cancelled."""
+        if not self.result.done():
+            self.result.set_result(result)
 
 
-class _Batch(Generic[Asked, Answer]):
-    """Calls that are sent together, with a deadline for all."""
+class _Batch(Generic[Request, Result]):
+    """Calls that are sent together by one task, with a common deadline."""
 
-    def __init__(self, deadline: float, calls: Sequence[_Call[Asked, Answer]] = ()) -> None:
-        self.calls = list(calls)
-        for call in calls:
-            call.batch = self
+    def __init__(self, lane: Lane, deadline: float, start: Callable[[_Batch[Request, Result]], Task]) -> None:
+        self.lane = lane
         self.deadline = deadline
-        self.held: Timer | None = None
-        """While it waits for others."""
-        self.task: Task | None = None
-        """Once the batch is sent. Until then a call that is cancelled is just left out."""
+        self.calls: list[_Call[Request, Result]] = []
+        self.sent_at = math.inf
+        self.task = start(self)
 
     @property
-    def waiting(self) -> list[_Call[Asked, Answer]]:
-        """The calls whose callers still wait."""
-        return [call for call in self.calls if not call.answer.done()]
+    def waiting(self) -> list[_Call[Request, Result]]:
+        """The calls that have not been completed, cancelled or moved to another batch."""
+        return [call for call in self.calls if call.batch is self and not call.result.done()]
 
     def fail(self, error: Exception) -> None:
-        """Have it raised by every call."""
+        """Make every waiting call raise `error`."""
         for call in self.waiting:
-            call.answer.set_exception(error.again() if isinstance(error, OstrakaError) else error)
+            call.result.set_exception(error.again() if isinstance(error, OstrakaError) else error)
 
 
-class _Queue(Generic[Asked, Answer]):
-    """Calls of one kind: the batches that grow in this turn of the loop, and those under way."""
+class _Queue(Generic[Request, Result]):
+    """The batches of one kind of call, in one lane per shard and timeout."""
 
     def __init__(
         self,
-        send: Callable[[Sequence[Asked], float], Awaitable[Sequence[Answer]]],
+        send: Callable[[Sequence[Request], float], Awaitable[Sequence[Result]]],
         caller: Caller,
         clock: Clock,
-        *,
-        interrupted: type[OstrakaError],
-        abandon: Callable[[Task, bytes], None] = lambda *_: None,
+        writer: Writer | None,
     ) -> None:
-        """`send` asks for a whole batch, within so many seconds, and gives the answers in the same order: at least that
-        of the first call; the others are sent again. `interrupted` is raised where somebody cancels a batch's task.
-        `abandon` is told of the task of a batch that goes on with a call whose caller was cancelled, and its key."""
+        """`send` executes a batch within a timeout, and returns the results in order. If it returns only the first
+        results, the remaining calls are sent again. `writer` is None for a queue of reads."""
+        self._background = Background()
         self._send = send
         self._caller = caller
         self._clock = clock
-        self._interrupted = interrupted
-        self._abandon = abandon
-        self._growing: dict[tuple[int, float], _Batch[Asked, Answer]] = {}
-        self._new: list[tuple[tuple[int, float], _Batch[Asked, Answer]]] = []
-        """Those that began in this turn."""
-        self._under_way: dict[_Batch[Asked, Answer], float] = {}
-        """When each was sent."""
-        self._took = deque([0.0], maxlen=TIMES_KEPT)
-        """Seconds, of the latest batches."""
-        self._unanswered = 0
-        self._tasks: set[Task] = set()
+        self._writer = writer
+        self._filling: dict[Lane, _Batch[Request, Result]] = {}
+        self._in_flight: dict[Lane, _Batch[Request, Result]] = {}
+        """The most recently sent batch of each lane, until it has its response."""
+        self._pending_calls = 0
 
-    async def call(self, asked: Asked, key: bytes, timeout: float) -> Answer:
-        """Its answer. Raises OstrakaError, within `timeout` seconds. Calls share a batch that are about the same shard
-        and have the same timeout."""
-        loop, name = self._caller.check_loop(), (self._shard_of(key), timeout)
-        batch, is_first = self._growing.get(name), not (self._unanswered or self._growing)
+    async def call(self, request: Request, key: bytes, timeout: float) -> Result:
+        """Add a request to the batch of its lane, and return its result."""
+        loop, lane = self._caller.check_loop(), (self._caller.shard_of(key), timeout)
+        batch = self._filling.get(lane)
         if batch is None or len(batch.calls) == CALLS_MAX:
-            if batch is not None and batch.held is not None:
-                self._release(name, batch)
-            batch = self._growing[name] = _Batch(self._clock.now() + timeout)
-            if not (self._new or is_first):
-                loop.call_soon(self._flush)
-            self._new.append((name, batch))
-        call: _Call[Asked, Answer] = _Call(asked, loop.create_future(), batch)
+            start = partial(self._start, after=self._in_flight.get(lane) if self._caller.is_divided else None)
+            batch = self._filling[lane] = _Batch(lane, self._clock.now() + timeout, start)
+        call: _Call[Request, Result] = _Call(request, loop.create_future(), batch)
         batch.calls.append(call)
-        self._unanswered += 1
+        self._pending_calls += 1
         try:
-            if is_first and await self._stays_alone(call):
-                return await self._send_alone(batch)
-            return await call.answer
+            return await call.result
         except asyncio.CancelledError:
-            self._leave(call.batch, key)
+            self._cancel(call.batch, key)
             raise
         finally:
-            self._unanswered -= 1
-            del call, batch  # or an exception and this frame, which its traceback holds, would keep each other
-
-    def _shard_of(self, key: bytes) -> int:
-        return self._caller.shard_of(key)
-
-    async def _stays_alone(self, call: _Call[Asked, Answer]) -> bool:
-        """Wait for the end of the turn. Where other calls came meanwhile, all are sent as batches."""
-        try:
-            await next_turn()
-        except asyncio.CancelledError:
-            call.answer.cancel()
-            self._flush()
-            raise
-        if self._unanswered > 1:
-            self._flush()
-            return False
-        self._new.clear()
-        self._growing.clear()
-        return True
-
-    async def _send_alone(self, batch: _Batch[Asked, Answer]) -> Answer:
-        """In the caller's own task: another one would cost two turns of the loop."""
-        self._under_way[batch] = now = self._clock.now()
-        try:
-            return (await self._send([batch.calls[0].asked], batch.deadline - now))[0]
-        finally:
-            self._has_landed(batch)
-            batch.calls = []  # or the call and its batch would keep each other
+            self._pending_calls -= 1
+            del call, batch  # An exception would otherwise form a reference cycle with this frame.
 
     async def close(self) -> None:
-        """Return once every batch has ended."""
-        self._release_held()
-        while self._tasks:
-            await asyncio.wait(self._tasks)
+        """Wait until every batch has ended."""
+        await self._background.ended()
 
-    def _leave(self, batch: _Batch[Asked, Answer], key: bytes) -> None:
-        """A caller of this batch was cancelled."""
-        if batch.task is not None:
-            self._abandon(batch.task, key)
+    def _cancel(self, batch: _Batch[Request, Result], key: bytes) -> None:
+        """Handle a cancelled call (rule 5). If the batch has not been sent, it simply leaves the call out."""
+        if batch.sent_at < math.inf:
+            if self._writer is not None:
+                self._writer.abandon(batch.task, key)
             if not batch.waiting:
                 batch.task.cancel()
 
-    def _flush(self) -> None:
-        """The turn of the loop is over: no more calls for its batches, or only while others are under way."""
-        new, self._new = self._new, []
-        held_up_to = self._held_up_to()
-        for name, batch in new:
-            if len(batch.calls) <= held_up_to:
-                until = self._clock.now() + min(self._hangs_after(), HELD_SHARE * name[1])
-                batch.held = self._clock.call_at(until, partial(self._release, name, batch))
-            else:
-                self._release(name, batch)
-
-    def _held_up_to(self) -> int:
-        """Batches of so many calls at most are better sent once others have landed."""
-        if not (self._under_way and self._caller.is_divided):
-            return 0
-        since = self._clock.now() - self._hangs_after()
-        awaited = sum(len(batch.calls) for batch, sent_at in self._under_way.items() if sent_at > since)
-        return min(CALLS_MAX - 1, FAR_LARGER * awaited)
-
-    def _hangs_after(self) -> float:
-        """By the lower quartile: a slow shard is not to set the pace."""
-        return max(HELD_S, HELD_TIMES * sorted(self._took)[len(self._took) // 4])
-
-    def _release(self, name: tuple[int, float], batch: _Batch[Asked, Answer]) -> None:
-        """No more calls for this batch."""
-        if self._growing.get(name) is batch:
-            del self._growing[name]
-        if batch.held is not None:
-            batch.held.cancel()
-            batch.held = None
-        self._under_way[batch] = self._clock.now()
-        self._start(batch).add_done_callback(lambda _: self._has_landed(batch))
-
-    def _has_landed(self, batch: _Batch[Asked, Answer]) -> None:
-        self._took.append(self._clock.now() - self._under_way.pop(batch))
-        if self._growing:
-            self._release_held(above=self._held_up_to())
-
-    def _release_held(self, above: int = 0) -> None:
-        for name, batch in list(self._growing.items()):
-            if batch.held is not None and len(batch.calls) > above:
-                self._release(name, batch)
-
-    def _start(self, batch: _Batch[Asked, Answer]) -> Task:
-        task = asyncio.create_task(self._run(batch))
-        self._tasks.add(task)
+    def _start(self, batch: _Batch[Request, Result], after: _Batch[Request, Result] | None = None) -> Task:
+        task = self._background.start(self._run(batch, after))
         task.add_done_callback(partial(self._end, batch))
         return task
 
-    def _end(self, batch: _Batch[Asked, Answer], task: Task) -> None:
-        self._tasks.discard(task)
-        batch.calls = []  # or they and their batch would keep each other
+    def _resend(self, calls: Sequence[_Call[Request, Result]], old: _Batch[Request, Result]) -> None:
+        batch = _Batch(old.lane, old.deadline, self._start)
+        batch.calls.extend(calls)
+        for call in calls:
+            call.batch = batch
 
-    def _divided(self, calls: Sequence[_Call[Asked, Answer]]) -> Iterable[Sequence[_Call[Asked, Answer]]]:
-        """How the calls of a batch that was refused are sent again (rule 3)."""
-        return [[call] for call in calls]
-
-    async def _run(self, batch: _Batch[Asked, Answer]) -> None:
-        """Send the batch and complete its calls."""
-        calls, deadline = batch.waiting, batch.deadline
-        if not calls:
+    async def _run(self, batch: _Batch[Request, Result], after: _Batch[Request, Result] | None) -> None:
+        """Send a batch once `after` no longer delays it (rule 2), and complete its calls."""
+        if after is not None and len(batch.calls) < HALF_MIN:
+            until = after.sent_at + min(HOLD_S, HOLD_SHARE * batch.lane[1])
+            if until > self._clock.now():
+                await self._caller.pause(until, after.task)
+        _remove(self._filling, batch)
+        if not (calls := batch.waiting):
             return
-        batch.calls, batch.task = calls, asyncio.current_task()
+        batch.sent_at, self._in_flight[batch.lane] = self._clock.now(), batch
         try:
-            answers = await self._send([call.asked for call in calls], deadline - self._clock.now())
-        except (InvalidRequest, TooLarge, NotUpgraded) as refusal:
+            results = await self._send([call.request for call in calls], batch.deadline - batch.sent_at)
+        except (InvalidRequest, TooLarge, NotUpgraded) as rejection:
             if len(calls) == 1:
-                return batch.fail(refusal)
-            for part in self._divided(calls):
-                self._start(_Batch(deadline, part))
-        except asyncio.CancelledError:
-            batch.fail(self._interrupted("the task that carried this call was cancelled"))
-            raise
-        except Exception as error:  # whatever it is, those who wait have to know
+                return batch.fail(rejection)
+            for call in calls:
+                self._resend([call], batch)
+        except Exception as error:  # Even a bug must reach the callers, or they would wait forever.
             batch.fail(error)
         else:
-            if len(answers) < len(calls):
-                self._start(_Batch(deadline, calls[len(answers) :]))
-            answered = list(zip(calls, answers, strict=False))
-            await resolve_in_halves(answered, self._unanswered, lambda each: each[0].complete(each[1]))
+            _remove(self._in_flight, batch)
+            if len(results) < len(calls):
+                self._resend(calls[len(results) :], batch)
+            completed = list(zip(calls, results, strict=False))
+            await resolve_in_halves(completed, self._pending_calls, lambda each: each[0].complete(each[1]))
+
+    def _end(self, batch: _Batch[Request, Result], task: Task) -> None:
+        _remove(self._filling, batch)
+        _remove(self._in_flight, batch)
+        if task.cancelled():
+            kind = ConnectionLost if self._writer is None else OutcomeUnknown
+            batch.fail(kind("the task that carried this call was cancelled"))
+        batch.calls = []  # The calls would otherwise form reference cycles with their batch.
 
 
-class _GetQueue(_Queue[bytes, Answer]):
-    """Gets, by their keys: those of all shards share a batch (rule 6)."""
-
-    _mixes = True
-
-    def _shard_of(self, key: bytes) -> int:
-        return ANY_SHARD if self._mixes else self._caller.shard_of(key)
-
-    def _held_up_to(self) -> int:
-        return 0 if self._mixes else super()._held_up_to()
-
-    def _divided(self, calls: Sequence[_Call[bytes, Answer]]) -> Iterable[Sequence[_Call[bytes, Answer]]]:
-        by_shard: dict[int, list[_Call[bytes, Answer]]] = {}
-        for call in calls:
-            by_shard.setdefault(self._caller.shard_of(call.asked), []).append(call)
-        if len(by_shard) < 2:
-            return super()._divided(calls)
-        if self._mixes:
-            self._mixes = False
-            self._clock.call_at(self._clock.now() + APART_S, self._mix_again)
-        return by_shard.values()
-
-    def _mix_again(self) -> None:
-        self._mixes = True
+def _remove(batches: dict[Lane, _Batch[Request, Result]], batch: _Batch[Request, Result]) -> None:
+    if batches.get(batch.lane) is batch:
+        del batches[batch.lane]

@@ -312,7 +312,7 @@ async def test_calls_leave_no_cycles_behind(clock: VirtualClock) -> None:
             kept = [each for each in gc.get_objects() if type(each).__module__ == "ostraka._calls.batcher"]
         finally:
             gc.enable()
-        assert {type(each).__name__ for each in kept} == {"Batcher", "_Queue", "_GetQueue"}
+        assert {type(each).__name__ for each in kept} == {"Batcher", "_Queue"}
 
 
 @virtual_time
@@ -343,20 +343,15 @@ async def test_who_cancels_the_tasks_inside_is_told(clock: VirtualClock) -> None
 
 
 @virtual_time
-async def test_a_call_that_is_alone_needs_no_task_and_outlives_those_of_its_connection(clock):
-    cluster = FakeCluster(1)
-    async with client_of(cluster, clock) as client:
-        await client.put("k", "v")
-        await turns()
-        inside, answering = asyncio.all_tasks() - {asyncio.current_task()}, cluster.nodes[0].behaviour
-        cluster.nodes[0].behaviour = silent
+async def test_a_call_ends_if_the_task_of_its_batch_is_cancelled_before_it_has_started(clock):
+    async with client_of(FakeCluster(1), clock) as client:
         get = asyncio.create_task(client.get("k"))
-        await turns()
-        assert asyncio.all_tasks() - inside == {asyncio.current_task(), get}
-        cluster.nodes[0].behaviour = answering
-        for task in inside:
-            task.cancel()
-        assert (await get).value == b"v"
+        await turns(1)
+        (carrier,) = asyncio.all_tasks() - {asyncio.current_task(), get}
+        carrier.cancel()
+        with pytest.raises(errors.ConnectionLost):
+            await get
+        assert await client.get("k") is None
 
 
 @virtual_time

@@ -32,8 +32,7 @@ KEPT: Mapping[str, Set[str]] = {
     "sink.SnapshotSink": {"installed", "refused", "received_bytes", "_too_large", "_owner"},
     # in clients, and between nodes
     "batcher.Batcher": set(),
-    "batcher._Queue": {"_took"},
-    "batcher._GetQueue": {"_took", "_mixes"},
+    "batcher._Queue": set(),
     "writer.Sessions": {"_current", "_registrations"},
     "writer.Writer": set(),
     "writer.Session": {"client", "shard", "key", "_next", "_lowest"},
