@@ -5,24 +5,34 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Final
 
 from ostraka._calls.caller import Caller
-from ostraka._codec import SMALLEST_KEY, as_bytes
-from ostraka._over_shards import OverShards
+from ostraka._calls.scatter import scatter
+from ostraka._calls.writer import Writer
+from ostraka._codec import SMALLEST_KEY, as_bytes, check_revision
 from ostraka._routing.endpoints import checked
 from ostraka.balancing import Balancing
-from ostraka.errors import Unsupported, _RpcNotUpgraded
-from ostraka.transport import FINISH_UPGRADE, MEMBERS, SHARDS, STATUS, TRANSFER_LEADER
+from ostraka.clock import Clock
+from ostraka.errors import Compacted, DeadlineExceeded, OutcomeUnknown, Unsupported, _RpcNotUpgraded
+from ostraka.parsing.numbers import TOKEN_FLOOR_LIMIT
+from ostraka.position import Position
+from ostraka.transport import FINISH_UPGRADE, MEMBERS, SHARDS, SPLIT, STATUS, TRANSFER_LEADER
 from ostraka.v1 import cluster_pb2, lease_pb2, lock_pb2
 from ostraka.v1.exchange_pb2 import Command
 
+RETRY_PAUSE_S: Final = 0.1
+"""The pause before another attempt to split at a key, or to find the shards of a position."""
 
-class Administration:
-    """The administrative methods of `Client`."""
 
-    _caller: Caller
-    _over_shards: OverShards
-    _timeout: float
+class AdminClient:
+    """A client that has only the administrative methods. `Client` extends it with the methods for keys and locks."""
+
+    def __init__(self, caller: Caller, writer: Writer, clock: Clock, timeout: float) -> None:
+        self._caller = caller
+        self._writer = writer
+        self._clock = clock
+        self._timeout = _checked_timeout(timeout)
 
     @property
     def balancer(self) -> Balancing:
@@ -66,9 +76,48 @@ class Administration:
         """
         if isinstance(floor, bool) or not isinstance(floor, int):
             raise TypeError(f"floor must be an int, not {type(floor).__name__}")
-        if not 0 <= floor < 1 << 63:
+        if not 0 <= floor < TOKEN_FLOOR_LIMIT:
             raise ValueError(f"floor must be between 0 and 2**63 - 1; got {floor}")
-        await self._over_shards.raise_token_floor(floor, self._seconds(timeout))
+        deadline, starts = self._clock.now() + self._seconds(timeout), [SMALLEST_KEY]
+
+        async def raise_in_shard(start: bytes) -> None:
+            command = Command(token_floor=lock_pb2.TokenFloorRequest(name=start, floor=floor))
+            if end := (await self._writer.write(command, start, deadline - self._clock.now())).token_floor.end:
+                starts.append(end)
+
+        change = "the floor was raised in only some shards (it is safe to repeat the call)"
+        await scatter(raise_in_shard, lambda: starts, lambda _: change)
+
+    async def compact(self, revision: int | Position, *, timeout: float | None = None) -> None:
+        """Discard the history before a revision. The revision itself stays readable.
+
+        Args:
+            revision: A revision, or a position that covers all keys, such as the result of `position()`. A cluster
+                with several shards needs a position.
+            timeout: The time limit in seconds. The default is the client's timeout.
+
+        Raises:
+            Compacted: That history has already been discarded.
+            FutureRevision: The revision does not exist yet.
+            Retryable, OutcomeUnknown: The cluster was unavailable.
+        """
+        deadline = self._clock.now() + self._seconds(timeout)
+        check_revision("revision", revision)
+        shards = [(0, SMALLEST_KEY, revision)] if isinstance(revision, int) else await self._shards_of(revision, deadline)
+
+        async def compact_shard(target: tuple[int, bytes, int]) -> Compacted | None:
+            command = Command()
+            command.compact.shard, key, command.compact.revision = target
+            try:
+                await self._writer.write(command, key, deadline - self._clock.now())
+            except Compacted as error:  # The shard has not changed since its last compaction.
+                return error
+            return None
+
+        change = "some shards were compacted (it is safe to repeat the call)"
+        skipped = await scatter(compact_shard, lambda: shards, lambda done: None if all(done) else change, in_order=True)
+        if skipped[0] and all(skipped):
+            raise skipped[0]
 
     async def leases(self, *, timeout: float | None = None) -> list[lease_pb2.LeaseInfo]:
         """List all leases with their keys and remaining time, in order of their ids.
@@ -137,8 +186,15 @@ class Administration:
         if (key is None) == (shard is None):
             raise ValueError("pass either key, the first key of the new shard, or shard, the shard to split")
         request = cluster_pb2.SplitRequest(key=b"" if key is None else as_bytes(key), shard=shard or 0)
-        with _newer_rpc("splitting a shard"):
-            return await self._over_shards.split(request, self._seconds(timeout))
+        deadline = self._clock.now() + self._seconds(timeout)
+        while True:
+            try:
+                with _newer_rpc("splitting a shard"):
+                    return await self._caller.call_any(SPLIT, request, write=True, timeout=deadline - self._clock.now())
+            except OutcomeUnknown:  # Only a split at a key is idempotent.
+                if not request.key or self._clock.now() + RETRY_PAUSE_S > deadline:
+                    raise
+                await self._caller.pause(self._clock.now() + RETRY_PAUSE_S)
 
     async def finish_upgrade(self, *, timeout: float | None = None) -> int:
         """Enable all features of the nodes' release. After this, no node can be downgraded.
@@ -153,8 +209,22 @@ class Administration:
         with _newer_rpc("finishing an upgrade"):
             return (await self._caller.call_any(FINISH_UPGRADE, request, write=True, timeout=seconds)).feature_level
 
+    async def _shards_of(self, position: Position, deadline: float) -> list[tuple[int, bytes, int]]:
+        """Return the number, first key and revision of each shard. Raises ValueError if the position omits one."""
+        wanted = {part.start for part in position.wire.parts[1:]}
+        while True:  # The node that responds may not know the newest shards yet.
+            request, left = cluster_pb2.ShardsRequest(), deadline - self._clock.now()
+            response = await self._caller.call_any(SHARDS, request, write=False, timeout=left)
+            starts = {shard.shard: shard.start or SMALLEST_KEY for shard in response.shards}
+            if not (unknown := wanted.difference(starts.values())):
+                return [(shard, start, position.revision_of(start)) for shard, start in starts.items()]
+            if self._clock.now() + RETRY_PAUSE_S >= deadline:
+                why = f"no node knows the position's shard that starts at {min(unknown)!r}"
+                raise DeadlineExceeded(f"{why}: it may be the position of another cluster")
+            await self._caller.pause(self._clock.now() + RETRY_PAUSE_S)
+
     def _seconds(self, timeout: float | None) -> float:
-        return self._timeout if timeout is None else checked_timeout(timeout)
+        return self._timeout if timeout is None else _checked_timeout(timeout)
 
 
 @contextmanager
@@ -167,7 +237,7 @@ def _newer_rpc(action: str) -> Iterator[None]:
         raise _RpcNotUpgraded(why, detail=error.detail) from None
 
 
-def checked_timeout(timeout: float) -> float:
+def _checked_timeout(timeout: float) -> float:
     if not 0 < timeout < math.inf:
         raise ValueError(f"timeout must be positive and finite; got {timeout}")
     return timeout

@@ -16,6 +16,7 @@ from typing import Any, Final, Literal, Protocol, cast
 
 from ostraka.clock import SystemWallClock
 from ostraka.errors import Status, from_wire, to_wire
+from ostraka.parsing.numbers import UINT64_LIMIT
 from ostraka.position import Position
 from ostraka.v1 import kv_pb2
 from ostraka.v1.common_pb2 import BOUNDED, SERIALIZABLE
@@ -241,7 +242,7 @@ class ReadOptions:
 
 def check_revision(name: str, revision: object) -> None:
     """Raise ValueError for a revision that is out of range, and TypeError for a string."""
-    if isinstance(revision, int) and not 0 < revision < 1 << 64:
+    if isinstance(revision, int) and not 0 < revision < UINT64_LIMIT:
         raise ValueError(f"{name} must be between 1 and 2**64 - 1; got {revision}")
     if isinstance(revision, str):
         raise TypeError(f"{name} must be a number or a Position; got {revision!r:.100}. Use Position.parse(text)")
@@ -251,11 +252,15 @@ def _revision_of(revision: int | Position, key: bytes) -> int:
     return revision.revision_of(key) if isinstance(revision, Position) else revision
 
 
+def position_range(request: RangeRequest) -> tuple[bytes, bytes]:
+    """Return the request's range in the form that `Position` uses, in which an unbounded end is empty."""
+    return request.key, b"" if request.range_end == END_OF_KEYS else request.range_end
+
+
 def single_revision(request: RangeRequest) -> int:
     """Return the one revision that the request's position has for its whole range, or 0 if there is none."""
-    end = b"" if request.range_end == END_OF_KEYS else request.range_end
     try:
-        return Position(request.position).revision_of_range(request.key, end) or 0
+        return Position(request.position).revision_of_range(*position_range(request)) or 0
     except ValueError:  # The position does not cover the range, which the server reports.
         return 0
 
@@ -281,7 +286,7 @@ def _revision_bounds(bounds: tuple[int | None, int | None]) -> tuple[int, int]:
     """Return the lower and upper bound in wire format, in which 0 means no bound. Raises ValueError."""
     least, greatest = bounds
     for bound in bounds:
-        if bound is not None and not 0 < bound < 1 << 64:
+        if bound is not None and not 0 < bound < UINT64_LIMIT:
             raise ValueError(f"a revision bound must be None or between 1 and 2**64 - 1; got {bound}")
     return least or 0, greatest or 0
 

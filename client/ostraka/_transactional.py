@@ -4,56 +4,48 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any, Final, Generic, TypeVar
-
-Result = TypeVar("Result")
-Wrapper = TypeVar("Wrapper", bound=Callable[..., Any])
 
 _OWNER_NAMES: Final = frozenset(("self", "cls"))
 _TRANSACTION_NAMES: Final = frozenset(("tx", "txn", "transaction"))
 
 
-class Decorated(Generic[Result]):
-    """A decorated function or method, and the position of its transaction parameter."""
+def decorate(function: Callable[..., Any], kind: type, transact: Callable[[Any], Any]) -> Callable[..., Any]:
+    """Return a wrapper that runs `function` with `transact`, unless its caller passes a transaction of type `kind`.
 
-    def __init__(self, function: Callable[..., Result]) -> None:
-        check_not_generator(function)
-        self._function = function
-        self._signature: inspect.Signature | None = None
-        with suppress(TypeError, ValueError):  # Some callables that are implemented in C have no signature.
-            self._signature = inspect.signature(function)
-        self._position = int(self._is_method())
+    The wrapper has the function's name and docstring, and its signature without the transaction parameter. It is a
+    coroutine function if `transact` is one.
+    """
+    check_not_generator(function)
+    signature = None
+    with suppress(TypeError, ValueError):  # Some callables that are implemented in C have no signature.
+        signature = inspect.signature(function)
+    position = int(_is_method(function, signature.parameters if signature else ()))
 
-    def _is_method(self) -> bool:
-        names = list(self._signature.parameters) if self._signature else []
-        first, second, *_ = *names, "", ""
-        scope = getattr(self._function, "__qualname__", "").rpartition(".")[0]
-        is_in_class = bool(scope) and not scope.endswith("<locals>") and not inspect.ismethod(self._function)
-        names_transaction_second = first not in _TRANSACTION_NAMES and second in _TRANSACTION_NAMES
-        return first in _OWNER_NAMES or (is_in_class and names_transaction_second)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if len(args) > position and isinstance(args[position], kind):
+            return function(*args, **kwargs)
+        return transact(lambda transaction: function(*args[:position], transaction, *args[position:], **kwargs))
 
-    def is_given(self, kind: type, args: tuple[Any, ...]) -> bool:
-        """Return whether the caller passes a transaction of its own, in which the function is to run."""
-        return len(args) > self._position and isinstance(args[self._position], kind)
+    async def call_async(*args: Any, **kwargs: Any) -> Any:
+        return await call(*args, **kwargs)
 
-    def bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[Any], Result]:
-        """Return a function that takes a transaction and calls the decorated function with it."""
-        before, after = args[: self._position], args[self._position :]
-        return lambda transaction: self._function(*before, transaction, *after, **kwargs)
+    wrapper = functools.update_wrapper(call_async if inspect.iscoroutinefunction(transact) else call, function)
+    if signature is not None:
+        parameters = enumerate(signature.parameters.values())
+        others = [each for index, each in parameters if index != position or each.kind is each.VAR_POSITIONAL]
+        vars(wrapper)["__signature__"] = signature.replace(parameters=others)
+    return wrapper
 
-    def wraps(self, wrapper: Wrapper) -> Wrapper:
-        """Give `wrapper` the function's name, docstring and signature, without the transaction parameter."""
-        functools.update_wrapper(wrapper, self._function)
-        if self._signature is not None:
-            parameters = [
-                each
-                for position, each in enumerate(self._signature.parameters.values())
-                if position != self._position or each.kind is each.VAR_POSITIONAL
-            ]
-            vars(wrapper)["__signature__"] = self._signature.replace(parameters=parameters)
-        return wrapper
+
+def _is_method(function: Callable[..., Any], parameters: Iterable[str]) -> bool:
+    """Return whether the transaction is the second parameter, after `self` or `cls`."""
+    first, second, *_ = *parameters, "", ""
+    scope = getattr(function, "__qualname__", "").rpartition(".")[0]
+    is_in_class = bool(scope) and not scope.endswith("<locals>") and not inspect.ismethod(function)
+    return first in _OWNER_NAMES or (is_in_class and first not in _TRANSACTION_NAMES and second in _TRANSACTION_NAMES)
 
 
 def check_not_generator(function: Callable[..., Any]) -> None:

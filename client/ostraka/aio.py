@@ -17,7 +17,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
-from ostraka._admin import Administration, checked_timeout
+from ostraka._admin import AdminClient
 from ostraka._calls.batcher import Batcher
 from ostraka._calls.caller import Caller
 from ostraka._calls.scan import PAGE_KEYS, Scan
@@ -42,7 +42,6 @@ from ostraka._codec import (
     single_revision,
 )
 from ostraka._leases.lease import DEFAULT_TTL_S, Lease, Leasing, Lost
-from ostraka._over_shards import OverShards
 from ostraka._routing.endpoints import (
     DEFAULT_HOST,
     DEFAULT_PORT,
@@ -55,14 +54,14 @@ from ostraka._routing.endpoints import (
 from ostraka._routing.nodes import Nodes
 from ostraka._routing.policies import Balancer, policy, with_weights
 from ostraka._routing.router import Router
-from ostraka._transactional import Decorated
+from ostraka._transactional import decorate
 from ostraka.clock import BootClock, Clock
 from ostraka.election import Election
 from ostraka.errors import NotUpgraded
 from ostraka.locks import Lock
 from ostraka.position import Position
 from ostraka.tls import Tls
-from ostraka.transactions import Repeating, Transaction
+from ostraka.transactions import Attempts, RetryQueue, Transaction
 from ostraka.transport import Transport
 from ostraka.txn import Compare, Operation, Txn
 from ostraka.v1 import kv_pb2
@@ -76,7 +75,7 @@ Parameters = ParamSpec("Parameters")
 Owner = TypeVar("Owner")
 
 
-class Client(Administration, Named):
+class Client(AdminClient, Named):
     """A client of one cluster. One endpoint is enough, because the client discovers the other nodes.
 
     Every call ends within its `timeout`, even if no node responds. Until then it is retried. A retried write is
@@ -133,7 +132,6 @@ class Client(Administration, Named):
         Raises:
             ValueError: An argument is invalid, or two arguments contradict each other.
         """
-        self._timeout = checked_timeout(timeout)
         if endpoints is not None and not isinstance(endpoints, str):
             endpoints = tuple(endpoints)
         seeds = endpoints_of(endpoints, host, port)
@@ -141,16 +139,15 @@ class Client(Administration, Named):
         named, by_address = with_weights(balancer, weights)
         rng = random.Random() if _random is None else _random
         nodes = Nodes(seeds, policy(named, rng, zone), rng, weights=by_address, zone=zone, stays_in_zone=stay_in_zone)
-        clock = self._clock = BootClock() if _clock is None else _clock
+        clock = BootClock() if _clock is None else _clock
         transport = _grpc(tls_of(endpoints, ca, cert, key)) if _transport is None else _transport
-        self._caller = Caller(Router(nodes, rng), transport, clock, hedge=hedge)
+        caller = Caller(Router(nodes, rng), transport, clock, hedge=hedge)
         # `rng` would generate the same ids in every process that is forked before the first call.
         ids = random.SystemRandom() if _random is None else _random
-        self._writer = Writer(self._caller, clock, ids)
-        self._batcher = Batcher(self._caller, self._writer, clock)
-        self._over_shards = OverShards(self._caller, self._writer, clock)
-        self._repeating = Repeating(self, clock, rng)
-        self._leasing = Leasing(self._caller, self._batcher, clock, ids, timeout)
+        super().__init__(caller, Writer(caller, clock, ids), clock, timeout)
+        self._batcher = Batcher(caller, self._writer, clock)
+        self._retry_queue = RetryQueue(caller, clock, rng)
+        self._leasing = Leasing(caller, self._batcher, clock, ids, timeout)
 
     def __repr__(self) -> str:
         return f"<ostraka.aio.Client of {self._name}>"
@@ -297,7 +294,7 @@ class Client(Administration, Named):
         else:
             command = fenced(fence, leased_put=leased_put(request, lease, ttl, self._leasing.draw))
         seconds, anchor = self._seconds(timeout), lowest(raw_key, command)
-        alone = prev or self._caller.shard_of(anchor) != self._caller.shard_of(raw_key)
+        alone = prev or self._caller.router.shard_of(anchor) != self._caller.router.shard_of(raw_key)
         write = self._writer.write if alone else self._batcher.write
         leased = [] if lease is None else [(raw_key, lease)]
         return put_result((await self._leasing.put(leased, partial(write, command, anchor), seconds)).put)
@@ -340,7 +337,7 @@ class Client(Administration, Named):
         command = fenced(fence, delete=request)
         named: bytes = request.key
         key = lowest(named, command)
-        is_small = not (prev or request.range_end) and self._caller.shard_of(key) == self._caller.shard_of(named)
+        is_small = not (prev or request.range_end) and self._caller.router.shard_of(key) == self._caller.router.shard_of(named)
         return delete_result((await (self._batcher if is_small else self._writer).write(command, key, seconds)).delete)
 
     def range(
@@ -517,7 +514,7 @@ class Client(Administration, Named):
             OutcomeUnknown: The commit got no response. It was applied completely or not at all.
             RuntimeError: This client is already running a transaction in the calling thread or task.
         """
-        return await self._repeating.run(function, fence, self._seconds(timeout))
+        return await self._attempts(fence, timeout).run(function)
 
     @overload
     def transactional(
@@ -540,15 +537,7 @@ class Client(Administration, Named):
         Raises:
             TypeError: The function is a generator.
         """
-        decorated = Decorated(function)
-
-        @decorated.wraps
-        async def call(*args: Any, **kwargs: Any) -> Done:
-            if decorated.is_given(Transaction, args):
-                return await function(*args, **kwargs)
-            return await self.transact(decorated.bind(args, kwargs))
-
-        return call
+        return decorate(function, Transaction, self.transact)
 
     async def position(self, *, at: datetime | None = None, timeout: float | None = None) -> Position:
         """Return the current revisions of all shards. Pass the result as `revision=` to reads, or to `compact`.
@@ -567,25 +556,10 @@ class Client(Administration, Named):
         seconds, began = self._seconds(timeout), self._clock.now()
         answer = await self._range(request, seconds)
         if answer.HasField("position") and at is None:
-            answer = await self._at_one_moment(request, began + seconds - self._clock.now()) or answer
+            answer = await self._range_atomically(request, began + seconds - self._clock.now()) or answer
         if answer.HasField("position"):
             return Position(answer.position)
         return Position.at(answer.read_revision, SMALLEST_KEY, b"")
-
-    async def compact(self, revision: int | Position, *, timeout: float | None = None) -> None:
-        """Discard the history before a revision. The revision itself stays readable.
-
-        Args:
-            revision: A revision, or a position that covers all keys, such as the result of `position()`. A cluster
-                with several shards needs a position.
-            timeout: The time limit in seconds. The default is the client's timeout.
-
-        Raises:
-            Compacted: That history has already been discarded.
-            FutureRevision: The revision does not exist yet.
-            Retryable, OutcomeUnknown: The cluster was unavailable.
-        """
-        await self._over_shards.compact(revision, self._seconds(timeout))
 
     # -- leases and locks
 
@@ -705,6 +679,9 @@ class Client(Administration, Named):
 
     # -- internals
 
+    def _attempts(self, fence: Fence | Iterable[Fence] | None, timeout: float | None) -> Attempts:
+        return Attempts(self, self._retry_queue, self._clock, fence, self._seconds(timeout))
+
     def _get(self, key: bytes | str, options: ReadOptions, timeout: float | None) -> Awaitable[Reply]:
         """Start a read of one key. This is a plain function, to avoid creating another coroutine for each get."""
         raw = as_bytes(key)
@@ -726,7 +703,7 @@ class Client(Administration, Named):
             )
         return reply.range
 
-    async def _at_one_moment(self, request: kv_pb2.RangeRequest, timeout: float) -> kv_pb2.RangeResponse | None:
+    async def _range_atomically(self, request: kv_pb2.RangeRequest, timeout: float) -> kv_pb2.RangeResponse | None:
         """Read a range of several shards atomically. Return None if the cluster has no cross-shard transactions."""
         command = Command(txn=kv_pb2.TxnRequest(then=[kv_pb2.Operation(range=request)]))
         try:

@@ -23,7 +23,7 @@ from ostraka._codec import as_bytes, ms_of, ttl_of
 from ostraka._leases.call_site import CallSite
 from ostraka._leases.lease import DEFAULT_TTL_S, RETRY_PAUSE_S, WAIT_S, Hold, Leasing, Lost, describe, logging_failure
 from ostraka._leases.validity import Held
-from ostraka._loop_thread import caller
+from ostraka._sync.loop_thread import caller
 from ostraka.errors import LockError, LockNotOwnedError, OstrakaError, OutcomeUnknown, Permanent, Retryable
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.lock_pb2 import AcquireResponse, LockInfo
@@ -536,7 +536,7 @@ class _Acquisition:
         """Return the lease of a grant, after renewing it if the response proves too little remaining time.
 
         A response counts only the wait at the latest leader, and the margin for clock drift grows with the wait."""
-        held = Held(self._owner, self._lock._name, self._ttl, lambda: None)
+        held = Held(self._owner, self._lock._name, self._ttl)
         held.renewed(sent_at, left)
         if not held.is_believed(self._clock.now() + self._ttl * CONFIRMED_BELOW):
             with suppress(OutcomeUnknown, Retryable):  # The time that the response proves is still valid.

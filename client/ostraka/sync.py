@@ -12,25 +12,22 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, cast, overload
 
 from ostraka import aio
 from ostraka._calls.scan import Scan
-from ostraka._loop_thread import Portal
+from ostraka._codec import Fence
+from ostraka._sync.blocking import Wrapper, blocking_method, documented_like
+from ostraka._sync.loop_thread import Portal
 from ostraka._routing.endpoints import Named
-from ostraka._transactional import Decorated
+from ostraka._transactional import decorate
 from ostraka.balancing import Balancing
 from ostraka.position import Position
-from ostraka.sync_locks import Election, Lease, Lock, documented_like, in_a_thread
+from ostraka.sync_locks import Election, Lease, Lock, in_a_thread
 from ostraka.sync_transactions import Transaction, transact
 from ostraka.values import KeyValue
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from ostraka._codec import Fence
 
 Parameters = ParamSpec("Parameters")
 Owner = TypeVar("Owner")
@@ -50,19 +47,6 @@ def _made_like(
         return functools.wraps(aio.Client.__init__)(init)
 
     return decorated
-
-
-def _waiting(
-    method: Callable[Concatenate[aio.Client, Parameters], Coroutine[Any, Any, Result]],
-) -> Callable[Concatenate[Client, Parameters], Result]:
-    """Return a blocking version of a method of the asyncio client."""
-
-    @documented_like(method)
-    @functools.wraps(method)
-    def call(self: Client, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
-        return self._portal.run(method(self._client, *args, **kwargs))
-
-    return call
 
 
 class Rows(Iterator[KeyValue]):
@@ -107,7 +91,7 @@ def _iterating(
     @documented_like(method)
     @functools.wraps(method)
     def call(self: Client, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Rows:
-        return Rows(self._portal, method(self._client, *args, **kwargs))
+        return Rows(self._portal, method(self._inner, *args, **kwargs))
 
     vars(call)["__signature__"] = inspect.signature(method).replace(return_annotation="Iterator[KeyValue]")
     return call
@@ -124,7 +108,7 @@ def _making(
         made: Made
         if "on_lost" in kwargs:
             kwargs["on_lost"] = in_a_thread(cast(Any, kwargs["on_lost"]), lambda: made)
-        made = kind(self._portal, method(self._client, *args, **kwargs))
+        made = kind(self._portal, method(self._inner, *args, **kwargs))
         return made
 
     name = getattr(kind, "__name__", "")
@@ -132,7 +116,7 @@ def _making(
     return call
 
 
-class Client(Named):
+class Client(Wrapper[aio.Client], Named):
     """A client of one cluster. One endpoint is enough, because the client discovers the other nodes.
 
     Every call ends within its `timeout`, even if no node responds. Until then it is retried. A retried write is
@@ -156,16 +140,16 @@ class Client(Named):
 
     @_made_like(aio.Client)
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        self._client = aio.Client(*args, **kwargs)
-        self._portal = Portal(self._client.close)
+        inner = aio.Client(*args, **kwargs)
+        super().__init__(Portal(inner.close), inner)
 
     def __repr__(self) -> str:
-        return f"<ostraka.Client of {self._client._name}>"
+        return f"<ostraka.Client of {self._inner._name}>"
 
     @property
     def balancer(self) -> Balancing:
         """A view of how reads are distributed. Its `snapshot()` method returns statistics for each node."""
-        return self._client.balancer
+        return self._inner.balancer
 
     def __enter__(self) -> Self:
         return self
@@ -175,15 +159,11 @@ class Client(Named):
     ) -> None:
         self.close()
 
+    @documented_like(aio.Client.close)
     def close(self) -> None:
-        """Release the locks and leases that the client renews, and close its sessions and connections.
-
-        The `on_lost` callback of each such lock and lease is called first. Each step waits for at most 0.5 seconds.
-        Calls in flight raise `ClientClosed`, or `OutcomeUnknown` if they are writes that have been sent. Closing a
-        closed client has no effect.
-        """
         self._portal.close()
 
+    @documented_like(aio.Client.transact)
     def transact(
         self,
         function: Callable[[Transaction], Result],
@@ -191,25 +171,7 @@ class Client(Named):
         fence: Fence | Iterable[Fence] | None = None,
         timeout: float | None = None,
     ) -> Result:
-        """Run `function(tx)` in a transaction, and retry it until it commits without a conflict.
-
-        The function can run several times, so it should have no side effects other than calls on `tx`.
-
-        Args:
-            function: Takes a `Transaction`. It cannot be a generator, and it cannot start another transaction.
-            fence: Commit only while this lock is held, as in `put`.
-            timeout: The time limit in seconds for all attempts together.
-
-        Returns:
-            The function's result from the attempt that committed.
-
-        Raises:
-            Aborted: The transaction did not commit within the timeout. Nothing was written.
-            OutcomeUnknown: The commit got no response. It was applied completely or not at all.
-            RuntimeError: This client is already running a transaction in the calling thread or task.
-        """
-        client = self._client
-        return transact(self._portal, client._repeating, function, fence, client._seconds(timeout))
+        return transact(self._portal, self._inner._attempts(fence, timeout), function)
 
     @overload
     def transactional(
@@ -221,46 +183,31 @@ class Client(Named):
         self, function: Callable[Concatenate[Owner, Transaction, Parameters], Result]
     ) -> Callable[Concatenate[Owner, Parameters], Result]: ...
 
+    @documented_like(aio.Client.transactional)
     def transactional(  # type: ignore[misc]
         self, function: Callable[Concatenate[Transaction, Parameters], Result]
     ) -> Callable[Parameters, Result]:
-        """Decorate a function or method so that each call runs it with `transact`.
+        return decorate(function, Transaction, self.transact)
 
-        The transaction is passed as the first argument, or after `self` or `cls`. A caller that is already in a
-        transaction passes it explicitly, and the function then runs as a part of that transaction.
-
-        Raises:
-            TypeError: The function is a generator.
-        """
-        decorated = Decorated(function)
-
-        @decorated.wraps
-        def call(*args: Any, **kwargs: Any) -> Result:
-            if decorated.is_given(Transaction, args):
-                return function(*args, **kwargs)
-            return self.transact(decorated.bind(args, kwargs))
-
-        return call
-
-    get = _waiting(aio.Client.get)
-    read = _waiting(aio.Client.read)
-    put = _waiting(aio.Client.put)
-    delete = _waiting(aio.Client.delete)
+    get = blocking_method(aio.Client.get)
+    read = blocking_method(aio.Client.read)
+    put = blocking_method(aio.Client.put)
+    delete = blocking_method(aio.Client.delete)
     range = _iterating(aio.Client.range)
-    count = _waiting(aio.Client.count)
-    txn = _waiting(aio.Client.txn)
-    position = _waiting(aio.Client.position)
-    compact = _waiting(aio.Client.compact)
+    count = blocking_method(aio.Client.count)
+    txn = blocking_method(aio.Client.txn)
+    position = blocking_method(aio.Client.position)
+    compact = blocking_method(aio.Client.compact)
     transaction = _making(aio.Client.transaction, Transaction)
     lease = _making(aio.Client.lease, Lease)
     lock = _making(aio.Client.lock, Lock)
     election = _making(aio.Client.election, Election)
-    locks = _waiting(aio.Client.locks)
-    raise_token_floor = _waiting(aio.Client.raise_token_floor)
-    leases = _waiting(aio.Client.leases)
-    status = _waiting(aio.Client.status)
-    members = _waiting(aio.Client.members)
-    shards = _waiting(aio.Client.shards)
-    transfer_leader = _waiting(aio.Client.transfer_leader)
-    split = _waiting(aio.Client.split)
-    finish_upgrade = _waiting(aio.Client.finish_upgrade)
+    locks = blocking_method(aio.Client.locks)
+    raise_token_floor = blocking_method(aio.Client.raise_token_floor)
+    leases = blocking_method(aio.Client.leases)
+    status = blocking_method(aio.Client.status)
+    members = blocking_method(aio.Client.members)
+    shards = blocking_method(aio.Client.shards)
+    transfer_leader = blocking_method(aio.Client.transfer_leader)
+    split = blocking_method(aio.Client.split)
+    finish_upgrade = blocking_method(aio.Client.finish_upgrade)

@@ -21,12 +21,12 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar
 
 from ostraka import election, locks
-from ostraka._leases import lease as _leasing
+from ostraka._leases import lease
 from ostraka._leases.call_site import CallSite
 from ostraka._leases.lease import await_callback, logging_failure
-from ostraka._loop_thread import Portal, called_here, is_exiting
+from ostraka._sync.blocking import Wrapper, blocking_method, documented_like
+from ostraka._sync.loop_thread import Portal, called_here, is_exiting
 
-Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
 Inner = TypeVar("Inner")
 Documented = TypeVar("Documented")
@@ -34,16 +34,6 @@ Documented = TypeVar("Documented")
 _logger: Final = logging.getLogger("ostraka")
 _latest: Final = threading.local()
 """Its attribute `exit` is a weak reference to the `__exit__` method that this thread has looked up last."""
-
-
-def documented_like(original: object) -> Callable[[Documented], Documented]:
-    """Copy the docstring of an asyncio class or method, with its examples rewritten for threads."""
-
-    def decorate(twin: Documented) -> Documented:
-        twin.__doc__ = original.__doc__ and re.sub(r"\bawait |\basync (?=with |for )", "", original.__doc__)
-        return twin
-
-    return decorate
 
 
 def in_a_thread(on_lost: Callable[[Any], object] | None, of: Callable[[], object]) -> Callable[[Any], object] | None:
@@ -105,20 +95,15 @@ class _Once:
         return await self._pending.pop()() if self._pending else None
 
 
-class _Run(Generic[Inner]):
-    """Wraps an asyncio object, and blocks the calling thread while its methods run."""
-
-    def __init__(self, portal: Portal, inner: Inner) -> None:
-        """Use `Client.lock`, `Client.lease` or `Client.election` instead."""
-        self._portal = portal
-        self._inner = inner
+class _Resource(Wrapper[Inner]):
+    """A lease, lock or election, which can be held for the duration of a `with` block."""
 
     def __repr__(self) -> str:
         with called_here():
             return repr(self._inner)
 
     def _block_is_open(self) -> Callable[[], bool]:
-        """Return a function that tells whether the block which is being entered can still be left.
+        """Return a function that checks whether the block that is being entered can still be left.
 
         Without a `with` statement, as in an ExitStack, that is the case for as long as this object is reachable."""
         bound = vars(_latest).pop("exit", lambda: None)()
@@ -126,25 +111,12 @@ class _Run(Generic[Inner]):
         return lambda: anchor() is not None
 
 
-def _waiting(
-    method: Callable[Concatenate[Any, Parameters], Coroutine[Any, Any, Result]],
-) -> Callable[Concatenate[_Run[Any], Parameters], Result]:
-    """Return a blocking version of an asyncio method."""
-
-    @documented_like(method)
-    @functools.wraps(method)
-    def call(self: _Run[Any], /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
-        return self._portal.run(method(self._inner, *args, **kwargs))
-
-    return call
-
-
-def _releasing(method: Callable[[Any], Coroutine[Any, Any, Result]]) -> Callable[[_Run[Any]], Result]:
+def _releasing(method: Callable[[Any], Coroutine[Any, Any, Result]]) -> Callable[[_Resource[Any]], Result]:
     """Return a blocking version of a method that releases something. An interrupted call still releases it."""
 
     @documented_like(method)
     @functools.wraps(method)
-    def call(self: _Run[Any]) -> Any:
+    def call(self: _Resource[Any]) -> Any:
         release = None
         try:
             release = _Once(method, self._inner)
@@ -165,12 +137,12 @@ def _forwarded(name: str) -> Any:
     )
 
 
-@documented_like(_leasing.Lease)
-class Lease(_Run[_leasing.Lease]):
-    renew = _waiting(_leasing.Lease.renew)
-    revoke = _releasing(_leasing.Lease.revoke)
+@documented_like(lease.Lease)
+class Lease(_Resource[lease.Lease]):
+    renew = blocking_method(lease.Lease.renew)
+    revoke = _releasing(lease.Lease.revoke)
 
-    @documented_like(_leasing.Lease.grant)
+    @documented_like(lease.Lease.grant)
     def grant(self, *, renew: bool = True, timeout: float | None = None) -> None:
         site = CallSite()
         try:
@@ -181,17 +153,17 @@ class Lease(_Run[_leasing.Lease]):
             raise
 
     @property
-    @documented_like(_leasing.Lease.id)
+    @documented_like(lease.Lease.id)
     def id(self) -> int:
         return self._inner.id
 
     @property
-    @documented_like(_leasing.Lease.ttl)
+    @documented_like(lease.Lease.ttl)
     def ttl(self) -> float:
         return self._inner.ttl
 
     @property
-    @documented_like(_leasing.Lease.lost)
+    @documented_like(lease.Lease.lost)
     def lost(self) -> bool:
         return self._inner.lost
 
@@ -212,7 +184,7 @@ class Lease(_Run[_leasing.Lease]):
             self.revoke()
 
 
-class _Locking(_Run[Inner]):
+class _Locking(_Resource[Inner]):
     """The `with` block of a lock or an election."""
 
     @property
@@ -252,13 +224,13 @@ class _Locking(_Run[Inner]):
 @documented_like(locks.Lock)
 class Lock(_Locking[locks.Lock]):
     release = _releasing(locks.Lock.release)
-    extend = _waiting(locks.Lock.extend)
-    reacquire = _waiting(locks.Lock.reacquire)
-    locked = _waiting(locks.Lock.locked)
-    owned = _waiting(locks.Lock.owned)
-    contenders = _waiting(locks.Lock.contenders)
-    info = _waiting(locks.Lock.info)
-    release_by_force = _waiting(locks.Lock.release_by_force)
+    extend = blocking_method(locks.Lock.extend)
+    reacquire = blocking_method(locks.Lock.reacquire)
+    locked = blocking_method(locks.Lock.locked)
+    owned = blocking_method(locks.Lock.owned)
+    contenders = blocking_method(locks.Lock.contenders)
+    info = blocking_method(locks.Lock.info)
+    release_by_force = blocking_method(locks.Lock.release_by_force)
 
     timeout: float = _forwarded("timeout")
     sleep: float | None = _forwarded("sleep")
@@ -309,10 +281,10 @@ class Lock(_Locking[locks.Lock]):
 
 @documented_like(election.Election)
 class Election(_Locking[election.Election]):
-    proclaim = _waiting(election.Election.proclaim)
+    proclaim = blocking_method(election.Election.proclaim)
     resign = _releasing(election.Election.resign)
-    leader = _waiting(election.Election.leader)
-    _next = _waiting(election.Election.next_leader)
+    leader = blocking_method(election.Election.leader)
+    _next = blocking_method(election.Election.next_leader)
 
     @property
     def lock(self) -> Lock:

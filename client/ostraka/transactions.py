@@ -21,8 +21,10 @@ import weakref
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextvars import ContextVar
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import Any, Final, Protocol, Self, TypeVar
 
+from ostraka._calls.caller import Caller
+from ostraka._calls.scan import Scan
 from ostraka._codec import END_OF_KEYS, Fence, Leased, as_bytes, key_or_range, key_range, next_key
 from ostraka._transactional import check_not_generator
 from ostraka.clock import Clock
@@ -31,15 +33,12 @@ from ostraka.txn import Compare, Delete, Operation, Put, Txn, mod_revision
 from ostraka.v1 import kv_pb2
 from ostraka.values import KeyValue, TxnResult
 
-if TYPE_CHECKING:
-    from ostraka.aio import Client
-
 __all__ = ["Transaction"]
 
 Result = TypeVar("Result")
 Bytes = bytes | str
 
-PATIENCE_S: Final = 0.5
+QUEUE_WAIT_S: Final = 0.5
 """How long a retry waits in the queue. The function at the head of the queue may be slow."""
 PAUSE_S: Final = 0.002
 PAUSE_MAX_S: Final = 0.05
@@ -51,6 +50,16 @@ _PUT_NOW: Final = 0
 _enclosing: Final = ContextVar[tuple["weakref.ref[Transaction]", ...]]("ostraka_transactions", default=())
 """The transactions that this thread or task has entered. Those that are no longer active are removed lazily, because a
 block can be left in another context than the one in which it was entered."""
+
+
+class _Store(Protocol):
+    """The methods of `ostraka.aio.Client` that a transaction calls."""
+
+    async def get(self, key: bytes, *, timeout: float | None) -> KeyValue | None: ...
+
+    def range(self, start: bytes, end: bytes | None, *, timeout: float | None) -> Scan: ...
+
+    async def txn(self, compares: Iterable[Compare], *, timeout: float | None) -> TxnResult: ...
 
 
 class Transaction:
@@ -68,7 +77,7 @@ class Transaction:
     """
 
     def __init__(
-        self, client: Client, fence: Fence | Iterable[Fence] | None, timeout: Callable[[], float | None]
+        self, client: _Store, fence: Fence | Iterable[Fence] | None, timeout: Callable[[], float | None]
     ) -> None:
         """Use `Client.transaction` instead. `timeout` returns the timeout of the next call."""
         self._client = client
@@ -76,7 +85,7 @@ class Transaction:
         self._timeout = timeout
         self._reads: dict[bytes, KeyValue | None] = {}
         self._ranges: list[Compare] = []
-        self._writes = Writes()
+        self._writes = WriteBuffer()
         self._required: list[Compare] = []
         self._outcome: bool | Exception | None = None
         """The result or exception of `commit`, or None while the transaction is open."""
@@ -120,13 +129,13 @@ class Transaction:
         first, last = key_range(start, end, prefix)
         scan = self._client.range(first, None if last == END_OF_KEYS else last, timeout=self._left())
         found = {kv.key: kv async for kv in scan}
-        assert scan.position is not None, "it was read"
+        assert scan.position is not None, "the scan has read a page"
         parts = scan.position.wire.parts
         for number, part in enumerate(parts):
             until = parts[number + 1].start if number + 1 < len(parts) else last
             compare = kv_pb2.Compare(key=max(part.start, first), range_end=until, unchanged_since=part.revision)
             self._ranges.append(Compare(compare))
-        return self._writes.over(found, first, last)
+        return self._writes.apply_to(found, first, last)
 
     def put(self, key: Bytes, value: Bytes, *, lease: Leased | int | None = None) -> None:
         """Set a key when the transaction commits. With `lease`, the key is deleted when that lease ends.
@@ -187,7 +196,7 @@ class Transaction:
             raise Aborted("a compare that was passed to require() is false")
         return done.succeeded
 
-    async def _was_overtaken(self) -> bool:
+    async def _has_conflict(self) -> bool:
         """Return whether something that was read has changed, and the transaction has definitely written nothing."""
         return not await self.holds() if self._outcome is None else self._outcome is False
 
@@ -249,13 +258,13 @@ class Transaction:
         self._outcome = self._outcome or False
 
 
-class Writes:
+class WriteBuffer:
     """The buffered writes of a transaction, with at most one write per key."""
 
     def __init__(self) -> None:
         self._puts: dict[bytes, Put | None] = {}
-        """None where the key is to be deleted."""
-        self._gone: list[tuple[bytes, bytes]] = []
+        """The value is None if the key is to be deleted."""
+        self._deleted_ranges: list[tuple[bytes, bytes]] = []
         """Ranges to delete, except for keys that were put afterwards."""
 
     def put(self, put: Put) -> None:
@@ -267,20 +276,20 @@ class Writes:
         if not range_end:
             self._puts[key] = None
             return
-        self._gone.append((key, range_end))
+        self._deleted_ranges.append((key, range_end))
         for each in [each for each in self._puts if _within(each, key, range_end)]:
             del self._puts[each]
 
     def has(self, key: bytes) -> bool:
         """Return whether a buffered write affects the key."""
-        return key in self._puts or any(_within(key, *each) for each in self._gone)
+        return key in self._puts or any(_within(key, *each) for each in self._deleted_ranges)
 
     def get(self, key: bytes) -> KeyValue | None:
         """Return the key as the buffered writes leave it."""
         put = self._puts.get(key)
         return None if put is None else KeyValue(key, as_bytes(put.value), _PUT_NOW, _PUT_NOW, _PUT_NOW)
 
-    def over(self, found: dict[bytes, KeyValue], start: bytes, range_end: bytes) -> list[KeyValue]:
+    def apply_to(self, found: dict[bytes, KeyValue], start: bytes, range_end: bytes) -> list[KeyValue]:
         """Return the keys of a range after applying the buffered writes to `found`."""
         kept: dict[bytes, KeyValue | None] = {key: kv for key, kv in found.items() if not self.has(key)}
         kept.update((key, self.get(key)) for key in self._puts if _within(key, start, range_end))
@@ -291,10 +300,10 @@ class Writes:
         for key, put in self._puts.items():
             if put is not None:
                 yield put
-            elif not any(_within(key, *each) for each in self._gone):
+            elif not any(_within(key, *each) for each in self._deleted_ranges):
                 yield Delete(key)
         puts = sorted(key for key, put in self._puts.items() if put is not None)
-        for start, range_end in self._gone:
+        for start, range_end in self._deleted_ranges:
             for key in puts:
                 if _within(key, start, range_end):
                     if start < key:
@@ -321,46 +330,74 @@ class _DeleteRange(Operation[None]):
         return None
 
 
-class Queue:
+class RetryQueue:
     """Serializes the retries of one client, so that conflicting transaction functions cannot starve each other."""
 
-    def __init__(self, pause: Callable[..., Awaitable[None]]) -> None:
-        """`pause` waits until a deadline or until a task has ended."""
-        self._pause = pause
-        self._turn = asyncio.Lock()
+    def __init__(self, caller: Caller, clock: Clock, rng: random.Random) -> None:
+        self._caller = caller
+        self._clock = clock
+        self._rng = rng
+        self._head = asyncio.Lock()
 
     async def enter(self, deadline: float) -> bool:
         """Wait for the head of the queue until `deadline`. If this returns True, call `leave` afterwards."""
-        entering = asyncio.ensure_future(self._turn.acquire())
+        entering = asyncio.ensure_future(self._head.acquire())
         try:
-            await self._pause(deadline, entering)
+            await self._caller.pause(deadline, entering)
         except BaseException:
             if not entering.cancel():
                 self.leave()
             raise
         return not entering.cancel()
 
+    async def back_off(self, conflicts: int, seconds_max: float) -> None:
+        """Pause at the head of the queue, where the remaining conflicts are with other clients."""
+        await self._clock.sleep(min(self._rng.uniform(0, min(PAUSE_MAX_S, PAUSE_S * conflicts)), seconds_max))
+
     def leave(self) -> None:
         """Let the next transaction retry."""
-        self._turn.release()
+        self._head.release()
 
 
-class Tries:
+class Attempts:
     """The attempts to commit one transaction function."""
 
-    def __init__(self, repeating: Repeating, fence: Fence | Iterable[Fence] | None, timeout: float) -> None:
-        self._of = repeating
-        self._fence = list(fence) if isinstance(fence, Iterator) else fence  # every try needs them
+    def __init__(
+        self, client: _Store, queue: RetryQueue, clock: Clock, fence: Fence | Iterable[Fence] | None, timeout: float
+    ) -> None:
+        self._client = client
+        self._queue = queue
+        self._clock = clock
+        self._fence = list(fence) if isinstance(fence, Iterator) else fence  # Every attempt iterates over it.
         self._timeout = timeout
-        self._deadline = repeating.clock.now() + timeout
+        self._deadline = clock.now() + timeout
         self._conflicts = 0
-        self._has_turn = False
+        self._is_at_head = False
         self._current: Transaction | None = None
+
+    async def run(self, function: Callable[[Transaction], Awaitable[Result]]) -> Result:
+        """Run `function` until its transaction commits, and return its result. See `Client.transact`."""
+        check_not_generator(function)
+        try:
+            while True:
+                transaction = self.transaction()
+                try:
+                    result = await _awaitable(function(transaction))
+                except Exception:
+                    if not await transaction._has_conflict():
+                        raise
+                else:
+                    if await transaction.commit():
+                        return result
+                await self.pause()
+        finally:
+            self.seal()
+            await self.end()
 
     def transaction(self) -> Transaction:
         """Return the transaction for the next attempt, which is active in the calling thread or task."""
         self.seal()
-        self._current = Transaction(self._of.client, self._fence, self._left)
+        self._current = Transaction(self._client, self._fence, self._left)
         self._current._enter()
         return self._current
 
@@ -372,7 +409,7 @@ class Tries:
 
     def _left(self) -> float:
         """Return the remaining seconds. Raises Aborted if there are none, because a late commit would be in doubt."""
-        left = self._deadline - self._of.clock.now()
+        left = self._deadline - self._clock.now()
         if left > 0:
             return left
         if not self._conflicts:
@@ -382,62 +419,20 @@ class Tries:
     async def pause(self) -> None:
         """Wait before the next attempt. Raises Aborted if the timeout has expired."""
         self._conflicts += 1
-        if self._has_turn:
-            pause = self._of.rng.uniform(0, min(PAUSE_MAX_S, PAUSE_S * self._conflicts))  # each client has but one
-            await self._of.clock.sleep(min(pause, self._left()))
+        if self._is_at_head:
+            await self._queue.back_off(self._conflicts, self._left())
         else:
-            patient_until = min(self._deadline, self._of.clock.now() + PATIENCE_S)
-            self._has_turn = await self._of.queue.enter(patient_until)
+            self._is_at_head = await self._queue.enter(min(self._deadline, self._clock.now() + QUEUE_WAIT_S))
         self._left()
 
     async def end(self) -> None:
         """Leave the retry queue after the last attempt."""
-        if self._has_turn:
-            self._has_turn = False
-            self._of.queue.leave()
+        if self._is_at_head:
+            self._is_at_head = False
+            self._queue.leave()
 
 
-def _running(function: Callable[[Transaction], Awaitable[Result]], transaction: Transaction) -> Awaitable[Result]:
-    running = function(transaction)
-    if not inspect.isawaitable(running):
+def _awaitable(result: Awaitable[Result]) -> Awaitable[Result]:
+    if not inspect.isawaitable(result):
         raise TypeError("ostraka.aio.Client needs an `async def` transaction function; use ostraka.Client for others")
-    return running
-
-
-class Repeating:
-    """Retries transaction functions until they commit."""
-
-    def __init__(self, client: Client, clock: Clock, rng: random.Random) -> None:
-        self.client = client
-        self.clock = clock
-        self.rng = rng
-        self.queue = Queue(client._caller.pause)
-
-    def begin(self, fence: Fence | Iterable[Fence] | None, timeout: float) -> Tries:
-        """Start the attempts for a function that the caller runs."""
-        return Tries(self, fence, timeout)
-
-    async def run(
-        self,
-        function: Callable[[Transaction], Awaitable[Result]],
-        fence: Fence | Iterable[Fence] | None,
-        timeout: float,
-    ) -> Result:
-        """Run `function` until its transaction commits, and return its result. See `Client.transact`."""
-        check_not_generator(function)
-        tries = self.begin(fence, timeout)
-        try:
-            while True:
-                transaction = tries.transaction()
-                try:
-                    result = await _running(function, transaction)
-                except Exception:
-                    if not await transaction._was_overtaken():
-                        raise
-                else:
-                    if await transaction.commit():
-                        return result
-                await tries.pause()
-        finally:
-            tries.seal()
-            await tries.end()
+    return result

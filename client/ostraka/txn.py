@@ -32,10 +32,12 @@ from ostraka._codec import (
     key_or_range,
     key_range,
     key_values,
+    position_range,
     put_order_and_filters,
     put_result,
 )
 from ostraka.errors import TooLarge
+from ostraka.parsing.numbers import UINT64_LIMIT
 from ostraka.position import Position
 from ostraka.v1 import kv_pb2
 from ostraka.values import DeleteResult, KeyValue, PutResult, RangeResult, TxnResult
@@ -137,7 +139,7 @@ class NumberField(_Field[int]):
     def _operand(self, other: object) -> int:
         if type(other) is not int:
             raise TypeError(f"{self._target} must be compared with an int, not {type(other).__name__}")
-        if not 0 <= other < 1 << 64:
+        if not 0 <= other < UINT64_LIMIT:
             raise ValueError(f"{self._target} must be compared with a number from 0 to 2**64 - 1; got {other}")
         return other
 
@@ -306,8 +308,7 @@ class Count(Operation[int]):
 def _put_revision(revision: int | Position | None, request: kv_pb2.RangeRequest) -> None:
     """Set the request's revision. A position is converted to its revision for the range, or raises ValueError."""
     if isinstance(revision, Position):
-        end = b"" if request.range_end == END_OF_KEYS else request.range_end
-        revision = revision.revision_of_range(request.key, end)
+        revision = revision.revision_of_range(*position_range(request))
         if revision is None:
             raise ValueError(
                 "the range spans several shards at this position: read it with client.range() outside the "
@@ -378,7 +379,7 @@ class Txn(Operation[TxnResult]):
                 yield as_bytes(operation.key), operation.lease
 
     def put_into(self, operation: kv_pb2.Operation) -> None:
-        operation.txn.SetInParent()  # it may be empty
+        operation.txn.SetInParent()  # The transaction may be empty.
         self.fill(operation.txn)
 
     def fill(self, request: kv_pb2.TxnRequest) -> None:

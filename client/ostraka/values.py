@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
-
-if TYPE_CHECKING:
-    from ostraka.txn import Operation
+from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 Done = TypeVar("Done")
+_Done_co = TypeVar("_Done_co", covariant=True)
+
+
+class _Operation(Protocol[_Done_co]):
+    """An `ostraka.txn.Operation`, as far as it determines the type of its result."""
+
+    def result(self, response: Any) -> _Done_co: ...
 
 
 class KeyValue(NamedTuple):
@@ -84,13 +88,13 @@ class TxnResult:
     """True if all compares were true and `then` was executed. False if `otherwise` was executed."""
     results: tuple[Result, ...]
     """One result for each operation of the executed list, in order."""
-    _done: tuple[Operation[Any], ...] = field(repr=False, compare=False, default=())
+    _done: tuple[_Operation[Any], ...] = field(repr=False, compare=False, default=())
 
     def __bool__(self) -> bool:
         """Return `succeeded`, so that `if client.txn(...)` tests the compares."""
         return self.succeeded
 
-    def __getitem__(self, operation: Operation[Done]) -> Done:
+    def __getitem__(self, operation: _Operation[Done]) -> Done:
         """Return the result of an operation. Raises KeyError if it is not in the list that was executed."""
         for each, result in zip(self._done, self.results, strict=True):
             if each is operation:

@@ -69,7 +69,7 @@ def test_an_object_keeps_its_client_open_until_it_is_collected(cluster, make, us
 )
 def test_what_was_deliberately_taken_stays_held_without_any_reference(cluster, take):
     client = Client("a1:1", _transport=cluster)
-    link, inner = client._portal.run.__self__, client._client
+    link, inner = client._portal.run.__self__, client._inner
     take(client)
     del client
     gc.collect()
@@ -145,7 +145,7 @@ def interrupted_at(step, work, *, spares=lambda frame: False):
 @pytest.mark.parametrize("kind", ["lock", "election", "lease"])
 def test_an_exception_at_any_point_of_a_block_leaves_nothing_renewed(client, cluster, kind):
     client.get("key")
-    keeper, step = client._client._leasing.keeper, 0
+    keeper, step = client._inner._leasing.keeper, 0
 
     def block():
         with kept:

@@ -212,10 +212,10 @@ class _Queue(Generic[Request, Result]):
 
     async def call(self, request: Request, key: bytes, timeout: float) -> Result:
         """Add a request to the batch of its lane, and return its result."""
-        loop, lane = self._caller.check_loop(), (self._caller.shard_of(key), timeout)
+        loop, lane = self._caller.check_loop(), (self._caller.router.shard_of(key), timeout)
         batch = self._filling.get(lane)
         if batch is None or len(batch.calls) == CALLS_MAX:
-            start = partial(self._start, after=self._in_flight.get(lane) if self._caller.is_divided else None)
+            start = partial(self._start, after=self._in_flight.get(lane) if self._caller.router.is_divided else None)
             batch = self._filling[lane] = _Batch(lane, self._clock.now() + timeout, start)
         call: _Call[Request, Result] = _Call(request, loop.create_future(), batch)
         batch.calls.append(call)

@@ -67,7 +67,7 @@ class Caller:
 
     def __init__(self, router: Router, transport: Transport, clock: Clock, *, hedge: bool = False) -> None:
         """`hedge`: whether reads get their second tries early (`_calls/hedging.py`)."""
-        self._router = router
+        self.router = router
         self._nodes = router.nodes
         self._any_cluster = transport
         self._transport = transport = OneCluster(transport)
@@ -106,7 +106,7 @@ class Caller:
 
         self._check_usable()
         began = self._clock.now()
-        node = self._router.pick_to_read(key, began)
+        node = self.router.pick_to_read(key, began)
         try:
             return await self._read(node, command, key, timeout, is_small=is_small)
         except TransportError as failed:
@@ -161,43 +161,21 @@ class Caller:
         """For people to look at."""
         return Balancing(lambda: self._nodes.snapshot(self._clock.now()))
 
-    def shard_of(self, key: bytes) -> int:
-        """The number of the key's shard; 0, which stands for the only one, before the layout is known."""
-        return self._router.shard_of(key)
-
-    @property
-    def is_divided(self) -> bool:
-        """Whether there are several shards, as far as is known."""
-        return self._router.is_divided
-
     def key_in(self, shard: int) -> bytes | None:
         """As `Router.key_in`; where the shard is not known, the layout is asked for."""
-        key = self._router.key_in(shard)
+        key = self.router.key_in(shard)
         if key is None:
-            self._router.stale = True
+            self.router.stale = True
             self._discovery.go_on()
         return key
 
-    @property
-    def layout_changes(self) -> int:
-        """As `Router.changes`."""
-        return self._router.changes
-
-    def split_off(self, shard: int) -> Sequence[bytes]:
-        """As `Router.split_off`."""
-        return self._router.split_off(shard)
-
-    def parts(self, start: bytes, end: bytes | None) -> list[tuple[bytes, bytes | None]]:
-        """As `Router.parts`."""
-        return self._router.parts(start, end)
-
     async def refresh(self, until: float, *, if_stale: bool = False) -> bool:
         """Learn the layout anew; whether that was done by then. `if_stale`: only where an answer has not fitted it."""
-        self._router.stale |= not if_stale
-        while self._router.stale and self._clock.now() < until and not self._closed:
+        self.router.stale |= not if_stale
+        while self.router.stale and self._clock.now() < until and not self._closed:
             self._discovery.go_on()
             await self.pause(min(until, self._clock.now() + REFRESH_POLL_S))
-        return not self._router.stale
+        return not self.router.stale
 
     async def meet_cluster(self, until: float) -> None:
         """Return once the nodes have been asked for the layout for the first time, whatever came of it, or by then."""
@@ -261,7 +239,7 @@ class Caller:
         if result is None or result == "error":
             raise TransportError(reply.error)
         header = getattr(reply, result).header
-        self._router.answered(key, header.shard, header.node)
+        self.router.answered(key, header.shard, header.node)
         self._reached(address)
         return reply
 
@@ -290,7 +268,7 @@ class Caller:
     def _key_of(self, request: Message) -> bytes | None:
         """A key of the shard to whose leader a node passes this administrative request, if there is one."""
         if isinstance(request, TransferLeaderRequest):
-            return self._router.key_in(request.shard)
+            return self.router.key_in(request.shard)
         return request.key if isinstance(request, SplitRequest) else None
 
     async def _read(self, node: Endpoint, command: bytes, key: bytes, timeout: float, *, is_small: bool) -> Reply:
@@ -317,12 +295,12 @@ class Caller:
                 self._nodes.was_silent(node, now)
             if reply.error.detail.reason == NO_LEADER:  # which has taken its time, and is no silence
                 node.answered(now, now - began)
-                self._router.has_no_leader(node, key, now)
+                self.router.has_no_leader(node, key, now)
             else:
                 node.failed()
             raise TransportError(reply.error)
         (node.answered if is_own else node.outrun)(now, now - began)
-        self._router.read(key, getattr(reply, result).header.shard)
+        self.router.read(key, getattr(reply, result).header.shard)
         if is_own:
             self._reached(node.address)
         return reply
@@ -347,7 +325,7 @@ class Caller:
                 await self.pause(now + pause)
                 now = self._clock.now()
             self._check_usable()
-            address = self._router.pick(key, now) if reads is None else self._router.pick_to_read(reads, now).address
+            address = self.router.pick(key, now) if reads is None else self.router.pick_to_read(reads, now).address
             try:
                 return await send(address, deadline - now)
             except TransportError as failed:
@@ -359,7 +337,7 @@ class Caller:
     ) -> float:
         """Seconds to wait before the next try. Raises OstrakaError where there is none."""
         error, address, attempt = failure.error, failure.address, failure.attempt
-        step = self._router.after_failure(error, address, key, write=write, attempt=attempt, now=now)
+        step = self.router.after_failure(error, address, key, write=write, attempt=attempt, now=now)
         if key is None and error.detail.reason == NO_LEADER and not self._nodes.is_ejected(address):
             self._discovery.probe(address)
         self._discovery.go_on()
@@ -398,7 +376,7 @@ class Caller:
 
     def _pick(self, key: bytes | None, now: float) -> str:
         self._check_usable()
-        return self._router.pick(key, now)
+        return self.router.pick(key, now)
 
     def _check_usable(self) -> None:
         process.check_fork()
@@ -408,8 +386,8 @@ class Caller:
 
     def _reached(self, address: str) -> None:
         """The node at `address` has answered."""
-        self._router.budget.earn()
-        if not self._router.is_settled:
+        self.router.budget.earn()
+        if not self.router.is_settled:
             self._nodes.reached(address)
             self._discovery.go_on()
             self._told = False

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any, Final, Self
 
-from ostraka._codec import END_OF_KEYS, key_values, next_key
+from ostraka._codec import END_OF_KEYS, key_values, next_key, position_range
 from ostraka.clock import next_turn
 from ostraka.errors import ServerFault, TooLarge
 from ostraka.position import Position
@@ -115,8 +115,7 @@ class Scan(AsyncIterator[KeyValue]):
                 self.position = Position(answer.position)
                 request.position.CopyFrom(answer.position)
             else:
-                end = b"" if request.range_end == END_OF_KEYS else request.range_end
-                self.position = Position.at(answer.read_revision, request.key, end)
+                self.position = Position.at(answer.read_revision, *position_range(request))
         if self.ended:
             return
         if request.sort_target != BY_KEY:

@@ -117,7 +117,7 @@ class Writer:
         await self._sessions.close()
 
     async def _until_abandoned_end(self, command: Command, keys: Sequence[bytes], deadline: float) -> None:
-        shard_of = self._caller.shard_of
+        shard_of = self._caller.router.shard_of
         shards, is_anywhere = set(map(shard_of, keys)), _may_be_spread(command)
         for task, own in list(self._abandoned.items()):
             if is_anywhere or not shards.isdisjoint(map(shard_of, own)):
@@ -253,7 +253,7 @@ class Sessions:
 
     def current(self, key: bytes) -> Session | None:
         """The session of the key's shard, if there is one that can take another write."""
-        session = self._current.get(self._caller.shard_of(key))
+        session = self._current.get(self._caller.router.shard_of(key))
         return None if session is None or session.is_full else session
 
     async def registered(self, key: bytes, timeout: float) -> Session:
@@ -274,7 +274,7 @@ class Sessions:
 
     def _registration(self, key: bytes, deadline: float) -> _Registration:
         """The registration that is under way, begun now if there is none."""
-        shard = self._caller.shard_of(key)
+        shard = self._caller.router.shard_of(key)
         registration = self._registrations.get(shard)
         if registration is None or registration.task.done():
             task = asyncio.create_task(self._register(shard, key, deadline))

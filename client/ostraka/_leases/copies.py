@@ -15,11 +15,14 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
 from math import floor
+from operator import attrgetter
 from typing import Final, TypeVar
 
 from ostraka._calls.batcher import Batcher
 from ostraka._calls.caller import Caller
+from ostraka._calls.scatter import scatter
 from ostraka._codec import SMALLEST_KEY, ms_of
 from ostraka._leases.keepalive import LeaseKeeper
 from ostraka._leases.validity import Held, NewTtl
@@ -31,7 +34,7 @@ from ostraka.v1.lease_pb2 import GrantRequest, LeasesRequest, RenewRequest, Rene
 SHORTEST_TTL_MS: Final = 100
 """The servers refuse a shorter one: that cannot take effect."""
 
-Result = TypeVar("Result")
+_KEY: Final = attrgetter("key")
 
 
 class LeaseCall:
@@ -39,6 +42,7 @@ class LeaseCall:
 
     def __init__(self, caller: Caller, batcher: Batcher, keeper: LeaseKeeper, clock: Clock, timeout: float) -> None:
         self._caller = caller
+        self._router = caller.router
         self._batcher = batcher
         self._keeper = keeper
         self._clock = clock
@@ -54,23 +58,14 @@ class LeaseCall:
 
     async def renew(self, held: Held, ttl_ms: int = 0, *, add: bool = False) -> float:
         """As RenewRequest says; the seconds left, 0 where it has ended."""
-        lefts, errors = await _in_each_shard(held, lambda each: self._renew(each, ttl_ms, add=add))
-        if errors and lefts and ttl_ms:
-            why = f"the TTL of lease {held.id} was changed in some shards, but another shard failed: {errors[0]}"
-            raise OutcomeUnknown(why) from errors[0]
-        if errors:
-            raise _gravest(errors)
+        change = f"the TTL of lease {held.id} was changed in some shards" if ttl_ms else None
+        lefts = await scatter(partial(self._renew, ttl_ms=ttl_ms, add=add), held.copies, lambda _: change, key=_KEY)
         return min(each for each in lefts if each is not None)
 
     async def revoke(self, held: Held) -> bool:
         """End a lease; whether there was one."""
-        ended, errors = await _in_each_shard(held, self._revoke)
-        if errors and ended:
-            why = f"lease {held.id} was revoked in some shards, but another shard failed: {errors[0]}"
-            raise OutcomeUnknown(why) from errors[0]
-        if errors:
-            raise _gravest(errors)
-        return any(ended)
+        change = f"lease {held.id} was revoked in some shards"
+        return any(await scatter(self._revoke, held.copies, lambda _: change, key=_KEY))
 
     async def find(self, lease: int) -> Held | None:
         """A lease that was granted elsewhere, with the shards that have it; None where none has."""
@@ -82,7 +77,7 @@ class LeaseCall:
         keys = [key for key, ttl in zip(starts, ttls, strict=True) if ttl]
         if not keys:
             return None
-        held = Held(lease, keys[0], max(ttls), lambda: None)
+        held = Held(lease, keys[0], max(ttls))
         self._keeper.extend(held, keys[1:])
         return held
 
@@ -107,12 +102,12 @@ class LeaseCall:
         """By lease and shard, one of its keys."""
         keys: defaultdict[Held | int, dict[int, bytes]] = defaultdict(dict)
         for key, lease in leased:
-            keys[lease][self._caller.shard_of(key)] = key
+            keys[lease][self._router.shard_of(key)] = key
         return keys
 
     async def _bring_once(self, lease: Held | int, keys: Mapping[int, bytes]) -> None:
         """As `_bring`, but for the shards to which other calls are bringing it and succeed (rule 6)."""
-        bringing, layout = self._keeper.bringing, self._caller.layout_changes
+        bringing, layout = self._keeper.bringing, self._router.layout_changes
         others = {shard: other for shard in keys if (other := bringing.get((lease, shard, layout))) is not None}
         mine = {shard: key for shard, key in keys.items() if shard not in others}
         brought: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
@@ -133,16 +128,16 @@ class LeaseCall:
         """Have the shards of these keys know a lease. False where that has ended, or there are no keys."""
         if not keys or not (held := lease if isinstance(lease, Held) else await self.find(lease)):
             return False
-        keys = {shard: key for shard, key in keys.items() if shard != self._caller.shard_of(held.key)}
+        keys = {shard: key for shard, key in keys.items() if shard != self._router.shard_of(held.key)}
         if not keys:
             return True
         first = await self._name_shards(held, held.key, keys)
         if not first.remaining_ms[0]:
             return False
-        await _at_once([self._copy(held, key, shard, first.header.shard) for shard, key in keys.items()])
+        await scatter(lambda shard: self._copy(held, keys[shard], shard, first.header.shard), keys.keys)
         if await self.renew(held):
             return True
-        await _at_once([self.revoke(Held(held.id, key, held.ttl, held.on_lost)) for key in keys.values()])
+        await scatter(lambda key: self.revoke(Held(held.id, key, held.ttl)), keys.values)
         return False
 
     async def _copy(self, held: Held, key: bytes, shard: int, first: int) -> None:
@@ -205,7 +200,7 @@ class LeaseCall:
         return await self._batcher.write(command, key, self._left())
 
     def _starts(self) -> Sequence[bytes]:
-        return [start for start, _ in self._caller.parts(SMALLEST_KEY, None)]
+        return [start or SMALLEST_KEY for start in self._router.starts]
 
     def _left(self) -> float:
         """The timeout of the next step, in whole tenths of a second: calls with the same one share a batch."""
@@ -216,36 +211,3 @@ class LeaseCall:
         if left <= 0:
             raise DeadlineExceeded(f"not all shards of the lease responded within {self._timeout:g} s")
         return floor(left * 10) / 10 or left
-
-
-async def _in_each_shard(
-    held: Held, step: Callable[[Held], Awaitable[Result]]
-) -> tuple[list[Result], list[BaseException]]:
-    """Results and errors of a step in all shards of a lease, also in those that the answers name (rule 1)."""
-    results, errors, asked = list[Result](), list[BaseException](), set[bytes]()
-    while left := [each for each in (held, *held.parts) if each.key not in asked]:
-        asked.update(each.key for each in left)
-        for each in await _outcomes([step(each) for each in left]):
-            errors.append(each) if isinstance(each, BaseException) else results.append(each)
-    return results, errors
-
-
-async def _at_once(steps: Sequence[Awaitable[object]]) -> None:
-    """Where some fail, the gravest error is raised once all have ended."""
-    if errors := [each for each in await _outcomes(steps) if isinstance(each, BaseException)]:
-        raise _gravest(errors)
-
-
-async def _outcomes(steps: Sequence[Awaitable[Result]]) -> Sequence[Result | BaseException]:
-    """The result or error of each. A lone one needs no task."""
-    if len(steps) > 1:
-        return await asyncio.gather(*steps, return_exceptions=True)
-    try:
-        return [await step for step in steps]
-    except OstrakaError as error:
-        return [error]
-
-
-def _gravest(errors: Sequence[BaseException]) -> BaseException:
-    """The one to raise for all: it says "no effect" only where each of them does (rule 5)."""
-    return next((error for error in errors if not isinstance(error, Retryable | Permanent)), errors[0])

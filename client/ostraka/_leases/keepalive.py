@@ -28,6 +28,7 @@ from typing import Final
 from ostraka._calls.caller import Caller
 from ostraka._codec import SMALLEST_KEY
 from ostraka._leases.validity import RENEWED_AT, Held, Name
+from ostraka.background import Background
 from ostraka.clock import Clock, Timer
 from ostraka.errors import ClientClosed, OstrakaError
 from ostraka.v1.exchange_pb2 import Command
@@ -50,6 +51,7 @@ class LeaseKeeper:
 
     def __init__(self, caller: Caller, clock: Clock) -> None:
         self._caller = caller
+        self._router = caller.router
         self._clock = clock
         self._held: dict[Name, Held] = {}
         self._order: list[tuple[float, Name]] = []
@@ -57,7 +59,7 @@ class LeaseKeeper:
         self._watched: dict[Held, Timer] = {}
         """Leases that are not renewed, with the timers that report their expiry."""
         self._task: asyncio.Task[None] | None = None
-        self._renewals: set[asyncio.Task[None]] = set()
+        self._background = Background()
         self._news = asyncio.Event()
         self._wakes_at = inf
         self.bringing: dict[tuple[Held | int, int, int], asyncio.Future[bool]] = {}
@@ -70,19 +72,19 @@ class LeaseKeeper:
 
     def keep(self, held: Held) -> None:
         """Renew a lease from now on."""
-        for each in (held, *held.parts):
+        for each in held.copies():
             self._held[each.name] = each
             self._queue(each)
             if each.due_at < self._wakes_at:
                 self._news.set()
         if self._task is None or self._task.done():
-            self._task = asyncio.create_task(self._run())
+            self._task = self._background.start(self._run())
 
     def watch(self, held: Held) -> None:
         """Report the loss of a lease when it expires, without renewing it."""
         self._unwatch(held)
         if held.is_believed(self._clock.now()):
-            expiry = min(each.believed_until for each in (held, *held.parts))
+            expiry = min(each.believed_until for each in held.copies())
             self._watched[held] = self._clock.call_at(expiry, lambda: self.watch(held))
         else:
             self.lose(held)
@@ -117,9 +119,9 @@ class LeaseKeeper:
             self.drop(part)
 
     def _shards_of(self, held: Held) -> frozenset[int]:
-        changes = self._caller.layout_changes
+        changes = self._router.layout_changes
         if held.shards is None or held.shards[0] != changes:
-            held.shards = changes, frozenset([self._caller.shard_of(each.key) for each in (held, *held.parts)])
+            held.shards = changes, frozenset([self._router.shard_of(each.key) for each in held.copies()])
         return held.shards[1]
 
     def knows_shards(self, answer: RenewResponse | RevokeResponse) -> bool:
@@ -138,10 +140,10 @@ class LeaseKeeper:
 
     def _add(self, held: Held, key: bytes) -> bool:
         """Have the shard of this key among the parts; whether nothing was known or guessed of it."""
-        whole, shard = held.whole or held, self._caller.shard_of(key)
+        whole, shard = held.whole or held, self._router.shard_of(key)
         if shard in (known := self._shards_of(whole)):
             return False
-        whole.shards = self._caller.layout_changes, known | {shard}
+        whole.shards = self._router.layout_changes, known | {shard}
         if (guess := self._held.get((whole.id, key))) is not None and guess in whole.guesses:
             del whole.guesses[guess]
             whole.parts.append(guess)
@@ -154,7 +156,7 @@ class LeaseKeeper:
     def _guess(self, held: Held, keys: Iterable[bytes]) -> None:
         whole = held.whole or held
         for key in keys if self._is_kept(whole) else ():
-            if self._caller.shard_of(key) not in self._shards_of(whole) and (whole.id, key) not in self._held:
+            if self._router.shard_of(key) not in self._shards_of(whole) and (whole.id, key) not in self._held:
                 guess = self._part(held, key)
                 whole.guesses[guess] = None
                 self.keep(guess)
@@ -162,9 +164,8 @@ class LeaseKeeper:
     def _part(self, held: Held, key: bytes) -> Held:
         """One that is due now, and believed for as long as `held`."""
         whole = held.whole or held
-        part = Held(whole.id, key, whole.ttl, whole.on_lost, whole)
-        part.believed_until, part.due_at = held.believed_until, self._clock.now()
-        return part
+        now, until = self._clock.now(), held.believed_until
+        return Held(whole.id, key, whole.ttl, whole, is_sure=False, believed_until=until, due_at=now)
 
     def _is_kept(self, held: Held) -> bool:
         return self._held.get(held.name) is held
@@ -176,10 +177,7 @@ class LeaseKeeper:
         for held in list(self._watched):
             self._unwatch(held)
         self._held.clear()
-        tasks = [*self._renewals, *([self._task] if self._task else [])]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._background.cancel()
 
     async def _run(self) -> None:
         while self._held:
@@ -188,9 +186,7 @@ class LeaseKeeper:
                 await self._until(inf if first is None else first.due_at)
                 continue
             for due in self._by_shards(self._take_due(now)):  # no shard's wait for another's
-                task = asyncio.create_task(self._renew_in_turn(due, now))
-                self._renewals.add(task)
-                task.add_done_callback(self._renewals.discard)
+                self._background.start(self._renew_in_turn(due, now))
 
     async def _renew_in_turn(self, due: list[Held], now: float) -> None:
         """Renew leases that are due, and put them in order again."""
@@ -255,7 +251,7 @@ class LeaseKeeper:
         together: defaultdict[tuple[int, frozenset[int], int], list[Held]] = defaultdict(list)
         for held in due:
             size = held.group_size or RENEWED_TOGETHER_MAX
-            together[self._caller.shard_of(held.key), self._shards_of(held.whole or held), size].append(held)
+            together[self._router.shard_of(held.key), self._shards_of(held.whole or held), size].append(held)
         return [each[at : at + size] for (*_, size), each in together.items() for at in range(0, len(each), size)]
 
     async def _renew(self, due: list[Held], now: float) -> bool:
@@ -276,11 +272,11 @@ class LeaseKeeper:
             return False
         if not self.knows_shards(reply.renew):
             return False
-        shard, others = self._caller.shard_of(key), list(reply.renew.shards)
+        shard, others = self._router.shard_of(key), list(reply.renew.shards)
         living = sum(map(bool, reply.renew.remaining_ms))
         awaits_guess = False
         for held, left_ms in zip(due, reply.renew.remaining_ms, strict=False):
-            if left_ms and self._caller.shard_of(held.key) == shard:
+            if left_ms and self._router.shard_of(held.key) == shard:
                 held.is_sure = True
                 if held.is_guess:
                     self._add(held, held.key)
@@ -298,17 +294,17 @@ class LeaseKeeper:
         """Go on in the shards that an answer names (rules 6 and 7); whether all of its own are among its parts."""
         if is_alone:
             for new in self.name_shards(held, shards):
-                self._guess(held, self._caller.split_off(new))
+                self._guess(held, self._router.split_off(new))
             return True
         unknown = [shard for shard in shards if shard not in self._shards_of(held.whole or held)]
         for new in unknown:
-            self._guess(held, [self._caller.key_in(new) or SMALLEST_KEY, *self._caller.split_off(new)])
+            self._guess(held, [self._caller.key_in(new) or SMALLEST_KEY, *self._router.split_off(new)])
         return not unknown
 
     def _is_answered_for(self, held: Held, highest: bytes, answer: RenewResponse) -> bool:
         """Whether its own shard has answered a renewal that went by the `highest` key. A split never moves the start of
         a shard: one that has that key has all from its start up to it, however old the layout is here."""
-        return held.key == highest or self._caller.shard_of(held.key) == answer.header.shard
+        return held.key == highest or self._router.shard_of(held.key) == answer.header.shard
 
     def _end(self, held: Held) -> None:
         """A shard does not know it. Where it was only thought to, nothing is lost."""

@@ -211,7 +211,7 @@ class Lease:
         """Whether the lease was granted elsewhere, and this client has not yet found its shards."""
         self._ttl = ttl_of(ttl)
         self._on_lost = on_lost
-        self._held = Held(lease or leasing.draw(), near, self._ttl, lambda: None)
+        self._held = Held(lease or leasing.draw(), near, self._ttl)
         self._site: CallSite | None = None
         """The call that granted the lease, until the lease is revoked."""
 
@@ -297,7 +297,7 @@ class Lease:
         call = leasing.call(timeout)
         held = await call.find(self.id) if self._is_foreign or before.renewed_at else None
         if held is None or not await call.renew(held, ms_of(self._ttl)):
-            held = Held(self.id, before.key, self._ttl, before.on_lost)
+            held = Held(self.id, before.key, self._ttl)
             await call.grant(held)
         leasing.keeper.drop(before)
         held.on_lost = leasing.reporter(self._on_lost, self, f"lease {self.id}", is_renewed=renew)

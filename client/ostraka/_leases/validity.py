@@ -10,7 +10,7 @@ Rule 3. The answer to a renewal that was sent before that moment tells nothing, 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import inf
 from typing import Final
 
@@ -28,60 +28,43 @@ class NewTtl:
     is_given_up: bool = False
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Held:
     """A lease as its holder knows it."""
 
-    __slots__ = (
-        "believed_until",
-        "due_at",
-        "group_size",
-        "guesses",
-        "holder",
-        "id",
-        "in_use",
-        "is_lost",
-        "is_sure",
-        "key",
-        "new_ttls",
-        "on_lost",
-        "parts",
-        "renewed_at",
-        "settled_at",
-        "shards",
-        "ttl",
-        "whole",
-    )
+    id: int
+    key: bytes
+    """A key in the shard that has this copy."""
+    ttl: float
+    whole: Held | None = None
+    """The primary copy, or None if this is the primary."""
+    parts: list[Held] = field(default_factory=list)
+    """For a primary: the copies in other shards."""
+    guesses: dict[Held, None] = field(default_factory=dict)
+    """For a primary that is being renewed: the copies that may exist (rule 6 of `keepalive.py`)."""
+    shards: tuple[int, frozenset[int]] | None = None
+    """For a primary: a value of `Router.layout_changes`, and the shards of all copies in that layout."""
+    group_size: int = 0
+    """The maximum number of leases in this copy's next renewal (rule 7 of `keepalive.py`), or 0 for no maximum."""
+    on_lost: Callable[[], object] = lambda: None
+    in_use: Callable[[], bool] = lambda: True
+    """Returns whether the program can still release the lease."""
+    holder: object = None
+    """The record of the acquisition, which must stay alive while the lease is renewed."""
+    is_lost: bool = False
+    is_sure: bool = True
+    """False for a secondary copy until its shard has confirmed that it exists."""
+    renewed_at: float = 0.0
+    believed_until: float = 0.0
+    due_at: float = 0.0
+    """The time of the next renewal."""
+    new_ttls: tuple[NewTtl, ...] = ()
+    settled_at: float = -inf
+    """The last time at which a pending TTL was known to be settled."""
 
-    def __init__(
-        self, lease: int, key: bytes, ttl: float, on_lost: Callable[[], object], whole: Held | None = None
-    ) -> None:
-        """`whole`: where this stands for what another shard has of a lease."""
-        self.whole = whole
-        self.parts: list[Held] = []
-        """What other shards have of it."""
-        self.shards: tuple[int, frozenset[int]] | None = None
-        """Of this and its parts, as of so many changes of the layout."""
-        self.guesses: dict[Held, None] = {}
-        """What may come to be parts (rule 6 of `_leases/keepalive.py`), while it is kept."""
-        self.group_size = 0
-        """So many at most are in its next renewal (rule 7 of `_leases/keepalive.py`); 0 for any number."""
-        self.id = lease
-        self.key = key
-        """Of the shard that has it."""
-        self.ttl = ttl
-        self.on_lost = on_lost
-        self.holder: object = None
-        """The record of the acquisition, which must stay alive while the lease is renewed."""
-        self.in_use: Callable[[], bool] = lambda: True
-        self.is_lost = False
-        self.is_sure = whole is None
-        """Whether its shard has ever known it."""
-        self.renewed_at = self.believed_until = 0.0
-        self.due_at = 0.0
-        """When it is to be renewed."""
-        self.new_ttls: tuple[NewTtl, ...] = ()
-        self.settled_at = -inf
-        """When one of those was last known to be over."""
+    def copies(self) -> tuple[Held, ...]:
+        """Return this copy and its secondary copies."""
+        return self, *self.parts
 
     @property
     def name(self) -> Name:

@@ -48,7 +48,7 @@ class Router:
         self.budget = Budget()
         self.stale = True
         """Members and layout are to be asked for: some answer did not fit them."""
-        self.changes = 0
+        self.layout_changes = 0
         """How often keys have come to be in other shards."""
         self._rng = rng
         self._addresses: dict[str, str] = {}  # node -> client address
@@ -96,6 +96,11 @@ class Router:
         return self._shards[bisect_right(self._starts, key) - 1]
 
     @property
+    def starts(self) -> Sequence[bytes]:
+        """The first key of each shard, in ascending order. That of the first shard is empty."""
+        return self._starts
+
+    @property
     def is_divided(self) -> bool:
         """Whether there are several shards, as far as is known."""
         return len(self._starts) > 1
@@ -113,11 +118,6 @@ class Router:
         after = self._shards.index(shard) + 1
         return self._starts[after : after + len(list(takewhile(shard.__lt__, self._shards[after:])))]
 
-    def parts(self, start: bytes, end: bytes | None) -> list[tuple[bytes, bytes | None]]:
-        """The range [start, end), where an `end` of None means no end, cut where shards begin."""
-        cuts = [each for each in self._starts if start < each and (end is None or each < end)]
-        return list(zip([start, *cuts], [*cuts, end], strict=True))
-
     def update(self, members: Iterable[Member], shards: Iterable[Shard], layout: int = 1) -> None:
         """Take over what a node says of the cluster; `layout`: the number of the layout that it knows. An older one
         than is known here counts for nothing."""
@@ -127,7 +127,7 @@ class Router:
         present = sorted((s for s in shards if s.shard != SYSTEM_SHARD), key=lambda shard: shard.start)
         if present and layout >= self._layout:
             self._layout = layout
-            self.changes += self._shards != [shard.shard for shard in present]
+            self.layout_changes += self._shards != [shard.shard for shard in present]
             self._starts = [shard.start for shard in present]
             self._shards = [shard.shard for shard in present]
             self._leaders = {s.shard: s.leader_address for s in present if s.leader_address}

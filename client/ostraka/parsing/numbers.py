@@ -8,6 +8,11 @@ from typing import Final
 
 from ostraka.parsing.text import check_unquoted
 
+UINT64_LIMIT: Final = 1 << 64
+"""The exclusive upper bound of revisions, versions and ids in the protocol."""
+TOKEN_FLOOR_LIMIT: Final = 1 << 63
+"""The exclusive upper bound of a fencing token floor. It leaves half of the 64-bit range for the tokens above it."""
+
 _SIZE: Final = re.compile(r"(\d+(?:_\d+)*(?:\.\d+)?)\s*(?:([kmgt])(i?)(b?)|b|bytes?)", re.IGNORECASE | re.ASCII)
 
 

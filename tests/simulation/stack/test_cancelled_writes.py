@@ -45,7 +45,7 @@ def test_also_where_its_key_was_split_off_meanwhile(monkeypatch, is_cancelled_fi
             putting.cancel()
         await client.split("m")
         await client.get("y")  # by which the client hears of the split
-        await cluster.until(lambda: client._caller.is_divided, 2.0)
+        await cluster.until(lambda: client._caller.router.is_sharded, 2.0)
         await client.put("y", "in a session of the new shard")
         putting.cancel()
         await cluster.until(putting.done, 1.0)
@@ -79,7 +79,7 @@ def test_also_where_writes_of_the_key_were_given_up_before_a_split_and_after_it(
         first = await delays.put(cluster, client, "z")
         await client.split("m")
         await client.get("y")
-        await cluster.until(lambda: client._caller.is_divided, 2.0)
+        await cluster.until(lambda: client._caller.router.is_sharded, 2.0)
         for putting in (first, await delays.put(cluster, client, "z")):
             putting.cancel()
             await cluster.until(putting.done, 1.0)

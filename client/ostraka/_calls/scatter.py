@@ -1,0 +1,56 @@
+"""Runs one step in each of several shards, and reports a partial failure truthfully.
+
+The nodes combine reads and transactions across shards. This module serves the few calls that they do not combine:
+compactions, token floors, and the copies of a lease.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Hashable, Iterable
+from typing import TypeVar
+
+from ostraka.errors import OstrakaError, OutcomeUnknown, Permanent, Retryable
+
+Shard = TypeVar("Shard")
+Result = TypeVar("Result")
+
+
+async def scatter(
+    step: Callable[[Shard], Awaitable[Result]],
+    shards: Callable[[], Iterable[Shard]],
+    partly_done: Callable[[list[Result]], str | None] = lambda _: None,
+    *,
+    key: Callable[[Shard], Hashable] = lambda shard: shard,
+    in_order: bool = False,
+) -> list[Result]:
+    """Run `step` once for each shard, and return the results.
+
+    Args:
+        step: Executes the request in one shard.
+        shards: Lists the shards. It is called again until it lists no new ones, so a step can reveal further shards,
+            for example after a split.
+        partly_done: Receives the results of the successful steps if another step has failed. If they have changed
+            something, it describes that change, and the call raises OutcomeUnknown.
+        key: Identifies a shard.
+        in_order: If true, run one step at a time and stop at the first failure. By default, steps run concurrently.
+
+    Raises:
+        OstrakaError: A step has failed. The error says "not applied" only if that is true for every step.
+    """
+    results, errors, visited = list[Result](), list[BaseException](), set[Hashable]()
+    while not (errors and in_order) and (new := [each for each in shards() if key(each) not in visited]):
+        visited.update(map(key, new := new[:1] if in_order else new))
+        if len(new) > 1:
+            for outcome in await asyncio.gather(*map(step, new), return_exceptions=True):
+                errors.append(outcome) if isinstance(outcome, BaseException) else results.append(outcome)
+        else:  # A single step needs no task.
+            try:
+                results.append(await step(new[0]))
+            except OstrakaError as error:
+                errors.append(error)
+    if not errors:
+        return results
+    if results and (change := partly_done(results)):
+        raise OutcomeUnknown(f"{change}, but another shard failed: {errors[0]}") from errors[0]
+    raise next((error for error in errors if not isinstance(error, Retryable | Permanent)), errors[0])
