@@ -27,7 +27,7 @@ from ostraka_server.commands.validation import (
     LOCK_VALUE_BYTES_MAX,
     TTL_MS_MAX,
     TTL_MS_MIN,
-    refuse_transaction_shape,
+    check_transaction,
 )
 from ostraka_server.machine import PutResult, Rejected, validate
 from tests.machine.bases import apply, empty
@@ -264,5 +264,5 @@ def test_bad_requests_about_leases_and_locks_are_refused_by_name(command: Comman
 
 
 def test_transactions_may_be_nested_so_deep_and_no_deeper() -> None:
-    assert refuse_transaction_shape(nested(TXN_DEPTH_MAX).txn) is None
-    assert refuse_transaction_shape(nested(TXN_DEPTH_MAX + 1).txn) is not None
+    assert check_transaction(nested(TXN_DEPTH_MAX).txn) is None
+    assert check_transaction(nested(TXN_DEPTH_MAX + 1).txn) is not None

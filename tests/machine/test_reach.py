@@ -24,8 +24,9 @@ from ostraka.v1.transaction_pb2 import (
     ResolveRequest,
     StageRequest,
 )
+from ostraka_server.commands.bounds import after_prefix
 from ostraka_server.machine import reach
-from ostraka_server.machine.reach import Reach, after_prefix
+from ostraka_server.machine.reach import Reach
 from tests.machine.commands import (
     batch,
     close,

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol, cast
 
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import LINEARIZABLE
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls import errors
-from ostraka_server.commands import txn_validation
-from ostraka_server.commands.txn_validation import first_key, is_read_only, needs_leases, written_keys
+from ostraka_server.commands.bounds import Bounds
+from ostraka_server.commands.table import BATCH, MISSING, PUTS, Request, request_in
+from ostraka_server.commands.txn_validation import first_key, needs_leases
 from ostraka_server.machine import needs_scan
 
 READS = frozenset(("get", "range"))
@@ -60,22 +61,24 @@ class Call:
     __slots__ = (
         "_answer",
         "_ended",
+        "can_redirect",
         "command",
         "deadline",
         "forwarded",
-        "is_any_replicas",
         "is_cross_shard",
         "is_done",
         "is_local_read",
         "is_long_poll",
         "is_read",
+        "is_relayed",
         "is_shared",
         "kind",
         "parsed",
-        "parts",
         "queue",
         "received_at",
         "request",
+        "size",
+        "spec",
         "waits_until",
     )
 
@@ -92,28 +95,29 @@ class Call:
     ) -> None:
         self.command = command
         self.parsed = parsed
-        self.kind = kind = parsed.WhichOneof("request")
-        self.request = request = cast(Any, getattr(parsed, kind) if kind else None)
-        self.parts: Sequence[Part] = ((kind, request),) if kind != "batch" else list(map(_part, request.commands))
-        """The request with its kind, or each command of a batch."""
-        self.is_read = (
-            kind in READS or kind == "gets" or (kind == "txn" and is_read_only(parsed.txn)) or kind in LEASING_READS
-        )
+        self.spec, self.request = spec, request = request_in(parsed)
+        """The command's entry in the table, and the request inside it. `parsed` gives typed access to the request."""
+        self.kind = None if spec is MISSING else spec.name
+        self.size = 1 if spec.size is None else spec.size(request)
+        """The number of operations that the call carries."""
+        self.is_read = spec.read_only(request)
         """Whether the request changes nothing, and is therefore safe to repeat."""
-        self.is_any_replicas = kind in READS or kind == "gets"
-        """Whether any replica may serve the request from its own state after applying up to a read index."""
-        self.is_local_read = kind in READS and request.strength != LINEARIZABLE
+        self.is_local_read = spec.has_read_options and request.strength != LINEARIZABLE
         """Whether a replica may serve the request without a read index, if its state is recent enough."""
-        self.is_long_poll = kind == "wait" or (kind == "locks" and bool(request.after_revision))
-        """Whether the request is a long poll, which waits for an event and uses no CPU until then."""
+        self.is_long_poll = spec.long_poll(request)
+        """Whether the request waits for an event, and uses no CPU until then."""
         self.received_at = received_at
         self.deadline = self.waits_until = deadline
         self.forwarded = forwarded
-        self.is_shared = forwarded and kind == "puts" and not parsed.client
+        self.is_shared = forwarded and spec is PUTS and not parsed.client
         """Whether the call batches the puts of several callers.
 
         Each of them can retry separately, so the call is rejected instead of being kept waiting.
         """
+        self.can_redirect = False
+        """Whether the caller can try another node."""
+        self.is_relayed = False
+        """Whether a node that cannot reach the leader sent the call here, so that it may be forwarded once more."""
         self.is_cross_shard = False
         """Whether the request spans shards, according to this node's layout."""
         self.is_done = False
@@ -140,15 +144,19 @@ class Call:
 
     @property
     def deletes_ranges(self) -> bool:
-        """Whether the request may delete an unbounded number of keys."""
-        return _deletes_ranges(*_unwrapped(self.kind, self.request))
+        return self.spec.deletes_ranges(self.request)
 
     @property
     def written_keys(self) -> Sequence[bytes]:
-        """The individual keys that the request puts or deletes, not counting ranges."""
-        if self.kind == "puts":
-            return cast(Sequence[bytes], self.request.keys)
-        return [key for part in self.parts for key in _written_keys(*_unwrapped(*part))]
+        return self.spec.written_keys(self.request)
+
+    @property
+    def is_any_replicas(self) -> bool:
+        return self.spec.any_replica
+
+    @property
+    def parts(self) -> Sequence[Part]:
+        return [(None if spec is MISSING else spec.name, request) for spec, request in self.requests]
 
     @property
     def key(self) -> bytes:
@@ -168,9 +176,16 @@ class Call:
         return key
 
     @property
-    def size(self) -> int:
-        """The number of individual requests that this call contains."""
-        return len(self.request.keys) if self.kind in MANY else len(self.parts)
+    def bounds(self) -> Bounds | None:
+        """The key range by which the call is routed, or None if it names no key and no lock. It is not cached."""
+        return self.spec.bounds(self.request)
+
+    @property
+    def requests(self) -> Sequence[Request]:
+        """The requests that get a reply of their own: the members of a batch, or else the call's only request."""
+        if self.spec is BATCH:
+            return [request_in(command) for command in self.parsed.batch.commands]
+        return ((self.spec, self.request),)
 
     def expire(self, now: float) -> None:
         """Fail the call if it has waited too long for the leader. The call must not have had any effect yet."""
@@ -200,13 +215,8 @@ def divides(reply: Reply) -> bool:
 
 def deletes_ranges(command: Command) -> bool:
     """Return whether the command may delete an unbounded number of keys."""
-    return _deletes_ranges(*_unwrapped(*_part(command)))
-
-
-def _deletes_ranges(kind: str | None, request: Any) -> bool:
-    if kind in BETWEEN_NODES:
-        return _ends_ranges(kind, request)
-    return bool(request.range_end) if kind == "delete" else kind == "txn" and txn_validation.deletes_ranges(request)
+    spec, request = request_in(command)
+    return spec.deletes_ranges(request)
 
 
 def _part(command: Command) -> Part:
@@ -214,21 +224,8 @@ def _part(command: Command) -> Part:
     return kind, getattr(command, kind) if kind else None
 
 
-def _ends_ranges(kind: str | None, request: Any) -> bool:
-    """Return whether a two-phase commit request may delete an unbounded number of keys."""
-    if kind == "resolve":
-        return any(each.many for each in request.staged)
-    return kind in ("stage", "commit") and any(each.delete.range_end for each in request.part.operations)
-
-
 def _unwrapped(kind: str | None, request: Any) -> Part:
     """Return the write inside a fenced request or a leased put, or else the request itself."""
     if kind == "fenced":
         kind, request = _part(request)
     return ("put", request.put) if kind == "leased_put" else (kind, request)
-
-
-def _written_keys(kind: str | None, request: Any) -> Iterable[bytes]:
-    if kind == "txn":
-        return written_keys(request)
-    return (request.key,) if kind == "put" or (kind == "delete" and not request.range_end) else ()

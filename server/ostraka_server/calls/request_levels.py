@@ -16,6 +16,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from ostraka_server.calls.call import Call
+from ostraka_server.commands.table import ACQUIRE, LEASED_PUT, SPECS, STAGE
 from ostraka_server.levels import Level
 
 
@@ -29,37 +30,21 @@ class Feature(NamedTuple):
     """True if a read may use the feature at any level, because one node answers it from state that every level has."""
 
 
-_LEASE = Feature(Level.LEASES, "a lease")
-_LEASED_KEY = Feature(Level.LEASES, "a key with a lease or a ttl")
-_LOCK = Feature(Level.LEASES, "a lock")
-_CROSS_SHARD = Feature(Level.TRANSACTIONS, "a cross-shard transaction")
+_COMMANDS = {spec: Feature(spec.level, spec.feature) for spec in SPECS.values() if spec.level > Level.FIRST}
+_CROSS_SHARD = _COMMANDS[STAGE]
 
 GUARDED: Final[Mapping[str, Feature]] = {
-    "ostraka.v1.Command.leased_put": _LEASED_KEY,
-    "ostraka.v1.Command.fenced": Feature(Level.LEASES, "a fenced write"),
-    "ostraka.v1.Command.grant": _LEASE,
-    "ostraka.v1.Command.renew": _LEASE,
-    "ostraka.v1.Command.revoke": _LEASE,
-    "ostraka.v1.Command.leases": _LEASE,
-    "ostraka.v1.Command.acquire": _LOCK,
-    "ostraka.v1.Command.release": _LOCK,
-    "ostraka.v1.Command.proclaim": _LOCK,
-    "ostraka.v1.Command.locks": _LOCK,
-    "ostraka.v1.Command.wait": _LOCK,
-    "ostraka.v1.Command.batch": Feature(Level.LEASES, "a batch of commands"),
-    "ostraka.v1.Operation.leased_put": _LEASED_KEY,
-    "ostraka.v1.Compare.held": _LOCK,
+    **{f"ostraka.v1.Command.{spec.name}": feature for spec, feature in _COMMANDS.items()},
+    "ostraka.v1.Operation.leased_put": _COMMANDS[LEASED_PUT],
+    "ostraka.v1.Compare.held": _COMMANDS[ACQUIRE],
     "ostraka.v1.Compare.unchanged_since": Feature(
         Level.TRANSACTIONS, "a transaction that writes after reading a range", writes_only=True
     ),
-    "ostraka.v1.Command.stage": _CROSS_SHARD,
-    "ostraka.v1.Command.commit": _CROSS_SHARD,
-    "ostraka.v1.Command.resolve": _CROSS_SHARD,
-    "ostraka.v1.Command.outcome": _CROSS_SHARD,
-    "ostraka.v1.Command.forget": _CROSS_SHARD,
-    "ostraka.v1.Command.token_floor": Feature(Level.TOKEN_BASE, "a token floor"),
 }
-"""Fields and enum values that are rejected below their level, by their full protobuf names."""
+"""Fields and enum values that are rejected below their level, by their full protobuf names.
+
+The level of a whole command comes from the command table.
+"""
 
 IGNORABLE: Final[Mapping[str, str]] = {
     "ostraka.v1.Call.elsewhere": "An older node waits for its leader instead, which only takes longer.",

@@ -11,7 +11,7 @@ from ostraka_server.commands.results import (
     Rejected,
     Result,
 )
-from ostraka_server.commands.validation import Limits, validate
+from ostraka_server.commands.validation import Limits
 from ostraka_server.machine.entry import UnknownEntry
 from ostraka_server.machine.key_range import ChildShard, KeyRange, children_in
 from ostraka_server.machine.lease.handlers import Lessor, lock_status
@@ -21,7 +21,7 @@ from ostraka_server.machine.mvcc.cache import Cache, Caches
 from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, DELETE_PREV_BYTES_MAX
 from ostraka_server.machine.mvcc.range_scan import RangeScan, ScanBudget, needs_scan, read
 from ostraka_server.machine.mvcc.rows import Base, Rows
-from ostraka_server.machine.reach import reach
+from ostraka_server.machine.reach import reach, validate
 
 __all__ = [
     "DELETE_BYTES_MAX",

@@ -5,7 +5,7 @@ Every result follows from the payloads of slots 1, 2, 3, ... in that order. DESI
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, cast
 
 from google.protobuf.message import DecodeError
@@ -15,6 +15,7 @@ from ostraka.v1.exchange_pb2 import BatchRequest, Command
 from ostraka.v1.kv_pb2 import CompactRequest, DeleteRequest, LeasedPutRequest, PutRequest, PutsRequest, TxnRequest
 from ostraka.v1.lock_pb2 import FencedRequest
 from ostraka.v1.session_pb2 import CloseRequest, RegisterRequest
+from ostraka_server.commands import table
 from ostraka_server.commands.results import (
     BatchResult,
     CompactResult,
@@ -25,21 +26,12 @@ from ostraka_server.commands.results import (
     Result,
     TxnResult,
 )
+from ostraka_server.commands.spec import CommandSpec, CrossShard
 from ostraka_server.commands.txn_validation import needs_leases
-from ostraka_server.commands.validation import (
-    refuse_batch,
-    refuse_client,
-    refuse_fenced,
-    refuse_leased_put,
-    refuse_leasing,
-    refuse_many,
-    refuse_shape,
-    refuse_transaction_shape,
-)
 from ostraka_server.levels import Level
 from ostraka_server.machine.entry import decode_entry
 from ostraka_server.machine.key_range import KeyRange
-from ostraka_server.machine.lease.handlers import KINDS, Lessor
+from ostraka_server.machine.lease.handlers import Lessor
 from ostraka_server.machine.lease.leases import LEASES_MAX
 from ostraka_server.machine.mvcc.cache import Cache
 from ostraka_server.machine.mvcc.deleting import rows_to_delete
@@ -50,11 +42,14 @@ from ostraka_server.machine.mvcc.rows import Base, Rows, row_put
 from ostraka_server.machine.records import Records
 from ostraka_server.machine.sessions import Session, Sessions, is_answer
 from ostraka_server.machine.state_digest import StateDigest
-from ostraka_server.machine.txn.claims import Span, spans
-from ostraka_server.machine.txn.participant import CLAIMED, TRANSACTING, Participant
+from ostraka_server.machine.txn.claims import Span, claims_in
+from ostraka_server.machine.txn.participant import CLAIMED, Participant
 from ostraka_server.machine.txn.staging import Staging
 from ostraka_server.values import Delta, MachineState, Row
 from ostraka_server.wire.entry_pb2 import Split
+
+Handler = Callable[[Any, StateDigest], Result]
+"""Executes a well-formed request that lies within the shard's key range."""
 
 
 class Machine:
@@ -79,6 +74,44 @@ class Machine:
         self._flushed_slot = self._flushing_slot = state.applied_slot
         self._flushed_compact_revision = self._flushing_compact_revision = self._history.compact_revision
         self._flushed_range = self._flushing_range = self.key_range.range
+        self._handlers = self._create_handlers()
+
+    def _create_handlers(self) -> Mapping[CommandSpec[Any], Handler]:
+        """Return the handler of every command that can write."""
+        lessor, participant, revising = self.lessor, self._participant, self._revising
+        return {
+            table.PUT: self._put,
+            table.PUTS: self._put_many,
+            table.LEASED_PUT: self._put_leased,
+            table.DELETE: self._delete,
+            table.TXN: self._transact,
+            table.FENCED: self._perform_fenced,
+            table.BATCH: self._perform_batch,
+            table.COMPACT: self._compact,
+            table.REGISTER: self._register,
+            table.CLOSE: self._close,
+            table.GRANT: revising(lessor.grant),
+            table.RENEW: revising(lessor.renew),
+            table.REVOKE: revising(lessor.revoke),
+            table.ACQUIRE: revising(lessor.acquire),
+            table.RELEASE: revising(lessor.release),
+            table.PROCLAIM: revising(lessor.proclaim),
+            table.TOKEN_FLOOR: revising(lessor.raise_token_floor),
+            table.STAGE: revising(participant.stage),
+            table.COMMIT: revising(participant.commit),
+            table.RESOLVE: revising(participant.resolve),
+            table.OUTCOME: revising(participant.report_outcome),
+            table.FORGET: revising(participant.forget),
+        }
+
+    def _revising(self, execute: Callable[[Any, int, StateDigest], tuple[Result, int]]) -> Handler:
+        """Adapt a component's method that takes the shard's revision and returns the new one with its result."""
+
+        def handler(request: Any, digest: StateDigest) -> Result:
+            result, self._revision = execute(request, self._revision, digest)
+            return result
+
+        return handler
 
     @property
     def applied_slot(self) -> int:
@@ -149,7 +182,9 @@ class Machine:
             result = Rejected(common_pb2.INVALID, "the command is not a valid protobuf message")
         else:
             client = command.client
-            result = self._once(client, command, digest) if client else self._perform(command, digest)
+            result = (
+                self._once(client, command, digest) if client else self._perform(*table.request_in(command), digest)
+            )
         if type(result) is Rejected:
             digest.refuse(result.reason)
         return result
@@ -160,77 +195,47 @@ class Machine:
         found = self._sessions.enter(client, sequence, command.answered_below, digest)
         if not isinstance(found, Session):
             return found
-        result = self._perform(command, digest)
+        spec, request = table.request_in(command)
+        # Sessions are opened and closed outside of any session.
+        result = _UNKNOWN if spec is table.REGISTER or spec is table.CLOSE else self._perform(spec, request, digest)
         if is_answer(command, result):
             self._sessions.keep(found, sequence, result, digest)
         return result
 
-    def _perform(self, command: Command, digest: StateDigest) -> Result:
-        kind = command.WhichOneof("request")
-        if kind == "token_floor" and self._level < Level.TOKEN_BASE:
+    def _perform(self, spec: CommandSpec[Any], request: Any, digest: StateDigest) -> Result:
+        """Check a request and execute it. The order of the checks is part of the entry format."""
+        if self._level < spec.level:
             return _UNKNOWN
-        if not self.key_range.is_whole and kind is not None:
-            refused = self.key_range.refuse(kind, getattr(command, kind))
-            if refused is not None:
-                return _SPREAD if self._level >= Level.TRANSACTIONS and kind in _MAY_BE_SPREAD else refused
-        if kind == "txn" and self._level < Level.LEASES and needs_leases(command.txn):
-            return _UNKNOWN  # Reject it like an older release, which does not know these fields.
-        if self.staging.claims and kind is not None and self._is_claimed(kind, getattr(command, kind)):
+        if not self.key_range.is_whole and (rejected := self.key_range.refuse(spec.name, request)) is not None:
+            return _PARTLY_ELSEWHERE if spec.cross_shard in _PLANNED_AGAIN else rejected
+        claims = self.staging.claims
+        # The participant checks the claims of transactions itself, because an attempt never conflicts with its own.
+        if claims and not (spec.internal or spec is table.TXN) and claims.conflict_with(self.claims_of(spec, request)):
             return CLAIMED
-        if kind == "puts":
-            return refuse_many(command.puts) or self._put_many(command.puts, digest)
-        if kind == "put":
-            put = command.put
-            return refuse_shape(put) or self._put(put, digest)
-        if kind == "delete":
-            return refuse_shape(command.delete) or self._delete(command.delete, digest)
-        if kind == "txn":
-            return refuse_transaction_shape(command.txn) or self._transact(kind, command.txn, digest)
-        if kind == "compact":
-            return self._compact(command.compact, digest)
-        if kind == "register" and not command.client:
-            return refuse_client(command.register) or self._register(command.register, digest)
-        if kind == "close" and not command.client:
-            return refuse_client(command.close) or self._close(command.close, digest)
-        if kind is not None and kind in TRANSACTING and self._level >= Level.TRANSACTIONS:
-            return self._transact(kind, getattr(command, kind), digest)
-        return self._perform_leasing(kind, command, digest) if self._level >= Level.LEASES else _UNKNOWN
+        handler = self._handlers.get(spec)
+        return _UNKNOWN if handler is None else spec.check(request) or handler(request, digest)
 
-    def _transact(self, kind: str, request: Any, digest: StateDigest) -> Result:
-        result, self._revision = TRANSACTING[kind](self._participant, request, self._revision, digest)
-        return result
-
-    def _is_claimed(self, kind: str, request: Any) -> bool:
-        """Return whether the request conflicts with a claim. The kinds in `TRANSACTING` do their own check."""
-        return kind not in TRANSACTING and self.staging.claims.conflict_with(self.wanted(kind, request))
+    def claims_of(self, spec: CommandSpec[Any], request: Any) -> Sequence[Span]:
+        """Return what a request would claim in the current state. It must wait for claims that conflict with these."""
+        return [*claims_in(spec.spans(request)), *self.lessor.claims_of_ended(spec, request)]
 
     def wanted(self, kind: str | None, request: Any) -> Sequence[Span]:
-        """Return the spans that a request reads or changes. It must wait for conflicting claims on them."""
-        return [*spans(kind, request), *self.lessor.goes_with(kind, request)]
+        return self.claims_of(table.SPECS[kind or ""], request)
 
-    def _perform_leasing(self, kind: str | None, command: Command, digest: StateDigest) -> Result:
-        if kind is not None and kind in KINDS:
-            request = getattr(command, kind)
-            if (refused := refuse_leasing(request)) is not None:
-                return refused
-            result, self._revision = KINDS[kind](self.lessor, request, self._revision, digest)
-            return result
-        if kind == "leased_put":
-            return refuse_leased_put(command.leased_put) or self._put_leased(command.leased_put, digest)
-        if kind == "fenced":
-            return refuse_fenced(command.fenced) or self._perform_fenced(command.fenced, digest)
-        if kind == "batch":
-            return refuse_batch(command.batch) or self._perform_batch(command.batch, digest)
-        return _UNKNOWN
+    def _transact(self, request: TxnRequest, digest: StateDigest) -> Result:
+        if self._level < Level.LEASES and needs_leases(request):
+            return _UNKNOWN  # Reject it like an older release, which does not know these fields.
+        result, self._revision = self._participant.transact(request, self._revision, digest)
+        return result
 
     def _perform_fenced(self, request: FencedRequest, digest: StateDigest) -> Result:
         """Execute the write if all of its fences hold."""
         if (refused := self.lessor.refuse_fences(request)) is not None:
             return refused
-        return self._perform(cast(Command, request), digest)  # It has the same field names as a Command.
+        return self._perform(*table.request_in(request), digest)
 
     def _perform_batch(self, request: BatchRequest, digest: StateDigest) -> BatchResult:
-        results = [self._perform(each, digest) for each in request.commands]
+        results = [self._perform(*table.request_in(each), digest) for each in request.commands]
         for result in results:
             if type(result) is Rejected:
                 digest.refuse(result.reason)
@@ -392,5 +397,7 @@ class Machine:
 
 
 _UNKNOWN = Rejected(common_pb2.INVALID, "the command carries no write that is known here")
-_MAY_BE_SPREAD = frozenset(("txn", "delete", "fenced", "stage", "commit", "resolve"))
-_SPREAD = Rejected(common_pb2.WRONG_SHARD, "some of the requested keys or locks are not in this shard: try again")
+_PLANNED_AGAIN = (CrossShard.TRANSACTION, CrossShard.REPLAN)
+_PARTLY_ELSEWHERE = Rejected(
+    common_pb2.WRONG_SHARD, "some of the requested keys or locks are not in this shard: try again"
+)

@@ -67,7 +67,7 @@ def reads_pass_claims() -> Patches:
 
 def _claiming(less: Callable[[Span], Span | None]) -> Patches:
     """A part claims less than it names."""
-    original = Participant._stage
+    original = Participant.stage
 
     def stage(self: Participant, request: StageRequest, revision: int, digest: StateDigest) -> Answer:
         answer = original(self, request, revision, digest)
@@ -78,7 +78,7 @@ def _claiming(less: Callable[[Span], Span | None]) -> Patches:
                 self._staging.claims.add(each.name, each.claimed)
         return answer
 
-    return [patch.dict("ostraka_server.machine.txn.participant.TRANSACTING", {"stage": stage})]
+    return [patch.object(Participant, "stage", stage)]
 
 
 def reads_not_claimed() -> Patches:
@@ -88,7 +88,7 @@ def reads_not_claimed() -> Patches:
 
 def writes_pass_claims() -> Patches:
     """A transaction within one shard changes what another one has staged there."""
-    original = Participant._transact
+    original = Participant.transact
 
     def transact(self: Participant, request: TxnRequest, revision: int, digest: StateDigest) -> Answer:
         claims = self._staging.claims
@@ -98,12 +98,12 @@ def writes_pass_claims() -> Patches:
         self._staging.claims = claims
         return answer
 
-    return [patch.dict("ostraka_server.machine.txn.participant.TRANSACTING", {"txn": transact})]
+    return [patch.object(Participant, "transact", transact)]
 
 
 def dropped_parts_done() -> Patches:
     """What ends an attempt that was not committed does what it has staged."""
-    original = Participant._resolve
+    original = Participant.resolve
 
     def resolve(self: Participant, request: ResolveRequest, revision: int, digest: StateDigest) -> Answer:
         if not request.staged and self.slot >= WAKES_AT:
@@ -111,22 +111,22 @@ def dropped_parts_done() -> Patches:
             request = ResolveRequest(attempt=request.attempt, staged=named)
         return original(self, request, revision, digest)
 
-    return [patch.dict("ostraka_server.machine.txn.participant.TRANSACTING", {"resolve": resolve})]
+    return [patch.object(Participant, "resolve", resolve)]
 
 
 def parts_done_when_staged() -> Patches:
     """A part takes effect with its stage, whatever becomes of the transaction."""
-    original = Participant._stage
+    original = Participant.stage
 
     def stage(self: Participant, request: StageRequest, revision: int, digest: StateDigest) -> Answer:
         result, revision = original(self, request, revision, digest)
         for each in self._staging.of(request.attempt) if self.slot >= WAKES_AT else ():
             workspace = Workspace(self._layers, revision)
-            write_again(each.writes, workspace, self._leasing)
+            write_again(each.writes, workspace, self._lessor)
             revision, each.writes = self._write(workspace, digest), ()
         return result, revision
 
-    return [patch.dict("ostraka_server.machine.txn.participant.TRANSACTING", {"stage": stage})]
+    return [patch.object(Participant, "stage", stage)]
 
 
 def staged_parts_forgotten() -> Patches:

@@ -6,14 +6,16 @@ lock is released under a single revision.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Callable, Container, Iterable, Sequence
+from typing import Any, NamedTuple
 
 from ostraka.v1 import common_pb2
 from ostraka.v1.kv_pb2 import LeasedPutRequest, PutRequest
 from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, FencedRequest, ProclaimRequest, ReleaseRequest, TokenFloorRequest
 from ostraka_server.commands.results import NumbersResult, Rejected
+from ostraka_server.commands.spec import CommandSpec
+from ostraka_server.commands.table import RELEASE, REVOKE, SPECS
 from ostraka_server.levels import Level
 from ostraka_server.machine.key_range import KeyRange
 from ostraka_server.machine.lease.leases import LEASES_MAX, Lease, Leases, held_bytes
@@ -127,20 +129,20 @@ class Lessor:
         return None
 
     def ended_bytes(self, kind: str | None, request: Any) -> int:
-        """Estimate the memory of the keys that a command in `KINDS` deletes by ending a lease."""
-        lease = self._ended(kind, request)
+        lease = self.lease_ended_by(SPECS[kind or ""], request)
         return 0 if lease is None else lease.size
 
-    def goes_with(self, kind: str | None, request: Any) -> Iterable[Span]:
-        """Return the spans of the lease, keys and lock that such a command ends."""
-        lease = self._ended(kind, request)
+    def claims_of_ended(self, spec: CommandSpec[Any], request: Any) -> Iterable[Span]:
+        """Return the claims on the lease that a request would end, on its keys and on its lock."""
+        lease = self.lease_ended_by(spec, request)
         return () if lease is None else _goes_with(lease)
 
-    def _ended(self, kind: str | None, request: Any) -> Lease | None:
-        if kind == "release":
+    def lease_ended_by(self, spec: CommandSpec[Any], request: Any) -> Lease | None:
+        """Return the lease that a request may end in the current state, if any."""
+        if spec is RELEASE:
             lock = self.locks.get(request.name)
             return None if lock is None or lock.holder is None else self.leases.get(lock.holder.owner)
-        return self.leases.get(request.lease) if kind == "revoke" else None
+        return self.leases.get(request.lease) if spec is REVOKE else None
 
     def attach(self, put: PutRequest, lease: Lease, digest: StateDigest, spared: Container[int] = ()) -> None:
         """Attach a key that was just put to a lease. See `Leases.attach` for `spared`."""
@@ -149,7 +151,7 @@ class Lessor:
 
     # Commands
 
-    def _grant(self, request: GrantRequest, revision: int, digest: StateDigest) -> Answer:
+    def grant(self, request: GrantRequest, revision: int, digest: StateDigest) -> Answer:
         lease = self.leases.get(request.lease)
         if lease is None:
             refused = self._refuse_lease(request.lease)
@@ -170,7 +172,7 @@ class Lessor:
             )
         return _TOO_MANY_LEASES if len(self.leases) >= LEASES_MAX else None
 
-    def _renew(self, request: RenewRequest, revision: int, digest: StateDigest) -> Answer:
+    def renew(self, request: RenewRequest, revision: int, digest: StateDigest) -> Answer:
         left = []
         for each in request.leases:
             lease = self.leases.get(each)
@@ -186,7 +188,7 @@ class Lessor:
         found = (self.leases.get(each) for each in leases)
         return sorted({shard for lease in found if lease is not None for shard in lease.also})
 
-    def _revoke(self, request: RevokeRequest, revision: int, digest: StateDigest) -> Answer:
+    def revoke(self, request: RevokeRequest, revision: int, digest: StateDigest) -> Answer:
         lease = self.leases.get(request.lease)
         if lease is None:
             return NumbersResult(revision, (0, 0)), revision
@@ -194,7 +196,7 @@ class Lessor:
         revision = self._end(lease, revision, digest, lost=True)
         return NumbersResult(revision, (1, keys, *elsewhere)), revision
 
-    def _acquire(self, request: AcquireRequest, revision: int, digest: StateDigest) -> Answer:
+    def acquire(self, request: AcquireRequest, revision: int, digest: StateDigest) -> Answer:
         """Acquire a lock or join its queue. The result is (token, remaining ms, queue position, owner)."""
         name, owner, locks = request.name, request.owner, self.locks
         lock = locks.get(name)
@@ -238,7 +240,7 @@ class Lessor:
         by = request.by.SerializeToString(deterministic=True)
         return Claim(request.owner, request.ttl_ms, by, request.value, self.leases.time_ms)
 
-    def _release(self, request: ReleaseRequest, revision: int, digest: StateDigest) -> Answer:
+    def release(self, request: ReleaseRequest, revision: int, digest: StateDigest) -> Answer:
         """Release a lock or leave its queue. The result says whether the lock was released."""
         lock, owner = self.locks.get(request.name), request.owner
         if lock is not None and owner in lock.queue:
@@ -251,7 +253,7 @@ class Lessor:
                 return NumbersResult(revision, (1,)), revision
         return NumbersResult(revision, (0,)), revision
 
-    def _proclaim(self, request: ProclaimRequest, revision: int, digest: StateDigest) -> Answer:
+    def proclaim(self, request: ProclaimRequest, revision: int, digest: StateDigest) -> Answer:
         lock, token = self.locks.get(request.name), self.locks.token(request.name)
         if lock is None or lock.holder is None or not token or token != request.token:
             why = f"lock {request.name!r} is not held with token {request.token}"
@@ -261,7 +263,7 @@ class Lessor:
         digest.lock(lock.name, b"proclaimed", revision, token)
         return NumbersResult(revision, ()), revision
 
-    def _raise_token_floor(self, request: TokenFloorRequest, revision: int, digest: StateDigest) -> Answer:
+    def raise_token_floor(self, request: TokenFloorRequest, revision: int, digest: StateDigest) -> Answer:
         self.locks.raise_token_floor(request.floor, revision)
         digest.token_base(self.locks.token_base)
         return NumbersResult(revision, ()), revision
@@ -332,13 +334,3 @@ _TOO_MANY_LEASES = Rejected(
     f"the shard already has the maximum of {LEASES_MAX} leases: revoke unused leases, or attach several keys to one "
     "lease",
 )
-
-KINDS: Final[Mapping[str, Callable[[Lessor, Any, int, StateDigest], Answer]]] = {
-    "grant": Lessor._grant,
-    "renew": Lessor._renew,
-    "revoke": Lessor._revoke,
-    "acquire": Lessor._acquire,
-    "release": Lessor._release,
-    "proclaim": Lessor._proclaim,
-    "token_floor": Lessor._raise_token_floor,
-}

@@ -8,19 +8,15 @@ Rule 3. Locks and leases are claimed like keys, each in a separate namespace.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 from sortedcontainers import SortedDict
 
-from ostraka.v1.exchange_pb2 import BatchRequest
-from ostraka.v1.kv_pb2 import Compare, DeleteRequest, Operation, PutRequest, TxnRequest
-from ostraka.v1.lock_pb2 import FencedRequest
-from ostraka.v1.transaction_pb2 import Part
-from ostraka_server.commands.bounds import key_bounds
-from ostraka_server.commands.txn_validation import pieces
+from ostraka_server.commands import spans as spans_
 
 _KEY, _LEASE, _LOCK = b"k", b"e", b"n"
+_AFTER_KEYS = b"l"
 
 
 class Span(NamedTuple):
@@ -71,90 +67,15 @@ def of_lease(lease: int, *, writes: bool) -> Span:
     return _one(_LEASE, lease.to_bytes(8), writes=writes)
 
 
-def _of_range(key: bytes, range_end: bytes, *, writes: bool) -> Span:
-    start, end = key_bounds(key, range_end)
-    return Span(_KEY + start, bytes((_KEY[0] + 1,)) if end is None else _KEY + end, writes)
-
-
-def _of_piece(piece: Any) -> Iterator[Span]:
-    kind = type(piece)
-    if kind is PutRequest:
-        yield of_key(piece.key, writes=True)
-    elif kind is DeleteRequest:
-        yield _of_range(piece.key, piece.range_end, writes=True)
-    elif kind is Compare and piece.HasField("held"):
-        yield of_lock(piece.key, writes=False)
-    elif kind is Compare or not (piece.revision or piece.at_unix_ms):  # Reads of history need no claim.
-        yield _of_range(piece.key, getattr(piece, "range_end", b""), writes=False)
-
-
-def _of_transaction(request: TxnRequest) -> Iterator[Span]:
-    for piece in pieces(request):
-        yield from _of_piece(piece)
-
-
-def _of_operation(operation: Operation) -> Iterator[Span]:
-    kind = operation.WhichOneof("request")
-    if kind == "leased_put":
-        yield of_lease(operation.leased_put.lease, writes=False)
-        yield of_key(operation.leased_put.put.key, writes=True)
-    elif kind == "txn":  # This is malformed in a part, but claims are checked before a batch is validated.
-        yield from _of_transaction(operation.txn)
-    elif kind is not None:
-        yield from _of_piece(getattr(operation, kind))
-
-
-def of_part(part: Part) -> Iterator[Span]:
-    """Yield the spans of everything that a part of a transaction reads or writes."""
-    for check in part.checks:
-        for compare in (*check.compares, *check.partial):
-            yield from _of_piece(compare)
-    for operation in part.operations:
-        yield from _of_operation(operation)
-
-
-def _of_fenced(request: FencedRequest) -> Iterator[Span]:
-    for fence in request.fences:
-        yield of_lock(fence.name, writes=False)
-    yield from _of_what_is_in(request)
-
-
-def _of_batch(request: BatchRequest) -> Iterator[Span]:
-    for command in request.commands:
-        yield from _of_what_is_in(command)
-
-
-def _of_what_is_in(around: Any) -> Iterator[Span]:
-    kind = around.WhichOneof("request")
-    return spans(kind, getattr(around, kind)) if kind else iter(())
-
-
-def _keys(writes: bool) -> Callable[[Any], Iterator[Span]]:
-    return lambda request: (of_key(key, writes=writes) for key in request.keys)
-
-
-_SPANS: Final[Mapping[str, Callable[[Any], Iterator[Span]]]] = {
-    **dict.fromkeys(("get", "range", "put", "delete"), _of_piece),
-    "puts": _keys(writes=True),
-    "gets": _keys(writes=False),
-    "txn": _of_transaction,
-    "leased_put": lambda request: _of_piece(request.put),
-    "fenced": _of_fenced,
-    "batch": _of_batch,
-    **dict.fromkeys(("stage", "commit"), lambda request: of_part(request.part)),
-    "acquire": lambda request: iter((of_lock(request.name, writes=True),)),
-    "release": lambda request: iter((of_lock(request.name, writes=True),)),
-    "revoke": lambda request: iter((of_lease(request.lease, writes=True),)),
-}
-
-
-def spans(kind: str | None, request: Any) -> Iterator[Span]:
-    """Yield the spans that a request writes or whose current state it reads.
-
-    The keys and the lock that end with a lease are not included.
-    """
-    of = _SPANS.get(kind or "")
-    return of(request) if of is not None else iter(())
+def claims_in(spans: Iterable[spans_.Span]) -> Iterator[Span]:
+    """Yield the claims that protect the isolated accesses among `spans`."""
+    for namespace, start, end, _, writes, isolated in spans:
+        if not isolated:
+            continue
+        if namespace is spans_.KEYS:
+            yield Span(_KEY + start, _AFTER_KEYS if end is None else _KEY + end, writes)
+        else:
+            yield _one(_LOCK if namespace is spans_.LOCKS else _LEASE, start, writes=writes)
 
 
 class Claims:

@@ -5,8 +5,7 @@ Each handler takes the shard's revision and returns the new one, which is higher
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any, Final
+from collections.abc import Callable
 
 from ostraka.v1 import common_pb2
 from ostraka.v1.kv_pb2 import TxnRequest
@@ -20,12 +19,13 @@ from ostraka_server.commands.results import (
     StagedResult,
     TxnResult,
 )
-from ostraka_server.commands.validation import refuse_part
+from ostraka_server.commands.spans import of_part, of_transaction
+from ostraka_server.commands.validation import check_part
 from ostraka_server.machine.lease.handlers import Lessor
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.machine.state_digest import StateDigest
-from ostraka_server.machine.txn.claims import of_part, spans
+from ostraka_server.machine.txn.claims import claims_in
 from ostraka_server.machine.txn.evaluation import execute, execute_part, write_again
 from ostraka_server.machine.txn.staging import Stage, Staging, name_of
 from ostraka_server.machine.txn.workspace import Workspace
@@ -54,8 +54,8 @@ class Participant:
         """Execute a read-only transaction."""
         return execute(request, Workspace(self._layers, revision), self._rows_at, self._lessor)
 
-    def _transact(self, request: TxnRequest, revision: int, digest: StateDigest) -> Answer:
-        if (claims := self._staging.claims) and claims.conflict_with(spans("txn", request)):
+    def transact(self, request: TxnRequest, revision: int, digest: StateDigest) -> Answer:
+        if (claims := self._staging.claims) and claims.conflict_with(claims_in(of_transaction(request))):
             return CLAIMED, revision
         workspace = Workspace(self._layers, revision)
         result = execute(request, workspace, self._rows_at, self._lessor)
@@ -74,11 +74,11 @@ class Participant:
         self._lessor.leases.detach(key for key in workspace.changed if key not in leased)
         return workspace.revision
 
-    def _stage(self, request: StageRequest, revision: int, digest: StateDigest) -> Answer:
+    def stage(self, request: StageRequest, revision: int, digest: StateDigest) -> Answer:
         part, attempt, claims = request.part, request.attempt, self._staging.claims
-        if (refused := refuse_part(part)) is not None:
+        if (refused := check_part(part)) is not None:
             return refused, revision
-        wanted = tuple(of_part(part))
+        wanted = tuple(claims_in(of_part(part)))
         if claims and claims.conflict_with(wanted, but=name_of(attempt)):
             return CLAIMED, revision
         workspace = Workspace(self._layers, revision)
@@ -95,14 +95,14 @@ class Participant:
         digest.stage(b"staged", stage.name)
         return StagedResult(revision, self._group, self.slot, done.held, done.results), revision
 
-    def _commit(self, request: CommitRequest, revision: int, digest: StateDigest) -> Answer:
+    def commit(self, request: CommitRequest, revision: int, digest: StateDigest) -> Answer:
         attempt = request.attempt
         if not self._staging.may_commit(attempt):
             return _DEPOSED, revision
-        if (refused := refuse_part(request.part)) is not None:
+        if (refused := check_part(request.part)) is not None:
             return refused, revision
         claims = self._staging.claims
-        if claims and claims.conflict_with(of_part(request.part), but=name_of(attempt)):
+        if claims and claims.conflict_with(claims_in(of_part(request.part)), but=name_of(attempt)):
             return CLAIMED, revision
         workspace = Workspace(self._layers, revision)
         done = execute_part(request.part, workspace, self._rows_at, self._lessor)
@@ -116,7 +116,7 @@ class Participant:
             self._staging.commit(attempt, list(request.staged))
         return CommitResult(revision, attempt, done.results, request.others), revision
 
-    def _resolve(self, request: ResolveRequest, revision: int, digest: StateDigest) -> Answer:
+    def resolve(self, request: ResolveRequest, revision: int, digest: StateDigest) -> Answer:
         committed = {(each.group, each.slot) for each in request.staged}
         for stage in self._staging.of(request.attempt):
             if (stage.group, stage.slot) in committed:
@@ -127,11 +127,11 @@ class Participant:
             self._staging.end(stage)
         return Done(revision), revision
 
-    def _tell_outcome(self, request: OutcomeRequest, revision: int, digest: StateDigest) -> Answer:
+    def report_outcome(self, request: OutcomeRequest, revision: int, digest: StateDigest) -> Answer:
         """Report an attempt's outcome. Applying this entry prevents the attempt from committing later."""
         return OutcomeResult(revision, self._staging.committed(request.attempt)), revision
 
-    def _forget(self, request: ForgetRequest, revision: int, digest: StateDigest) -> Answer:
+    def forget(self, request: ForgetRequest, revision: int, digest: StateDigest) -> Answer:
         self._staging.forget(request.attempts)
         for attempt in request.attempts:
             digest.stage(b"forgot", name_of(attempt))
@@ -145,12 +145,3 @@ CLAIMED = Rejected(
 _DEPOSED = Rejected(
     common_pb2.NOT_LEADER, "the coordinator of the transaction is no longer the leader: retry the transaction"
 )
-
-TRANSACTING: Final[Mapping[str, Callable[[Participant, Any, int, StateDigest], Answer]]] = {
-    "txn": Participant._transact,
-    "stage": Participant._stage,
-    "commit": Participant._commit,
-    "resolve": Participant._resolve,
-    "outcome": Participant._tell_outcome,
-    "forget": Participant._forget,
-}

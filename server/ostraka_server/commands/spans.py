@@ -1,0 +1,244 @@
+"""The keys, locks and leases that each request touches. The command table says which function describes which command.
+
+These functions accept malformed requests, because the state machine checks ranges and claims before the shape.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from enum import Enum
+from typing import Any, NamedTuple
+
+from ostraka.v1.kv_pb2 import (
+    Compare,
+    DeleteRequest,
+    GetRequest,
+    GetsRequest,
+    LeasedPutRequest,
+    Operation,
+    PutRequest,
+    PutsRequest,
+    RangeRequest,
+    TxnRequest,
+)
+from ostraka.v1.lease_pb2 import GrantRequest, LeasesRequest, RenewRequest, RevokeRequest
+from ostraka.v1.lock_pb2 import (
+    AcquireRequest,
+    FencedRequest,
+    LocksRequest,
+    ProclaimRequest,
+    ReleaseRequest,
+    TokenFloorRequest,
+    WaitRequest,
+)
+from ostraka.v1.transaction_pb2 import CommitRequest, ForgetRequest, OutcomeRequest, Part, ResolveRequest, StageRequest
+from ostraka_server.commands.bounds import Bounds, after_prefix, enclosing, key_bounds
+
+
+class Namespace(Enum):
+    """What a span consists of. A lock belongs to the shard that holds its name, and a lease to no particular shard."""
+
+    KEYS = "keys"
+    LOCKS = "locks"
+    LEASES = "leases"
+
+
+KEYS, LOCKS, LEASES = Namespace
+
+
+class Span(NamedTuple):
+    """The range [start, end) of a namespace, with the access that a request needs. An `end` of None means unbounded.
+
+    A span that neither reads nor writes only selects the shard. A lease is named by its id as 8 big-endian bytes.
+    """
+
+    namespace: Namespace
+    start: bytes
+    end: bytes | None
+    reads: bool = False
+    writes: bool = False
+    isolated: bool = False
+    """Whether the access conflicts with the claims of cross-shard transactions.
+
+    Reading history does not, and neither does an access to a lease or lock that cannot end it or change its holder.
+    """
+
+    @property
+    def is_single(self) -> bool:
+        """Whether the span contains exactly one key, lock or lease."""
+        return self.end == self.start + b"\0"
+
+
+def bounds_of(spans: Iterable[Span]) -> Bounds | None:
+    """Return the smallest key range that contains the keys and lock names of the spans, or None if there are none."""
+    return enclosing((span.start, span.end) for span in spans if span.namespace is not LEASES)
+
+
+def _single(namespace: Namespace, name: bytes, **access: bool) -> Span:
+    return Span(namespace, name, name + b"\0", **access)
+
+
+def _if_named(namespace: Namespace, name: bytes, **access: bool) -> Iterator[Span]:
+    if name:
+        yield _single(namespace, name, **access)
+
+
+# Keys
+
+
+def of_get(request: GetRequest) -> Iterator[Span]:
+    return _if_named(KEYS, request.key, reads=True, isolated=not (request.revision or request.at_unix_ms))
+
+
+def of_range(request: RangeRequest) -> Iterator[Span]:
+    is_current = not (request.revision or request.at_unix_ms)
+    yield Span(KEYS, *key_bounds(request.key, request.range_end), reads=True, isolated=is_current)
+
+
+def of_put(request: PutRequest) -> Iterator[Span]:
+    return _if_named(KEYS, request.key, reads=request.prev_kv, writes=True, isolated=True)
+
+
+def of_leased_put(request: LeasedPutRequest) -> Iterator[Span]:
+    yield _single(LEASES, request.lease.to_bytes(8), reads=True, isolated=True)
+    yield from of_put(request.put)
+
+
+def of_delete(request: DeleteRequest) -> Iterator[Span]:
+    yield Span(KEYS, *key_bounds(request.key, request.range_end), reads=request.prev_kv, writes=True, isolated=True)
+
+
+def of_gets(request: GetsRequest) -> Iterator[Span]:
+    return (Span(KEYS, key, key + b"\0", reads=True, isolated=True) for key in request.keys)
+
+
+def of_puts(request: PutsRequest) -> Iterator[Span]:
+    return (Span(KEYS, key, key + b"\0", writes=True, isolated=True) for key in request.keys)
+
+
+def of_transaction(request: TxnRequest) -> Iterator[Span]:
+    """Yield the spans of the compares and of both branches, at any depth."""
+    yield from map(_of_compare, request.compares)
+    for operation in (*request.then, *request.otherwise):
+        yield from _of_operation(operation)
+
+
+def of_fenced(request: FencedRequest) -> Iterator[Span]:
+    for fence in request.fences:
+        yield from _if_named(LOCKS, fence.name, reads=True, isolated=True)
+    yield from _of_operation(request)
+
+
+def _of_compare(compare: Compare) -> Span:
+    namespace = LOCKS if compare.HasField("held") else KEYS
+    return Span(namespace, *key_bounds(compare.key, compare.range_end), reads=True, isolated=True)
+
+
+def _of_operation(operation: Operation | FencedRequest) -> Iterable[Span]:
+    name = operation.WhichOneof("request")
+    return _OPERATIONS[name](getattr(operation, name)) if name else ()
+
+
+# Leases and locks
+
+
+def of_grant(request: GrantRequest) -> Iterator[Span]:
+    yield from _if_named(KEYS, request.key)
+    yield _single(LEASES, request.lease.to_bytes(8), writes=True)
+
+
+def of_renew(request: RenewRequest) -> Iterator[Span]:
+    yield from _if_named(KEYS, request.key)
+    for lease in request.leases:
+        yield _single(LEASES, lease.to_bytes(8), writes=True)
+
+
+def of_revoke(request: RevokeRequest) -> Iterator[Span]:
+    """Yield the lease. The keys and the lock that end with it depend on the state (see `Machine.claims_of`)."""
+    yield from _if_named(KEYS, request.key)
+    yield _single(LEASES, request.lease.to_bytes(8), writes=True, isolated=True)
+
+
+def of_leases(request: LeasesRequest) -> Iterator[Span]:
+    if request.start or request.end:
+        yield Span(KEYS, request.start, request.end or None)
+    else:
+        yield from _if_named(KEYS, request.key)
+    if request.lease:
+        yield _single(LEASES, request.lease.to_bytes(8), reads=True)
+    else:
+        yield Span(LEASES, b"", None, reads=True)
+
+
+def of_lock(request: AcquireRequest | ReleaseRequest) -> Iterator[Span]:
+    return _if_named(LOCKS, request.name, writes=True, isolated=True)
+
+
+def of_proclaim(request: ProclaimRequest) -> Iterator[Span]:
+    return _if_named(LOCKS, request.name, writes=True)
+
+
+def of_wait(request: WaitRequest) -> Iterator[Span]:
+    return _if_named(LOCKS, request.name, reads=True)
+
+
+def of_token_floor(request: TokenFloorRequest) -> Iterator[Span]:
+    """Yield the name that selects the shard. The floor applies to all locks of that shard."""
+    return _if_named(LOCKS, request.name)
+
+
+def of_locks(request: LocksRequest) -> Iterator[Span]:
+    """Yield the locks that are listed. `start` and `end` only select the shard, and do not restrict the result."""
+    is_listing = request.prefix or not request.name
+    yield Span(LOCKS, request.name, after_prefix(request.name) if is_listing else request.name + b"\0", reads=True)
+
+
+def locks_bounds(request: LocksRequest) -> Bounds | None:
+    return declared_bounds(request) if request.start or request.end else bounds_of(of_locks(request))
+
+
+# Two-phase commit
+
+
+def of_part(part: Part) -> Iterator[Span]:
+    """Yield the spans of one shard's part of a cross-shard transaction."""
+    for check in part.checks:
+        yield from map(_of_compare, (*check.compares, *check.partial))
+    for operation in part.operations:
+        yield from _of_operation(operation)
+
+
+def of_outcome(request: OutcomeRequest) -> Iterator[Span]:
+    yield _single(KEYS, request.attempt.anchor)
+
+
+def of_forget(request: ForgetRequest) -> Iterator[Span]:
+    return (_single(KEYS, attempt.anchor) for attempt in request.attempts[:1])
+
+
+def declared_bounds(request: StageRequest | CommitRequest | ResolveRequest | LocksRequest) -> Bounds:
+    """Return the key range to which the sender addressed the request."""
+    return Bounds(request.start, request.end or None)
+
+
+# Shortcuts for the most frequent requests, which equal `bounds_of` their spans.
+
+
+def key_only_bounds(request: GetRequest | PutRequest) -> Bounds | None:
+    key = request.key
+    return Bounds(key, key + b"\0") if key else None
+
+
+def many_keys_bounds(request: GetsRequest | PutsRequest) -> Bounds | None:
+    keys = request.keys[:]  # Copy once, because protobuf creates a new object on every access.
+    return Bounds(min(keys), max(keys) + b"\0") if keys else None
+
+
+_OPERATIONS: Mapping[str, Callable[[Any], Iterable[Span]]] = {
+    "get": of_get,
+    "range": of_range,
+    "put": of_put,
+    "leased_put": of_leased_put,
+    "delete": of_delete,
+    "txn": of_transaction,
+}
