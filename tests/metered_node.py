@@ -11,9 +11,11 @@ from typing import TypeVar, cast
 from prometheus_client import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
+from ostraka.v1.cluster_pb2 import CallSample
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.api.grpc.counting import Rpcs
 from ostraka_server.api.v1.exchange_service import ExchangeService
+from ostraka_server.cluster.control_plane import ControlPlane
 from ostraka_server.config import Address, Config, Limits, Member
 from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.disk.directory.storage import open_log
@@ -22,21 +24,20 @@ from ostraka_server.disk.store import MemoryFactory
 from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.layout import SHARDS
-from ostraka_server.gateway.router import Router
+from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.metrics.registry import Metrics
 from ostraka_server.node import metric_definitions
-from ostraka_server.node.replicas import Replicas
-from ostraka_server.node.surroundings import Surroundings
+from ostraka_server.node.node import open_gateway
 from ostraka_server.paxos.formation import Announcement, Identity, Stage
 from ostraka_server.peers.connections import Handler, Peers
 from ostraka_server.peers.handshake import Handshake
 from ostraka_server.peers.links import Links
-from ostraka_server.peers.sockets import Sockets
 from ostraka_server.status.node_status import NodeStatus
+from ostraka_server.status.reporter import Reporter
+from ostraka_server.status.serving import Serving
 from ostraka_server.tls.certificates import Certificates
 from tests.api.cluster import ManualClock, Wire
 from tests.api.loads import SteadyLoad
-from tests.gateway.coordinating import coordinator_of, scatter_of
 from tests.shard.script import StoppedWall
 
 T = TypeVar("T")
@@ -150,7 +151,10 @@ class MeteredNode:
         handshake = Handshake(
             CONFIG, storage, clock, Random(1), on_refused=_nothing, on_waiting=_nothing, say_hello=lambda: None
         )
-        self.status = NodeStatus(CONFIG, self.peers, Links("n1", (), 1, self.peers, clock), handshake, clock)
+        self._links, self._levels = Links("n1", (), 1, self.peers, clock), handshake.levels
+        self.serving: Serving | None = None
+        self.samples: list[CallSample] = []
+        self.status = NodeStatus(CONFIG, self.peers, self._links, handshake, self.samples, clock, lambda: self.serving)
         self.rpcs = Rpcs("unary")
         self.metrics = Metrics()
         metric_definitions.show_edges(
@@ -164,22 +168,25 @@ class MeteredNode:
         )
         metric_definitions.show_certificates(self.metrics, cast(Certificates, Lasting()))
         open_log(CONFIG, cluster_id(FORMED.members), storage, must_exist=False).close()
-        surroundings = Surroundings(clock, StoppedWall(), Random(1), storage, cast(Sockets, None), Wire())
-        self.replicas = Replicas(CONFIG, FORMED, self.gateway, surroundings, self.peers)
+        self.replicas = Replicas(
+            CONFIG, FORMED, self.gateway, self.peers, storage=storage, clock=clock, wall=StoppedWall(), random=Random(1)
+        )
         asyncio.run(self.replicas.open())
         self.reserve = self.replicas.reserve
         self.group = self.replicas.groups[1]
 
     def serve(self) -> None:
         """Elect oneself."""
-        groups = self.status.groups = self.replicas.groups
-        router = Router(groups)
-        self.replicas.transactions = coordinator_of(self.gateway.begin, router, self.clock)
-        metric_definitions.show_replicas(self.metrics, self.replicas)
-        self.gateway.open(router, lambda: None, self.replicas.transactions, scatter_of(self.gateway, self.clock))
+        self.serving = Serving(
+            self.replicas,
+            open_gateway(self.gateway, self.replicas, Limits(), self.clock, Random(1)),
+            ControlPlane(CONFIG, self.replicas, self.peers, self._levels, Wire(), self.clock),
+            Reporter(self.peers, self._links, self.replicas.digest_checks, self.clock),
+        )
+        metric_definitions.show_serving(self.metrics, self.serving)
         self.clock.advance(2.0)
         self.turn()
-        assert all(group.replica.serving for group in groups.values())
+        assert all(group.replica.serving for group in self.replicas.groups.values())
 
     def turn(self) -> None:
         async def main() -> None:

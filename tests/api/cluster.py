@@ -4,22 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from random import Random
 
 from ostraka.clock import Timer
 from ostraka.transport import Stream, TransportError
-from ostraka.v1.exchange_pb2 import Error, Reply
+from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.config import Limits
 from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.router import Router
-from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.machine import Machine
 from ostraka_server.paxos import Durable, PaxosConfig, Replica
-from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.reads.read_index import ReadPointMessage
 from ostraka_server.values import EMPTY_STATE, NO_BALLOT
@@ -226,94 +223,3 @@ class Cluster:
             self.settle()
             self.elapse(2 * CONFIG.heartbeat_s)
             assert group.replica.serving
-
-
-@dataclass(frozen=True, slots=True)
-class MemberSeen:
-    """A member as a `View` shows it."""
-
-    node: str
-    replicas: Mapping[int, int]
-    reachable: bool
-    zone: str = ""
-
-    @property
-    def client_address(self) -> str:
-        return f"{self.node}:7401"
-
-    @property
-    def replica_address(self) -> str:
-        return f"{self.node}:7501"
-
-    @property
-    def http_address(self) -> str:
-        return f"{self.node}:9401"
-
-
-class UpgradeSeen:
-    """An upgrade as a node sees it (`rpc.cluster_service.Upgrade`), as it is set."""
-
-    def __init__(self) -> None:
-        self.goal = 5
-        self.missing: list[str] = []
-        self.finishes = True
-        self.deadlines: list[float] = []
-
-    def waits_for(self, group: Group) -> list[str]:
-        return [f"somebody, for group {group.id}"]
-
-    async def finish(self, deadline: float) -> bool:
-        self.deadlines.append(deadline)
-        return self.finishes
-
-
-class SpreaderSeen:
-    """Stands in for the node's."""
-
-    declines_shards = False
-
-    def drain(self) -> None:
-        self.declines_shards = True
-
-
-class SplitterSeen:
-    """Splits shards of a node (`rpc.cluster_service.Splitter`), as it is told to."""
-
-    def __init__(self) -> None:
-        self.asked: list[tuple[int, bytes | None, float]] = []
-        self.result: Reply | bytes = b"m"
-
-    async def split(self, group: int, at: bytes | None, deadline: float) -> Reply | bytes:
-        self.asked.append((group, at, deadline))
-        return self.result
-
-
-class View:
-    """What a node of the cluster knows of it and of itself (`rpc.cluster_service.ClusterView`)."""
-
-    cluster = CLUSTER
-    version = "1.2.3"
-    uptime_s = 4.5
-    ready = True
-    hosted: Mapping[int, HostedGroup] = {}
-    digest_checks: Mapping[int, DigestCheck] = {}
-    unfinished = staticmethod(lambda: ())
-
-    def __init__(self, cluster: Cluster, node: str) -> None:
-        self._cluster = cluster
-        self.name = node
-
-    @property
-    def groups(self) -> Mapping[int, Group]:
-        return self._cluster.nodes[self.name]
-
-    @property
-    def members(self) -> list[MemberSeen]:
-        return [
-            MemberSeen(
-                node,
-                {number: group.replica.id for number, group in groups.items()},
-                reachable=not {node, self.name} & self._cluster.cut_off or node == self.name,
-            )
-            for node, groups in self._cluster.nodes.items()
-        ]

@@ -2,54 +2,57 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 
 from ostraka.clock import Clock
 from ostraka_server.cluster.layout_publisher import LayoutPublisher
+from ostraka_server.cluster.leader_tasks import run_while_leading
 from ostraka_server.gateway.layout import FIRST_LAYOUT, LAYOUT_KEY
 from ostraka_server.gateway.router import Router
 from ostraka_server.shard.group import Group
-from tests.api.cluster import ManualClock
-from tests.client.virtual_time import VirtualClock, virtual_time
+from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.gateway.test_gateway import Entrance
 from tests.shard.script import Script, new_group
 
 
-def publish(system: Group, clock: Clock | None = None) -> LayoutPublisher:
-    return LayoutPublisher(system, Router({0: system, 1: new_group()}), clock or ManualClock())
+async def publish(system: Group, clock: Clock) -> asyncio.Task[None]:
+    """Run the publisher as the control plane does."""
+    publisher = LayoutPublisher(system, Router({0: system, 1: new_group()}), clock)
+    task = asyncio.create_task(run_while_leading(system, [publisher.run]))
+    await turns()
+    return task
 
 
-def publishing() -> Script:
-    script = Script(new_group(number=0))
-    publish(script.group)
-    return script
-
-
-def test_a_leader_that_finds_none_proposes_the_first_layout() -> None:
-    script = publishing()
+async def lead(script: Script) -> None:
     script.lead()
-    assert script.host.wakes == 1
+    await turns()
+
+
+@virtual_time
+async def test_the_first_leader_publishes_the_first_layout_and_the_next_does_not(clock: VirtualClock) -> None:
+    script = Script(new_group(number=0))
+    task = await publish(script.group, clock)
+    await lead(script)
     script.accept()
     row = script.group.machine.get(LAYOUT_KEY)
     assert row is not None
     assert row.value == FIRST_LAYOUT.encode()
-
-
-def test_it_is_published_once() -> None:
-    script = publishing()
-    script.lead()
-    script.accept()
     script.deposed()
-    script.lead()
+    await lead(script)
     script.accept()
     assert script.group.stats.proposals == 1
+    task.cancel()
 
 
-def test_a_follower_publishes_nothing() -> None:
-    script = publishing()
+@virtual_time
+async def test_a_follower_publishes_nothing(clock: VirtualClock) -> None:
+    script = Script(new_group(number=0))
+    task = await publish(script.group, clock)
     script.led_by_2(b"")
+    await clock.sleep(10.0)
     assert script.host.wakes == 0
-    assert not script.group.waiting
+    task.cancel()
 
 
 @virtual_time
@@ -57,12 +60,13 @@ async def test_a_layout_that_was_not_proposed_reaches_no_other_node_as_a_clients
     entrance = Entrance(clock)
     system = Script(entrance.system)
     system.host.on_reroute = partial(entrance.gateway.reroute, system.group)
-    publish(system.group, clock)
-    system.lead()
+    task = await publish(system.group, clock)
+    await lead(system)
     assert system.group.waiting, "queued, but the next turn"
     system.deposed()
     system.led_by_2(b"")
     await clock.sleep(10.0)
+    task.cancel()
     assert not entrance.forwarder.forwarded
     assert not system.group.waiting
 
@@ -72,10 +76,11 @@ async def test_a_layout_that_lost_its_slot_reaches_no_other_node_either(clock: V
     entrance = Entrance(clock)
     system = Script(entrance.system)
     system.host.on_reroute = partial(entrance.gateway.reroute, system.group)
-    publish(system.group, clock)
-    system.lead()
+    task = await publish(system.group, clock)
+    await lead(system)
     system.turn()
     system.deposed()
     system.led_by_2(b"")
     await clock.sleep(10.0)
+    task.cancel()
     assert not entrance.forwarder.forwarded

@@ -12,9 +12,11 @@ import pytest
 from ostraka.transport import DETAIL_KEY, SPLIT
 from ostraka.v1.cluster_pb2 import SplitRequest, SplitResponse
 from ostraka.v1.common_pb2 import ErrorDetail, Reason
-from ostraka_server.api.v1.cluster_service import ANSWERED_AT, SPLIT_TIMEOUT_S, ClusterService
+from ostraka_server.api.v1.cluster_service import SPLIT_TIMEOUT_S
 from ostraka_server.calls import errors
-from tests.api.cluster import Cluster, SplitterSeen, SpreaderSeen, UpgradeSeen, View, Wire
+from ostraka_server.cluster.admin import TIMEOUT_FRACTION
+from tests.api.cluster import Cluster
+from tests.api.cluster_node import ClusterNode
 from tests.machine.splitting import split_shard
 from tests.shard.script import new_group
 
@@ -40,19 +42,14 @@ class Context:
         raise Aborted(*error)
 
 
-class Asked:
+class Asked(ClusterNode):
     """A node of a cluster that n1 leads, and what becomes of the splits that it is asked for."""
 
     def __init__(self, name: str) -> None:
         cluster = Cluster()
         cluster.elect("n1")
-        self.gateway = cluster.open_gateway(name)
+        super().__init__(cluster, name)
         self.now = cluster.clock.now()
-        self.groups = cluster.nodes[name]
-        self.splitter, self.wire = SplitterSeen(), Wire()
-        self.service = ClusterService(
-            View(cluster, name), self.gateway, UpgradeSeen(), self.splitter, SpreaderSeen(), self.wire, cluster.clock
-        )
 
     def __call__(self, timeout_s: float | None = None, **request: Any) -> SplitResponse:
         return asyncio.run(self.service.Split(SplitRequest(**request), Context(timeout_s)))
@@ -75,8 +72,8 @@ def test_the_leader_splits_at_the_key_or_in_the_middle_in_the_time_there_is() ->
     assert (response.shard, response.key, response.header.node) == (1, b"", "n1"), "nothing was split in earnest"
     ask(3.0, shard=1)
     assert ask.splitter.asked == [
-        (1, b"m", pytest.approx(ask.now + ANSWERED_AT * SPLIT_TIMEOUT_S)),
-        (1, None, pytest.approx(ask.now + ANSWERED_AT * 3.0)),
+        (1, b"m", pytest.approx(ask.now + TIMEOUT_FRACTION * SPLIT_TIMEOUT_S)),
+        (1, None, pytest.approx(ask.now + TIMEOUT_FRACTION * 3.0)),
     ]
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.cluster.splitter import LOOK_S, Splitter
+from ostraka_server.cluster.splitter import CHECK_INTERVAL_S, Splitter
 from ostraka_server.config import Split
 from ostraka_server.gateway.layout import SHARDS_MAX
 from ostraka_server.hosting.hosted_group import HostedGroup
@@ -60,10 +60,9 @@ class Splitting:
         self.node.on_split = self.host
         self.has_numbers = True
         """Whether one is allotted for the next shard."""
-        self.splitter = Splitter(replace(CONFIG, **config), clock)
-        self._run = asyncio.create_task(
-            self.splitter.run(cast("dict[int, HostedGroup]", self.hosted), lambda group: self._next_number)
-        )
+        hosted = cast("dict[int, HostedGroup]", self.hosted)
+        self.splitter = Splitter(replace(CONFIG, **config), hosted, lambda group: self._next_number, clock)
+        self._run = asyncio.create_task(self.splitter.run())
 
     def host(self, group: Group) -> None:
         self.hosted[group.id] = Hosted(self.node, group)
@@ -175,11 +174,11 @@ async def test_before_every_node_knows_of_shards_none_is_split(clock: VirtualClo
     reason, message = await splitting.refused(1, b"m")
     assert reason == Reason.NOT_UPGRADED
     assert "a split" in message
-    await clock.sleep(5 * LOOK_S)
+    await clock.sleep(5 * CHECK_INTERVAL_S)
     assert splitting.starts == [b""]
     splitting.node.groups[1].own.propose(clock.now(), 0, (), Level.SHARDS)
     splitting.node.settle()
-    await clock.sleep(2 * LOOK_S)
+    await clock.sleep(2 * CHECK_INTERVAL_S)
     assert splitting.starts == [b"", b"m"]
 
 
@@ -222,7 +221,7 @@ def test_a_shard_that_has_grown_is_split_in_the_middle(why: str) -> None:
         first = splitting.hosted[1]
         first.present_bytes, first.load.writes_per_s, first.load.reads_per_s = 1000, 50, 50
         splitting.hosted[0].present_bytes = 5000
-        await clock.sleep(5 * LOOK_S)
+        await clock.sleep(5 * CHECK_INTERVAL_S)
         assert splitting.starts == [b""], "none is above its limit but the system group, which is no shard"
         splitting.node.on_split = lambda group: (splitting.host(group), splitting.host(first.group))
         match why:
@@ -232,7 +231,7 @@ def test_a_shard_that_has_grown_is_split_in_the_middle(why: str) -> None:
                 first.load.writes_per_s = 51
             case "reads":
                 first.load.reads_per_s = 51
-        await clock.sleep(5 * LOOK_S)
+        await clock.sleep(5 * CHECK_INTERVAL_S)
         assert splitting.starts == [b"", b"4"]
 
     check()
@@ -243,5 +242,5 @@ async def test_size_counts_only_once_the_rows_of_the_last_split_are_gone(clock: 
     """Until then the store has the other shard's, too, and both would be split again and again."""
     splitting = Splitting(clock, b"a", b"b", b"c", split=Split(above_bytes=1000))
     splitting.hosted[1].present_bytes, splitting.hosted[1].reclaimer.is_done = 5000, False
-    await clock.sleep(5 * LOOK_S)
+    await clock.sleep(5 * CHECK_INTERVAL_S)
     assert splitting.starts == [b""]

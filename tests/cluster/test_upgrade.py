@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from ostraka_server.cluster.upgrade import LOOK_S, Upgrade
+from ostraka_server.cluster.upgrade import CHECK_INTERVAL_S, Upgrade
 from ostraka_server.config import Address, Config, Member
 from ostraka_server.config import Upgrade as Settings
 from ostraka_server.levels import HIGHEST
@@ -53,15 +53,15 @@ class Node:
         self.clock = clock
         self.levels = MemberLevels("n1", clock)
         self.connections = Connections()
-        self.upgrade = Upgrade(config, self.levels, self.connections, clock)  # type: ignore[arg-type]
         self.script = Script()
         self.group = self.script.group
+        self.upgrade = Upgrade(config, {1: self.group}, self.levels, self.connections, clock)  # type: ignore[arg-type]
         for name, hello in zip(("n2", "n3"), others, strict=False):
             self.levels.hear(name, hello)
         self.upgrade.follow(self.group)
-        self.task = asyncio.create_task(self.upgrade.run({1: self.group}))
+        self.task = asyncio.create_task(self.upgrade.run())
 
-    async def level(self, after_s: float = 2 * LOOK_S) -> int:
+    async def level(self, after_s: float = 2 * CHECK_INTERVAL_S) -> int:
         """The group's, after a while in which what was proposed is decided."""
         await self.clock.sleep(after_s)
         self.script.accept()
@@ -90,8 +90,8 @@ async def test_a_leader_waits_for_its_time_once_all_know_a_level(clock: VirtualC
     node.script.lead()
     assert await node.level(2 * DAY_S) == 4
     node.levels.hear("n3", NEW)
-    assert await node.level(DAY_S - 2 * LOOK_S) == 4
-    assert await node.level(4 * LOOK_S) == HIGHEST
+    assert await node.level(DAY_S - 2 * CHECK_INTERVAL_S) == 4
+    assert await node.level(4 * CHECK_INTERVAL_S) == HIGHEST
     await node.stop()
 
 
@@ -99,7 +99,7 @@ async def test_a_leader_waits_for_its_time_once_all_know_a_level(clock: VirtualC
 async def test_a_day_of_0_never_comes(clock: VirtualClock) -> None:
     node = Node(clock, NEW, NEW, finish_after_s=0)
     node.script.lead()
-    assert await node.level(1000 * LOOK_S) == 4
+    assert await node.level(1000 * CHECK_INTERVAL_S) == 4
     assert node.upgrade.waits_for(node.group) == ["`ostraka upgrade --finish`"]
     await node.stop()
 

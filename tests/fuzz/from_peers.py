@@ -13,7 +13,6 @@ import grpc
 from ostraka.v1 import cluster_pb2
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server import values
-from ostraka_server.api.v1.cluster_service import ClusterService
 from ostraka_server.config import Address, Config, Member
 from ostraka_server.coordination.txn.asking import Asking
 from ostraka_server.disk.directory.storage import Storage
@@ -40,7 +39,8 @@ from ostraka_server.shard.snapshots.sink import Delivery
 from ostraka_server.values import EMPTY_STATE, NO_BALLOT, ReplicaId
 from ostraka_server.wire import layout_pb2, replica_pb2
 from ostraka_server.wire.entry_pb2 import Entry
-from tests.api.cluster import Cluster, ManualClock, SplitterSeen, SpreaderSeen, UpgradeSeen, View, Wire
+from tests.api.cluster import Cluster, ManualClock
+from tests.api.cluster_node import ClusterNode
 from tests.client.virtual_time import VirtualClock, virtual_time
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.traffic import Traffic
@@ -244,16 +244,8 @@ class _Transfer:
     def __init__(self) -> None:
         cluster = Cluster()
         cluster.elect("n1")
-        self._wire = Wire()
-        self._service = ClusterService(
-            View(cluster, "n2"),
-            cluster.open_gateway("n2"),
-            UpgradeSeen(),
-            SplitterSeen(),
-            SpreaderSeen(),
-            self._wire,
-            cluster.clock,
-        )
+        node = ClusterNode(cluster, "n2")
+        self._wire, self._service = node.wire, node.service
 
     def __call__(self, answer: bytes) -> None:
         self._wire.answer = answer

@@ -25,11 +25,11 @@ def published(node: LoneNode) -> Layout:
 async def test_each_shard_has_a_number_for_its_next_split(clock: VirtualClock) -> None:
     node, publisher = publishing(clock)
     assert publisher.next_number(1) == 0, "nothing is published yet"
-    publisher.look()
+    publisher.publish()
     assert publisher.next_number(1) == 2
     assert node.groups[1].own.split(2, b"m")
     assert publisher.next_number(1) == publisher.next_number(2) == 0, "those of before are used"
-    publisher.look()
+    publisher.publish()
     assert (publisher.next_number(1), publisher.next_number(2)) == (3, 4)
     assert [shard.start for shard in published(node).shards] == [b"", b"m"]
     assert publisher.next_number(7) == 0
@@ -38,20 +38,20 @@ async def test_each_shard_has_a_number_for_its_next_split(clock: VirtualClock) -
 @virtual_time
 async def test_a_layout_is_published_once(clock: VirtualClock) -> None:
     node, publisher = publishing(clock)
-    publisher.look()
+    publisher.publish()
     revision = node.groups[SYSTEM_GROUP].machine.revision
     for _ in range(3):
-        publisher.look()
+        publisher.publish()
     assert node.groups[SYSTEM_GROUP].machine.revision == revision
 
 
 @virtual_time
 async def test_before_every_node_knows_of_shards_no_number_is_set_aside(clock: VirtualClock) -> None:
     node, publisher = publishing(clock, level=Level.SHARDS - 1)
-    publisher.look()
+    publisher.publish()
     assert [shard.next for shard in published(node).shards] == [0]
     assert publisher.next_number(1) == 0
     node.groups[SYSTEM_GROUP].own.propose(clock.now(), 0, (), Level.SHARDS)
     node.settle()
-    publisher.look()
+    publisher.publish()
     assert publisher.next_number(1) == 2

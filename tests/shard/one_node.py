@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 from random import Random
-from typing import cast
 
 from ostraka_server.config import Limits
 from ostraka_server.disk.directory.data_directory import cluster_id
@@ -15,10 +14,9 @@ from ostraka_server.disk.store import MemoryFactory
 from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.layout import FIRST_GROUP
+from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import Level
-from ostraka_server.node.replicas import Replicas
-from ostraka_server.node.surroundings import Surroundings
-from ostraka_server.peers.sockets import Sockets
+from ostraka_server.node.node import open_gateway
 from tests.api.cluster import Wire
 from tests.metered_node import CONFIG as DEFAULTS
 from tests.metered_node import FORMED, FREE
@@ -86,14 +84,29 @@ class Disk:
         return FREE
 
 
+async def run_all(*runs):
+    """Run until one task fails or this one is cancelled, and wait for all of them to end."""
+    tasks = [asyncio.create_task(run()) for run in runs]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+    for task in tasks:
+        if not task.cancelled():
+            task.result()
+
+
 class OneNode:
     """Make it by `started`."""
 
     def __init__(self, clock, disk):
         self.clock, self.disk = clock, disk
         gateway = Gateway(node="n1", limits=Limits(), forwarder=Forwarder(Wire(), {}, clock), clock=clock)
-        surroundings = Surroundings(clock, StoppedWall(), Random(1), disk, cast(Sockets, None), Wire())
-        self.replicas = Replicas(CONFIG, FORMED, gateway, surroundings, Nobody())
+        self.replicas = Replicas(
+            CONFIG, FORMED, gateway, Nobody(), storage=disk, clock=clock, wall=StoppedWall(), random=Random(1)
+        )
         self.gateway = gateway
 
     @classmethod
@@ -104,8 +117,8 @@ class OneNode:
             open_log(CONFIG, cluster_id(FORMED.members), disk, must_exist=False).close()
         node = cls(clock, disk)
         await node.replicas.open()
-        await node.replicas.serve()
-        node.running = asyncio.create_task(node.replicas.run())
+        transactions = open_gateway(node.gateway, node.replicas, CONFIG.limits, clock, Random(1))
+        node.running = asyncio.create_task(run_all(node.replicas.run, transactions.run))
         await node.until(lambda: all(group.replica.serving for group in node.replicas.groups.values()))
         if node.parent.group.machine.level < Level.SHARDS:
             node.parent.group.own.raise_level(Level.SHARDS)

@@ -12,7 +12,7 @@ from ostraka_server.config import Limits
 from ostraka_server.gateway.admission import ALWAYS_TAKEN
 from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.status.node_load import MEASURED_S, Load
+from ostraka_server.status.node_load import MEASURE_INTERVAL_S, NodeLoad
 from tests.api.cluster import ManualClock, Wire
 
 
@@ -24,16 +24,16 @@ class Node:
         self.gateway = Gateway(
             node="n1", limits=Limits(), forwarder=Forwarder(Wire(), {"n1": "n1:1"}, self.clock), clock=self.clock
         )
-        self.load = Load(self.gateway, self.clock, lambda: self.cpu, 64)
+        self.load = NodeLoad(self.gateway, self.clock, lambda: self.cpu, lambda: None)
 
     def after(self, seconds: float, *, cpu: float = 0.0, requests: float = 0.0, errors: float = 0.0) -> LoadReport:
         """The report when it has had so much to do each second."""
         refusal = Reply(error=to_wire(Status.UNAVAILABLE, "", reason=NO_LEADER))
-        for _ in range(round(seconds / MEASURED_S)):
-            self.clock.advance(MEASURED_S)
-            self.cpu += cpu * MEASURED_S
-            self.gateway.tally.count("get", Reply(), round(requests * MEASURED_S))
-            self.gateway.tally.count("get", refusal, round(errors * MEASURED_S))
+        for _ in range(round(seconds / MEASURE_INTERVAL_S)):
+            self.clock.advance(MEASURE_INTERVAL_S)
+            self.cpu += cpu * MEASURE_INTERVAL_S
+            self.gateway.tally.count("get", Reply(), round(requests * MEASURE_INTERVAL_S))
+            self.gateway.tally.count("get", refusal, round(errors * MEASURE_INTERVAL_S))
             report = LoadReport.FromString(self.load.report())
         return report
 
@@ -45,7 +45,7 @@ def test_it_is_as_full_as_the_fullest_part() -> None:
     assert report.rps_fractional == pytest.approx(1050, rel=0.01)
     assert report.eps == pytest.approx(50, rel=0.01)
     node.gateway._admission.take(0, ALWAYS_TAKEN // 2)
-    report = node.after(MEASURED_S, cpu=0.4)
+    report = node.after(MEASURE_INTERVAL_S, cpu=0.4)
     assert report.application_utilization == report.utilization["queue"] == 0.5
     assert set(report.utilization) == {"cpu", "queue", "lag", "sync"}
 
@@ -55,15 +55,15 @@ def test_it_is_measured_no_more_often_than_needed() -> None:
     node.after(1, cpu=0.4)
     number = node.load.number
     node.cpu += 100
-    node.clock.advance(0.9 * MEASURED_S)
+    node.clock.advance(0.9 * MEASURE_INTERVAL_S)
     assert LoadReport.FromString(node.load.report()).cpu_utilization < 1 and node.load.number == number
-    node.clock.advance(0.2 * MEASURED_S)
+    node.clock.advance(0.2 * MEASURE_INTERVAL_S)
     assert LoadReport.FromString(node.load.report()).cpu_utilization > 1 and node.load.number == number + 1
 
 
 def test_what_the_process_took_to_start_is_no_load() -> None:
     node = Node(cpu=3.0)
-    assert node.after(MEASURED_S).cpu_utilization == 0
+    assert node.after(MEASURE_INTERVAL_S).cpu_utilization == 0
 
 
 def test_a_load_that_is_long_over_does_not_count_though_nobody_asked_since() -> None:

@@ -28,7 +28,8 @@ def test_a_starting_node_waits_for_its_shards_for_a_limited_time() -> None:
 def test_members_include_the_replicas_of_shards_that_splits_created() -> None:
     node = MeteredNode()
     node.serve()
-    before = {member.node: dict(member.replicas) for member in node.status.members}
-    node.status.groups = {**node.status.groups, 5: node.group}  # A new shard has the replica IDs of its parent.
-    after = {member.node: dict(member.replicas) for member in node.status.members}
-    assert after["n1"] == before["n1"] | {5: before["n1"][1]}
+    (before,) = node.status.members
+    node.replicas.groups[5] = node.group  # A new shard has the replica IDs of its parent.
+    (after,) = node.status.members
+    assert [(each.group, each.replica) for each in after.replicas] == [(0, 1), (1, 11), (5, 11)]
+    assert after.replicas[:2] == before.replicas[:]

@@ -13,7 +13,7 @@ from ostraka.errors import Status
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.load_pb2 import LoadReport
 from ostraka_server.api.grpc.counting import RpcCounter
-from ostraka_server.status.node_load import MEASURED_S, OrcaLoad
+from ostraka_server.status.node_load import MEASURE_INTERVAL_S, OrcaLoad
 from tests.api.cluster import ManualClock
 from tests.api.grpc.test_orca import METHOD, adding
 from tests.api.loads import SteadyLoad
@@ -35,10 +35,10 @@ class Backend(Node):
 
     def serve(self, unary: float, streamed: float) -> None:
         """Serve requests at these rates for one measurement interval."""
-        self.clock.advance(1.001 * MEASURED_S)
-        self.cpu += (unary * UNARY_CPU_S + streamed * BATCHED_CPU_S) * MEASURED_S
-        self.rpcs[0] += round(unary * MEASURED_S)
-        self.gateway.tally.count("get", Reply(), round((unary + streamed) * MEASURED_S))
+        self.clock.advance(1.001 * MEASURE_INTERVAL_S)
+        self.cpu += (unary * UNARY_CPU_S + streamed * BATCHED_CPU_S) * MEASURE_INTERVAL_S
+        self.rpcs[0] += round(unary * MEASURE_INTERVAL_S)
+        self.gateway.tally.count("get", Reply(), round((unary + streamed) * MEASURE_INTERVAL_S))
 
 
 def weight(serialized: bytes) -> float:

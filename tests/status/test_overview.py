@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import json
-from types import SimpleNamespace
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from ostraka.v1 import kv_pb2, lock_pb2
-from ostraka.v1.cluster_pb2 import CallSample, ReplicaStatus, StatusResponse
+from ostraka.v1.cluster_pb2 import CallSample, StatusResponse
 from ostraka.v1.exchange_pb2 import Command, Error
+from ostraka_server.config import Address, Member
 from ostraka_server.levels import HIGHEST
-from ostraka_server.status.node_status import MemberView
 from ostraka_server.status.overview import POLL_SHARED_S, Overview, shown
 from tests.api.cluster import Wire
 from tests.metered_node import MeteredNode
@@ -21,24 +21,16 @@ from tests.metered_node import MeteredNode
 HARMFUL = b"<script>alert(1)</script>\x1b[31m\n\xff"
 
 
-def own(node: MeteredNode) -> StatusResponse:
-    replicas = [
-        ReplicaStatus(group=number, shard=group.shard, role=group.replica.role, leader_node=group.leader_node or "")
-        for number, group in node.status.groups.items()
-    ]
-    samples = [CallSample(length_ms=5000, answered=10, p99_ms=1.5)]
-    return StatusResponse(ready=node.status.ready, version="1", replicas=replicas, samples=samples)
-
-
 def document(node: MeteredNode) -> Any:
     """As the browser gets it."""
-    overview = Overview(node.status, lambda: own(node), node.gateway, Wire(), node.clock)
+    overview = Overview(node.status, Wire(), node.clock)
     return json.loads(json.dumps(asyncio.run(overview.document())))
 
 
 def test_a_cluster_that_serves_has_no_problems() -> None:
     node = MeteredNode()
     node.serve()
+    node.samples.append(CallSample(length_ms=5000, answered=10, p99_ms=1.5))
     told = document(node)
     assert told["problems"] == []
     (only,) = told["nodes"]
@@ -50,9 +42,10 @@ def test_a_cluster_that_serves_has_no_problems() -> None:
 
 def with_a_second_node(node: MeteredNode, wire: Wire) -> Overview:
     """Return an overview of a cluster that also has the node n2, whose responses come from `wire`."""
-    members = [*node.status.members, MemberView("n2", "h:5", "h:6", "h:7", {}, True, "")]
-    view = SimpleNamespace(name="n1", cluster_name="c", groups=node.status.groups, members=members)
-    return Overview(view, lambda: own(node), node.gateway, wire, node.clock)
+    config = node.status._config
+    node.status._config = replace(config, members=(*config.members, Member("n2", Address("h", 5), Address("h", 6))))
+    node.peers.is_reachable = lambda node: True
+    return Overview(node.status, wire, node.clock)
 
 
 def test_the_first_request_after_a_pause_reports_the_current_state() -> None:

@@ -38,9 +38,9 @@ class OtherCluster(TransportError):
 class OneCluster:
     """A `Transport` that raises OtherCluster instead of using a node of another cluster."""
 
-    def __init__(self, transport: Transport) -> None:
+    def __init__(self, transport: Transport, cluster: int = 0) -> None:
         self._transport = transport
-        self.cluster = 0
+        self.cluster = cluster
         """The expected cluster id. While it is 0, the first id that a node reports is adopted."""
 
     async def open(self, address: str) -> Stream:

@@ -1,11 +1,12 @@
-"""Whoever leads the system group sees to it that it holds the layout, with a number for the next split of each shard.
+"""Stores the shard layout in the system group, together with a reserved number for the next split of each shard.
 
-Only a change of the layout waits for the system group, and only for its next number. That is there before anybody asks:
-each shard finds its own in what this node has applied of the system group.
+Only a split depends on the system group, and only for that number. Because the number is reserved in advance, a
+shard's leader finds it in its own replica of the system group.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 
 from ostraka.clock import Clock
@@ -17,71 +18,77 @@ from ostraka_server.gateway.layout import FIRST_LAYOUT, LAYOUT_KEY, Layout, Shar
 from ostraka_server.gateway.router import Router
 from ostraka_server.levels import Level
 from ostraka_server.shard.group import Group
+from ostraka_server.shard.transfer import within
 from ostraka_server.values import Row
 
-LOOK_S = 1.0
-"""It looks this often whether something is to be published, and whenever somebody has reason to think so."""
+CHECK_INTERVAL_S = 1.0
+"""The longest time between two checks for an unpublished change. It is also the timeout of the write."""
 
 
 class LayoutPublisher:
-    """One node's."""
+    """Keeps the layout in the system group up to date with the splits that this node has applied."""
 
     def __init__(self, system: Group, router: Router, clock: Clock) -> None:
         self._system = system
         self._router = router
         self._clock = clock
-        self._busy = False
-        system.listeners.append(self.look)
+        self._is_writing = False
+        self._wake_up = asyncio.Event()
 
     async def run(self) -> None:
-        """Look again and again, for ever."""
+        """Publish changes until cancelled. This is a task of the system group's leader."""
         while True:
-            await self._clock.sleep(LOOK_S)
-            self.look()
+            self._wake_up.clear()
+            self.publish()
+            await within(self._clock, self._clock.now() + CHECK_INTERVAL_S, self._wake_up.wait())
 
-    def look(self) -> None:
-        """Publish what is new, where this node leads the system group."""
-        if self._busy or not self._system.replica.serving or self._system.lost:
+    def wake(self) -> None:
+        """Make `run` check for changes now."""
+        self._wake_up.set()
+
+    def publish(self) -> None:
+        """Submit a write if the stored layout is out of date and no earlier write is in flight."""
+        if self._is_writing or self._system.lost:
             return
         try:
             row = self._system.applier.get(LAYOUT_KEY)
-        except DamagedStore:  # the group knows: another replica will lead
+        except DamagedStore:  # The group has noticed the damage, and another replica will take over.
             return
-        known = FIRST_LAYOUT if row is None else Layout.decode(row.value)
+        layout = FIRST_LAYOUT if row is None else Layout.decode(row.value)
         if self._system.machine.level >= Level.SHARDS:
-            known = allot(self._router.layout, known)
-        if row is None or row.value != known.encode():
-            self._publish(known, row)
+            layout = allot(self._router.layout, layout)
+        if row is None or row.value != layout.encode():
+            self._write(layout, row)
 
     def next_number(self, group: int) -> int:
-        """Of the shard that is split off next from this group's; 0 while none is allotted here."""
+        """Return the number that is reserved for the group's next child shard, or 0 if this node knows none yet."""
         shards = published_shards(self._system)
         taken = {each.group for each in self._router.layout.shards}
         return next((each.next for each in shards if each.group == group and each.next not in taken), 0)
 
-    def _publish(self, layout: Layout, before: Row | None) -> None:
-        """In place of what was there before, and of nothing else: another leader may have allotted numbers since."""
+    def _write(self, layout: Layout, previous: Row | None) -> None:
+        """Write the layout only if `previous` is still current, because another leader may have reserved numbers."""
         command = Command()
-        if self._system.machine.level < Level.SHARDS:  # in the form that all releases know
+        if self._system.machine.level < Level.SHARDS:  # Every release supports a plain put.
             command.put.key, command.put.value = LAYOUT_KEY, layout.encode()
         else:
-            revision = 0 if before is None else before.mod_revision
+            revision = 0 if previous is None else previous.mod_revision
             command.txn.compares.add(key=LAYOUT_KEY, operator=Compare.EQUAL, mod_revision=revision)
             put = command.txn.then.add().put
             put.key, put.value = LAYOUT_KEY, layout.encode()
-        # Passed on like a client's call it would go by its key, to a shard; so it counts as passed on already.
-        deadline = self._clock.now() + LOOK_S
-        self._busy = True
-        self._system.submit(Call(command.SerializeToString(), command, deadline, self._published, forwarded=True))
+        # The call is marked as forwarded so that it never leaves this node. Another node would route it to a shard.
+        deadline = self._clock.now() + CHECK_INTERVAL_S
+        self._is_writing = True
+        self._system.submit(Call(command.SerializeToString(), command, deadline, self._written, forwarded=True))
 
-    def _published(self, reply: Reply) -> None:
-        self._busy = False
+    def _written(self, reply: Reply) -> None:
+        self._is_writing = False
         if not reply.HasField("error"):
-            self.look()
+            self.wake()
 
 
 def published_shards(system: Group) -> Sequence[Shard]:
-    """As far as the system group's replica here has applied; none where it has no state."""
+    """Return the shards that the local replica of the system group lists, or none if it has no usable store."""
     try:
         row = None if system.lost else system.applier.get(LAYOUT_KEY)
     except DamagedStore:

@@ -1,6 +1,6 @@
-"""Splitting shards: where somebody asks for it, where the configuration names a key, and by itself where one has grown.
+"""Splits the shards that this node leads: on request, at the configured keys, and when they are too large or too busy.
 
-The node that leads a shard splits it. What comes of that on every node is the business of `hosting/child_shards.py`.
+`hosting/child_shards.py` creates the new shard's replica on each node once the split is applied.
 """
 
 from __future__ import annotations
@@ -23,93 +23,97 @@ from ostraka_server.machine import KeyRange
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.transfer import within
 
-LOOK_S = 2.0
-"""A leader looks this often whether one of its shards is to be split."""
+CHECK_INTERVAL_S = 2.0
+"""How often a leader checks whether one of its shards must be split."""
 
 NUMBER_WAIT_S = 1.0
-"""After a split the system group has the next number within milliseconds."""
+"""How long a split waits for the new shard's number. The system group normally reserves it within milliseconds."""
 
 POLL_S = 0.01
-"""Who waits for a split looks this often whether it is done."""
+"""How often a split in progress checks whether its current step has finished."""
 
 STRIDE = 1 << 16
-"""Keys that are passed at once on the way to the middle of a shard: they take some 5 ms."""
+"""The number of keys that the search for the median key skips in one event loop iteration. This takes about 5 ms."""
 
 log = logging.getLogger("ostraka.group")
 
 
 class Splitter:
-    """One node's."""
+    """Decides when to split a shard, and proposes the split."""
 
-    def __init__(self, config: Config, clock: Clock) -> None:
+    def __init__(
+        self, config: Config, hosted: Mapping[int, HostedGroup], next_number: Callable[[int], int], clock: Clock
+    ) -> None:
+        """`next_number` returns the number that is reserved for a group's next child shard, or 0 if there is none."""
         self._config = config
+        self._hosted = hosted
+        self._next_number = next_number
         self._clock = clock
-        self._hosted: Mapping[int, HostedGroup] = {}
-        self._next_number: Callable[[int], int] = lambda group: 0
-        self._told: dict[int, str] = {}
-        """Why a shard could not be split by itself, which is told once."""
+        self._logged: dict[int, str] = {}
+        """The reason why each group's last automatic split failed, so that it is logged only once."""
         self._splitting: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def split(self, group: int, at: bytes | None, deadline: float) -> Reply | bytes:
-        """Have a shard begin with the key `at`, by default one in the middle, split off from the shard that this group
-        serves, and which is led here. The key, once the new shard has a leader; else why that is not so."""
-        hosted, began = self._hosted[group], False
+        """Split a group that this node leads at the key `at`, or at its median key if `at` is None.
+
+        Return the first key of the new shard once that shard has a leader, or a reply that holds the error.
+        """
+        hosted, was_proposed = self._hosted[group], False
         if at is not None and _begins_with(hosted.group.machine.key_range, at):
             return at
-        found: Reply | bytes = errors.deadline(surely_not_done=True)
+        result: Reply | bytes = errors.deadline(surely_not_done=True)
 
         async def attempt() -> None:
-            nonlocal began, found
+            nonlocal was_proposed, result
             async with self._splitting[group]:
-                key = await self._middle(hosted) if at is None else at
-                refusal = self._refuse(hosted, key)
-                if refusal is not None or key is None:
-                    found = refusal or errors.invalid(f"shard {group} has too few keys to be split in the middle")
+                key = await self._median(hosted) if at is None else at
+                rejection = self._check(hosted, key)
+                if rejection is not None or key is None:
+                    result = rejection or errors.invalid(f"shard {group} has too few keys to be split in the middle")
                     return
-                patience = self._clock.now() + NUMBER_WAIT_S
+                number_deadline = self._clock.now() + NUMBER_WAIT_S
                 while not (number := self._next_number(group)):
-                    if self._clock.now() > patience:
-                        found = errors.no_shard_number(group)
+                    if self._clock.now() > number_deadline:
+                        result = errors.no_shard_number(group)
                         return
                     await self._clock.sleep(POLL_S)
-                await self._flushed(hosted)  # what is left to flush at the split keeps the new shard waiting
-                began = True
-                found = await self._propose(hosted, number, key)
+                await self._flush(hosted)  # Unflushed changes would delay the start of the new shard.
+                was_proposed = True
+                result = await self._propose(hosted, number, key)
 
-        if not await within(self._clock, deadline, attempt()) and began:
+        if not await within(self._clock, deadline, attempt()) and was_proposed:
             return errors.deadline(surely_not_done=False)
-        return found
+        return result
 
-    async def run(self, hosted: Mapping[int, HostedGroup], next_number: Callable[[int], int]) -> None:
-        """Split by itself what is to be split, for ever. `next_number`: of the shard that is split off from a group's
-        next; 0 while there is none."""
-        self._hosted, self._next_number = hosted, next_number
+    async def run(self) -> None:
+        """Split shards automatically until cancelled. This also updates the request rate of every replica."""
         while True:
             has_split = False
-            for number, each in list(hosted.items()):
+            for number, each in list(self._hosted.items()):
                 each.measure()
                 if number != SYSTEM_GROUP and each.group.replica.serving and not each.group.lost:
-                    has_split |= await self._look(number, each)
+                    has_split |= await self._split_if_needed(number, each)
             if not has_split:
-                await self._clock.sleep(LOOK_S)
+                await self._clock.sleep(CHECK_INTERVAL_S)
 
-    async def _look(self, number: int, hosted: HostedGroup) -> bool:
-        """Whether the shard was split."""
-        domain, limits, load = hosted.group.machine.key_range, self._config.split, hosted.load
-        wanted = [key for key in self._config.split_at if domain.has(key) and not _begins_with(domain, key)]
+    async def _split_if_needed(self, number: int, hosted: HostedGroup) -> bool:
+        """Split the shard if the configuration calls for it, and return whether it was split."""
+        key_range, limits, load = hosted.group.machine.key_range, self._config.split, hosted.load
+        wanted = [key for key in self._config.split_at if key_range.has(key) and not _begins_with(key_range, key)]
         is_large = 0 < limits.above_bytes < hosted.present_bytes and hosted.reclaimer.is_done
         is_busy = 0 < limits.above_operations < load.writes_per_s + load.reads_per_s
         if (wanted or is_large or is_busy) and hosted.group.machine.level >= Level.SHARDS:
             at = wanted[len(wanted) // 2] if wanted else None
-            result = await self.split(number, at, self._clock.now() + LOOK_S)
+            result = await self.split(number, at, self._clock.now() + CHECK_INTERVAL_S)
             if not isinstance(result, Reply):
                 return True
-            if self._told.get(number) != (why := result.error.message):
-                self._told[number] = why
+            if self._logged.get(number) != (why := result.error.message):
+                self._logged[number] = why
                 log.warning("cannot split shard", extra=fields(group=number, why=why))
         return False
 
-    def _refuse(self, hosted: HostedGroup, at: bytes | None) -> Reply | None:
+    def _check(self, hosted: HostedGroup, at: bytes | None) -> Reply | None:
+        """Return the error that prevents the split, or None."""
         group = hosted.group
         if group.lost:
             return errors.no_leader(group.shard)
@@ -119,7 +123,7 @@ class Splitter:
             return errors.wrong_shard(f"shard {group.shard} no longer contains the key {at!r}: try again")
         if at is not None and len(at) > (most := self._config.limits.key_bytes_max):
             return errors.too_large(f"the split key has {len(at)} bytes, but limits.key_bytes_max is {most}")
-        if len(self._hosted) > SHARDS_MAX:  # one of them is the system group
+        if len(self._hosted) > SHARDS_MAX:  # One of the groups is the system group.
             return errors.too_large(
                 f"the cluster already has {SHARDS_MAX} shards, which is the fixed maximum (SHARDS_MAX)"
             )
@@ -131,23 +135,23 @@ class Splitter:
         return None
 
     async def _propose(self, hosted: HostedGroup, number: int, at: bytes) -> Reply | bytes:
-        group, domain = hosted.group, hosted.group.machine.key_range
+        group, key_range = hosted.group, hosted.group.machine.key_range
         if not group.own.split(number, at):
             return errors.no_leader(group.shard)
         log.info("splitting shard", extra=fields(group=group.id, new=number))
-        while group.leads and not any(birth.group == number for birth in domain.children):
+        while group.leads and not any(child.group == number for child in key_range.children):
             await self._clock.sleep(POLL_S)
-        birth = next((birth for birth in domain.children if birth.group == number), None)
-        if birth is None:
+        child = next((child for child in key_range.children if child.group == number), None)
+        if child is None:
             return errors.split_interrupted(group.shard)
-        if birth.start != at:  # An earlier request had timed out with its entry in flight, and has used the number.
+        if child.start != at:  # An earlier request had timed out with its entry in flight, and has used the number.
             return errors.wrong_shard(f"shard {group.shard} was split at another key in the meantime: try again")
         while number not in self._hosted or not self._hosted[number].group.replica.leader:
             await self._clock.sleep(POLL_S)
         return at
 
-    async def _flushed(self, hosted: HostedGroup) -> None:
-        """Return once the store has what was applied until now, or is lost."""
+    async def _flush(self, hosted: HostedGroup) -> None:
+        """Wait until all entries that have been applied so far are flushed, or the store is lost."""
         slot = hosted.group.machine.applied_slot
         hosted.flusher.hurry()
         while (
@@ -155,18 +159,18 @@ class Splitter:
         ):
             await self._clock.sleep(POLL_S)
 
-    async def _middle(self, hosted: HostedGroup) -> bytes | None:
-        """A key with about as many keys before it as behind it; None also where the store is lost."""
-        await self._flushed(hosted)
+    async def _median(self, hosted: HostedGroup) -> bytes | None:
+        """Return the approximate median key, or None if the shard has fewer than two keys or its store is lost."""
+        await self._flush(hosted)
         try:
-            return await _middle_of(hosted.group)
+            return await _find_median(hosted.group)
         except DamagedStore as damage:
             hosted.group.applier.damaged(damage)
             return None
 
 
-async def _middle_of(group: Group) -> bytes | None:
-    """Raises DamagedStore. Between two strides the group may get another machine."""
+async def _find_median(group: Group) -> bytes | None:
+    """Search in strides, between which the group's state machine may be replaced. Raises DamagedStore."""
     start, end = group.machine.key_range.start, group.machine.key_range.end or None
     marks = [start]
     while not group.lost and (mark := group.machine.rows.milestone(marks[-1], end=end, keys=STRIDE)) is not None:
@@ -180,6 +184,6 @@ async def _middle_of(group: Group) -> bytes | None:
     return group.machine.rows.milestone(start, end=end, keys=keys // 2) if keys > 1 else None
 
 
-def _begins_with(domain: KeyRange, key: bytes) -> bool:
-    """The first shard begins with the smallest key that there is."""
-    return key == (domain.start or b"\0")
+def _begins_with(key_range: KeyRange, key: bytes) -> bool:
+    """Return whether `key` is the first key of the range. The smallest valid key is a single zero byte."""
+    return key == (key_range.start or b"\0")

@@ -1,9 +1,9 @@
-"""The upgrade of a cluster: when its groups get a higher feature level, and what they wait for.
+"""Decides when the groups that this node leads are raised to a higher feature level.
 
-1. A leader raises its group to the highest level that all nodes know, while every one of them is connected and says so.
-2. It does so at once where the cluster was formed by nodes that knew the level, or where somebody asked for it
-   (`ostraka upgrade --finish`); else when all have known it for `upgrade.finish_after_ms`.
-3. A raise is final: no release that does not know the level takes part from then on.
+1. A leader raises its group to the highest level that all nodes support, and only while all of them are connected.
+2. It does so immediately if the cluster was formed by nodes that supported the level, or if an operator has run
+   `ostraka upgrade --finish`. Otherwise it waits until all nodes have supported it for `upgrade.finish_after_ms`.
+3. Raising the level is final. From then on, a release that does not support the level cannot take part.
 """
 
 from __future__ import annotations
@@ -20,46 +20,47 @@ from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.member_levels import Known, MemberLevels
 from ostraka_server.shard.group import Group
 
-LOOK_S = 1.0
-"""A leader looks this often whether it can raise its group."""
+CHECK_INTERVAL_S = 1.0
+"""How often a leader checks whether it can raise its group."""
 
 POLL_S = 0.05
-"""Who asked for a raise looks this often whether it is done."""
+"""How often `finish` checks whether all groups have been raised."""
 
 log = logging.getLogger("ostraka.upgrade")
 
 
 class Upgrade:
-    """One node's part in it."""
+    """Raises the groups that this node leads, and reports what the upgrade is waiting for."""
 
-    def __init__(self, config: Config, levels: MemberLevels, peers: Peers, clock: Clock) -> None:
+    def __init__(
+        self, config: Config, groups: Mapping[int, Group], levels: MemberLevels, peers: Peers, clock: Clock
+    ) -> None:
         self._nodes = tuple(member.node for member in config.members)
         self._own = config.node
         self._finish_after_s = config.upgrade.finish_after_ms / 1000 or inf
         self._levels = levels
         self._peers = peers
         self._clock = clock
-        self._groups: Mapping[int, Group] = {}
-
-    async def run(self, groups: Mapping[int, Group]) -> None:
-        """Raise the groups that this node leads, for ever."""
         self._groups = groups
+
+    async def run(self) -> None:
+        """Check all groups periodically until cancelled."""
         while True:
-            for group in groups.values():
+            for group in self._groups.values():
                 self._levels.notice(group.machine.level)
-                self._look(group)
-            await self._clock.sleep(LOOK_S)
+                self._raise_if_due(group)
+            await self._clock.sleep(CHECK_INTERVAL_S)
 
     def follow(self, group: Group) -> None:
-        """Look also whenever its leader changes."""
-        group.listeners.append(partial(self._look, group))
+        """Also check `group` whenever its leader changes."""
+        group.listeners.append(partial(self._raise_if_due, group))
 
     async def finish(self, deadline: float) -> bool:
-        """Have every group raised to `goal`, for which nothing is `missing`; whether they were by the deadline."""
+        """Request `goal` for all groups, and return whether they reached it in time. `missing` must be empty."""
         goal = self.goal
         self._levels.asked = max(goal, self._levels.asked)
-        self._peers.say_hello()  # which tells the leaders
-        while not self._groups or any(group.machine.level < goal for group in self._groups.values()):
+        self._peers.say_hello()  # The Hello carries the request to the leaders.
+        while any(group.machine.level < goal for group in self._groups.values()):
             if self._clock.now() >= deadline:
                 return False
             await self._clock.sleep(POLL_S)
@@ -67,17 +68,17 @@ class Upgrade:
 
     @property
     def goal(self) -> int:
-        """The highest level that a node knows, as far as this one has heard."""
+        """The highest feature level that any node has reported to support."""
         return max(known.level for known in self._known)
 
     @property
     def missing(self) -> Sequence[str]:
-        """Which nodes keep the groups from the goal, and why."""
+        """The nodes that prevent the upgrade to `goal`, each with the reason."""
         obstacles = ((node, self._obstacle(node, known)) for node, known in zip(self._nodes, self._known, strict=True))
         return [f"{node} {obstacle}" for node, obstacle in obstacles if obstacle]
 
     def waits_for(self, group: Group) -> Sequence[str]:
-        """What keeps the group from the goal; nothing where it is there."""
+        """Return what the group is waiting for before it is raised to `goal`, or nothing if it has that level."""
         if group.machine.level >= self.goal:
             return ()
         if missing := self.missing:
@@ -87,12 +88,12 @@ class Upgrade:
 
     @property
     def _known(self) -> Sequence[Known]:
-        """Of each node; level 0 where it was not heard yet."""
+        """The level that each node supports, or level 0 if the node has not sent a Hello yet."""
         return [self._levels.known.get(node, Known(0, 0.0)) for node in self._nodes]
 
     @property
     def _due_at(self) -> float:
-        """When the groups are raised without being asked to, if all nodes know the same."""
+        """The time at which the groups are raised automatically, provided that all nodes support the same level."""
         return max(known.since for known in self._known) + self._finish_after_s
 
     def _obstacle(self, node: str, known: Known) -> str:
@@ -100,8 +101,8 @@ class Upgrade:
             return f"supports only feature levels up to {known.level}"
         return "" if node == self._own or self._peers.hears(node) else "is not connected"
 
-    def _look(self, group: Group) -> None:
-        """Raise the group if this node leads it and it is time."""
+    def _raise_if_due(self, group: Group) -> None:
+        """Raise the group if this node leads it and rules 1 and 2 allow it."""
         level = min(known.level for known in self._known)
         if level <= group.machine.level or not group.replica.serving:
             return

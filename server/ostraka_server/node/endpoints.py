@@ -1,18 +1,16 @@
-"""What a node listens on, and what else of this machine it is put into: gRPC, TCP, HTTP, files, the clock."""
+"""The ports of a real node: gRPC for clients, TCP for replicas, and HTTP for monitoring."""
 
 from __future__ import annotations
 
 import logging
 from functools import partial
 
-from ostraka.background import Background
-from ostraka.clock import BootClock, cpu_seconds
 from ostraka_server.api.grpc import server as rpc_server
 from ostraka_server.api.grpc.channelz import channelz_server
 from ostraka_server.api.grpc.counting import RpcCounter
 from ostraka_server.api.grpc.health import Health
 from ostraka_server.api.grpc.orca import LoadService
-from ostraka_server.api.grpc.services import SERVICES, add_services
+from ostraka_server.api.grpc.services import add_services, service_names
 from ostraka_server.api.http.pages import pages
 from ostraka_server.api.http.server import HttpServer
 from ostraka_server.api.http.status_page import status_page
@@ -20,41 +18,32 @@ from ostraka_server.logging_setup import fields
 from ostraka_server.metrics.registry import Metrics
 from ostraka_server.node import metric_definitions
 from ostraka_server.node.node import Node
-from ostraka_server.node.replicas import Replicas
-from ostraka_server.status.call_samples import CallSamples
 from ostraka_server.status.node_load import OrcaLoad
 from ostraka_server.status.overview import Overview
+from ostraka_server.status.serving import Serving
 from ostraka_server.tls.certificates import Certificates
 
 log = logging.getLogger("ostraka.node")
 
 
 class MachinePorts:
-    """See `node.Ports`: for clients, for replicas, and for people and Prometheus."""
+    """Implements `node.Ports` with real sockets. To serve another protocol, add its server here."""
 
     def __init__(self, node: Node, certificates: Certificates | None = None) -> None:
-        """Without certificates all ports speak plain text."""
-        clock = BootClock()
+        """Without `certificates`, no port uses TLS."""
+        clock = node.surroundings.clock
         self._node = node
-        self._health = Health(SERVICES, node.status.is_healthy)
-        node.reporter.listeners.append(self._health.refresh)
+        self._health = Health(service_names(node.services), node.status.is_healthy)
         load = OrcaLoad(node.load, clock, lambda: self._rpcs.unary_rpcs())
         self._rpcs: RpcCounter = RpcCounter(clock, load)
-        services = node.services
         add = partial(
             add_services,
-            kv=services.kv,
-            lease=services.lease,
-            lock=services.lock,
-            session=services.session,
-            exchange=services.exchange,
-            cluster=services.cluster,
+            front_end=node.services,
             health=self._health,
             load=LoadService(load, clock),
             reflection=node.config.reflection,
         )
         self._servers = [rpc_server.new_server(node.config.limits, add, self._rpcs.wrap)]
-        """For clients, and beside it, where it is asked for, channelz."""
         self._metrics = Metrics()
         metric_definitions.show_edges(
             self._metrics,
@@ -68,15 +57,7 @@ class MachinePorts:
         self._certificates = certificates
         if certificates is not None:
             metric_definitions.show_certificates(self._metrics, certificates)
-        self._samples = node.status.samples = CallSamples(node.gateway.tally, clock, cpu_seconds)
-        self._background = Background()
-        self._overview = Overview(
-            node.status,
-            partial(node.services.cluster.status, with_samples=True),
-            node.gateway,
-            node.transport,
-            clock,
-        )
+        self._overview = Overview(node.status, node.surroundings.clients, clock)
         shown = pages(node.gateway, self._metrics.exposition, node.links.problems)
         if node.config.status_page:
             shown |= status_page(self._overview.document)
@@ -97,15 +78,15 @@ class MachinePorts:
         if config.listen_channelz is not None:
             beside, channelz = channelz_server(config.limits, config.listen_channelz, reflection=config.reflection)
             self._servers.append(beside)
-        self._background.start(self._samples.run())
         for server in self._servers:
             await server.start()
         addresses = {"client": client, "replica": replica, "http": http, "channelz": channelz}
         log.info("listening", extra=fields(**{port: str(taken) for port, taken in addresses.items() if taken}))
 
-    def serve(self, replicas: Replicas) -> None:
-        metric_definitions.show_replicas(self._metrics, replicas)
-        replicas.driver.follow(self._health.serve)
+    def serve(self, serving: Serving) -> None:
+        metric_definitions.show_serving(self._metrics, serving)
+        serving.replicas.driver.follow(self._health.serve)
+        serving.reporter.listeners.append(self._health.refresh)
 
     def retire(self) -> None:
         self._health.retire()
@@ -115,4 +96,3 @@ class MachinePorts:
             await server.stop(grace=1.0)
         self._http.close()
         await self._overview.close()
-        await self._background.cancel()

@@ -27,7 +27,6 @@ from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.levels import HIGHEST
 from ostraka_server.metrics.registry import Labelled, Labels, Metric, Metrics
-from ostraka_server.node.replicas import Replicas
 from ostraka_server.peers.connections import Peers
 from ostraka_server.shard.checkpoint.flusher import Flusher
 from ostraka_server.shard.checkpoint.reclaimer import Reclaimer
@@ -36,6 +35,7 @@ from ostraka_server.shard.group import Group
 from ostraka_server.shard.snapshots.sink import SnapshotSink
 from ostraka_server.shard.snapshots.source import SnapshotSource
 from ostraka_server.status.node_status import NodeStatus
+from ostraka_server.status.serving import Serving
 from ostraka_server.tls.certificates import Certificates
 
 S = TypeVar("S")
@@ -457,8 +457,9 @@ def show_certificates(metrics: Metrics, certificates: Certificates) -> None:
     metrics.show(OF_CERTIFICATES, certificates)
 
 
-def show_replicas(metrics: Metrics, replicas: Replicas) -> None:
-    """What a node has once it serves."""
+def show_serving(metrics: Metrics, serving: Serving) -> None:
+    """Export the metrics that exist once the node serves."""
+    replicas = serving.replicas
 
     def of_each(part: Callable[[HostedGroup], S]) -> Callable[[], Mapping[Labels, S]]:
         return lambda: by_group({number: part(hosted) for number, hosted in replicas.hosted.items()})
@@ -466,8 +467,7 @@ def show_replicas(metrics: Metrics, replicas: Replicas) -> None:
     metrics.show(OF_DRIVER, replicas.driver)
     metrics.show(OF_LOG, replicas.log)
     metrics.show(OF_DISK, replicas.reserve)
-    if replicas.transactions is not None:
-        metrics.show(OF_TRANSACTIONS, replicas.transactions)
+    metrics.show(OF_TRANSACTIONS, serving.transactions)
     metrics.show_each(OF_GROUP, BY_GROUP, of_each(lambda hosted: hosted.group))
     metrics.show_each(OF_DIGEST_CHECK, BY_GROUP, lambda: by_group(replicas.digest_checks))
     metrics.show_each(OF_FLUSHER, BY_GROUP, of_each(lambda hosted: hosted.flusher))

@@ -1,7 +1,7 @@
-"""A node: the composition root. What is formed, what serves, and in which order it stops.
+"""The composition root: constructs the parts of a node, starts them, and stops them in order.
 
-Time, chance, disk and network come in as `Surroundings`: the real ones stand in `endpoints.py`, with what listens; the
-simulator has its own, and runs everything from here down as it is.
+The clock, the random source, the disk and the network are passed in as `Surroundings`, and the listening ports as
+`Ports`. The simulator replaces these two and runs everything else unchanged.
 """
 
 from __future__ import annotations
@@ -9,75 +9,68 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable
-from typing import NamedTuple, Protocol
+from random import Random
+from typing import Protocol
 
-from ostraka.transport.identity import OneCluster
-from ostraka_server.api.v1.cluster_service import ClusterService
-from ostraka_server.api.v1.exchange_service import ExchangeService
-from ostraka_server.api.v1.kv_service import KvService
-from ostraka_server.api.v1.lease_service import LeaseService
-from ostraka_server.api.v1.lock_service import LockService
-from ostraka_server.api.v1.session_service import SessionService
-from ostraka_server.cluster.leader_balancer import Spreader
-from ostraka_server.cluster.splitter import Splitter
-from ostraka_server.cluster.upgrade import Upgrade
-from ostraka_server.config import Config
+from ostraka.background import Background
+from ostraka.clock import Clock
+from ostraka_server.api.v1.services import Services
+from ostraka_server.cluster.control_plane import ControlPlane
+from ostraka_server.config import Config, Limits
+from ostraka_server.coordination.merges import MERGES
+from ostraka_server.coordination.scatter import ScatterGather
+from ostraka_server.coordination.txn.asking import Asking
+from ostraka_server.coordination.txn.coordinator import Coordinator
 from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.logging_setup import fields
-from ostraka_server.node.replicas import Replicas
 from ostraka_server.node.surroundings import Surroundings
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.handshake import Handshake
 from ostraka_server.peers.links import Links
-from ostraka_server.status.node_load import Load
+from ostraka_server.status.call_samples import CallSamples
+from ostraka_server.status.node_load import NodeLoad
 from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.status.reporter import Reporter
+from ostraka_server.status.serving import Serving
 
-AWAITED_FIRST_S, AWAITED_AGAIN_S = 2.0, 30.0
-"""When a node that is not ready says whom it waits for."""
+WAITING_LOG_DELAY_S, WAITING_LOG_INTERVAL_S = 2.0, 30.0
+"""When a node that is not ready first logs which nodes it is waiting for, and how often it repeats that."""
 
 log = logging.getLogger("ostraka.node")
 
 
-class Services(NamedTuple):
-    """What clients call."""
-
-    kv: KvService
-    lease: LeaseService
-    lock: LockService
-    session: SessionService
-    exchange: ExchangeService
-    cluster: ClusterService
-
-
 class Ports(Protocol):
-    """Where others reach the node."""
+    """The ports on which clients, other nodes and monitoring reach the node."""
 
     async def open(self) -> None:
-        """Listen. Raises PortTaken."""
+        """Start listening. Raises PortTaken."""
 
-    def serve(self, replicas: Replicas) -> None:
-        """The groups are there."""
+    def serve(self, serving: Serving) -> None:
+        """Start reporting the health and the metrics of the parts that have just been constructed."""
 
     def retire(self) -> None:
-        """The node takes nothing new from now on."""
+        """Report that the node no longer accepts requests."""
 
     async def close(self) -> None:
-        """Listen no more; what is under way ends. Harmless where `open` failed."""
+        """Stop listening, and end the requests in flight. This is safe to call after `open` has failed."""
 
 
 class Node:
-    """Runs once: `run` until `stop` or until the node must not go on."""
+    """One node of a cluster, which can be run once.
+
+    The constructor builds the parts that work before the cluster is formed. `_assemble` builds the others.
+    """
 
     def __init__(self, config: Config, surroundings: Surroundings) -> None:
-        """Raises DirectoryRefused."""
+        """Raises DirectoryRefused if the data directory cannot be used."""
         clock, clients = surroundings.clock, surroundings.clients
         others = {m.node: m for m in config.members if m.node != config.node}
         self.config = config
-        self.transport = OneCluster(clients)
-        """The transport to the client ports of the other nodes. It rejects responses from another cluster."""
-        self._surroundings = surroundings
+        self.surroundings = surroundings
+        self.serving: Serving | None = None
+        """Set once, when the cluster is formed and the replicas are open."""
         self._stop = asyncio.Event()
         self._failed = asyncio.Event()
         self._failure: BaseException | None = None
@@ -96,84 +89,74 @@ class Node:
         replica_addresses = {node: member.replica_address for node, member in others.items()}
         self.peers = Peers(self.handshake, replica_addresses, clock, surroundings.sockets)
         self.links = Links(config.node, others, surroundings.wall.unix_ms(), self.peers, clock)
-        self.reporter = Reporter(self.peers, self.links, clock)
-        self.status = NodeStatus(config, self.peers, self.links, self.handshake, clock)
-        self.transport.cluster = self.status.cluster
-        self.splitter = Splitter(config, clock)
-        self.spreader = Spreader(self.transport, addresses, clock, config.paxos.election_timeout_ms / 1000)
-        self.upgrade = Upgrade(config, self.handshake.levels, self.peers, clock)
-        self.load = Load(self.gateway, clock, surroundings.cpu_seconds, config.paxos.window_entries)
-        self.services = Services(
-            KvService(self.gateway, clock, self.load.cpu),
-            LeaseService(self.gateway, surroundings.random),
-            LockService(self.gateway, surroundings.random),
-            SessionService(self.gateway),
-            ExchangeService(self.gateway, config.limits, clock, surroundings.random, self.load),
-            ClusterService(self.status, self.gateway, self.upgrade, self.splitter, self.spreader, clients, clock),
+        self._samples = CallSamples(self.gateway.tally, clock, surroundings.cpu_seconds)
+        self.status = NodeStatus(
+            config, self.peers, self.links, self.handshake, self._samples, clock, lambda: self.serving
         )
-        self.replicas: Replicas | None = None
-        """Once the cluster is formed."""
+        self.load = NodeLoad(self.gateway, clock, surroundings.cpu_seconds, lambda: self.serving)
+        self.services = Services(self.gateway, self.status, self.load, config.limits, clock, surroundings.random)
+
+    def _assemble(self, replicas: Replicas) -> Serving:
+        """Construct the parts that need the cluster ID or the open replicas, and start accepting requests."""
+        clock, clients = self.surroundings.clock, self.surroundings.clients
+        return Serving(
+            replicas=replicas,
+            transactions=open_gateway(self.gateway, replicas, self.config.limits, clock, self.surroundings.random),
+            control=ControlPlane(self.config, replicas, self.peers, self.handshake.levels, clients, clock),
+            reporter=Reporter(self.peers, self.links, replicas.digest_checks, clock),
+        )
 
     def stop(self) -> None:
-        """Stop gracefully; `run` returns when that is done."""
+        """Begin a graceful shutdown. `run` returns when it is complete."""
         self._stop.set()
 
     async def run(self, ports: Ports) -> None:
-        """Serve. Raises what made it stop, unless that was `stop`."""
-        telling = asyncio.create_task(self._tell_awaited())
+        """Form the cluster and serve until `stop` is called. A fatal error stops the node and is then raised."""
+        background = Background()
+        background.start(self._log_waiting())
+        background.start(self._samples.run())
         try:
             await ports.open()
             self.peers.connect()
             self.handshake.form()
             await self._until_stopped(self.handshake.formed.wait())
             if self.handshake.formed.is_set() and self._failure is None:
-                await self._serve(ports)
+                replicas = await self._open_replicas()
+                if self._failure is None:
+                    await self._serve(replicas, ports)
+                await replicas.close()
         finally:
-            telling.cancel()
+            await background.cancel()
             await ports.close()
             await self.forwarder.close()
-            await self._surroundings.clients.close()
+            await self.surroundings.clients.close()
             await self.peers.close()
             self.handshake.close()
         if self._failure is not None:
             raise self._failure
 
-    async def _tell_awaited(self) -> None:
-        """Log whom this node waits for, soon after its start and again now and then."""
-        pause_s = AWAITED_FIRST_S
-        while True:
-            await self._surroundings.clock.sleep(pause_s)
-            if awaited := self.status.awaited:
-                log.info("waiting for other nodes", extra=fields(nodes=", ".join(awaited)))
-            elif self.replicas is not None and (problems := self.links.problems()):
-                log.info("waiting for links to other nodes", extra=fields(why="; ".join(problems)))
-            pause_s = AWAITED_AGAIN_S
-
-    async def _serve(self, ports: Ports) -> None:
-        """Run the groups until the node is stopped, then hand over and put everything away."""
-        replicas = Replicas(self.config, self.handshake.announcement, self.gateway, self._surroundings, self.peers)
-        self.transport.cluster = replicas.cluster  # A cluster that has just been formed had no id before.
+    async def _open_replicas(self) -> Replicas:
+        replicas = Replicas(
+            self.config,
+            self.handshake.announcement,
+            self.gateway,
+            self.peers,
+            storage=self.surroundings.storage,
+            clock=self.surroundings.clock,
+            wall=self.surroundings.wall,
+            random=self.surroundings.random,
+        )
         await replicas.open()
         self.handshake.serve(replicas.log, replicas.driver)
-        if self._failure is not None:
-            return await replicas.close()
-        self.replicas, self.status.groups, self.status.hosted = replicas, replicas.groups, replicas.hosted
-        self.status.digest_checks = replicas.digest_checks
-        self.load.replicas = replicas
-        await replicas.serve()
-        replicas.driver.follow(self.upgrade.follow)
-        ports.serve(replicas)
-        assert replicas.publisher is not None and replicas.transactions is not None, "it is open"
-        self.status.unfinished = replicas.transactions.unfinished
-        work = (
-            replicas.run(),
-            self.handshake.run(),
-            self.reporter.run(replicas.digest_checks),
-            self.upgrade.run(replicas.groups),
-            self.splitter.run(replicas.hosted, replicas.publisher.next_number),
-            self.spreader.run(replicas.groups, replicas.lacks_space),
-        )
-        tasks: list[asyncio.Task[object]] = [asyncio.create_task(each) for each in work]
+        return replicas
+
+    async def _serve(self, replicas: Replicas, ports: Ports) -> None:
+        """Run all long-lived tasks until one of them fails, or until the node has been stopped and has retired."""
+        serving = self.serving = self._assemble(replicas)
+        log.info("serving", extra=fields(cluster=f"{replicas.cluster:016x}", groups=len(replicas.groups)))
+        ports.serve(serving)
+        runs = (replicas.run, serving.transactions.run, self.handshake.run, serving.reporter.run)
+        tasks: list[asyncio.Task[object]] = [asyncio.create_task(run()) for run in (*runs, *serving.control.tasks)]
         try:
             await self._until_stopped(asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))
             if not any(task.done() for task in tasks) and self._failure is None:
@@ -187,7 +170,17 @@ class Node:
         for task in tasks:
             if not task.cancelled() and (error := task.exception()) is not None:
                 raise error
-        await replicas.close()
+
+    async def _log_waiting(self) -> None:
+        """Periodically log which nodes or links keep this node from being ready."""
+        pause_s = WAITING_LOG_DELAY_S
+        while True:
+            await self.surroundings.clock.sleep(pause_s)
+            if awaited := self.status.awaited:
+                log.info("waiting for other nodes", extra=fields(nodes=", ".join(awaited)))
+            elif self.serving is not None and (problems := self.links.problems()):
+                log.info("waiting for links to other nodes", extra=fields(why="; ".join(problems)))
+            pause_s = WAITING_LOG_INTERVAL_S
 
     def _fail(self, error: Exception) -> None:
         self._failure = self._failure or error
@@ -195,10 +188,21 @@ class Node:
         self._stop.set()
 
     async def _until_stopped(self, other: Awaitable[object]) -> None:
-        """Return when the node is to stop, or `other` is done."""
+        """Wait until the node must stop or `other` has finished."""
         waiting = asyncio.ensure_future(other)
         stopping = asyncio.create_task(self._stop.wait())
         try:
             await asyncio.wait((waiting, stopping), return_when=asyncio.FIRST_COMPLETED)
         finally:
             stopping.cancel()
+
+
+def open_gateway(gateway: Gateway, replicas: Replicas, limits: Limits, clock: Clock, random: Random) -> Coordinator:
+    """Connect the gateway to the open replicas. Return the coordinator of cross-shard transactions, to be run."""
+    router = replicas.router
+    asking = Asking(gateway.begin, router, replicas.driver.tell, random.getrandbits(62), clock)
+    replicas.driver.on_errand = asking.hear
+    transactions = Coordinator(asking, router, clock)
+    scatter = ScatterGather(MERGES, gateway, limits.range_response_bytes_max, clock)
+    gateway.open(router, lambda: replicas.reserve.refusal, transactions, scatter)
+    return transactions

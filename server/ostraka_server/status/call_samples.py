@@ -9,7 +9,7 @@ from ostraka.clock import Clock
 from ostraka.v1.cluster_pb2 import CallSample
 from ostraka_server.gateway.call_stats import Tally
 from ostraka_server.metrics.histogram import quantile
-from ostraka_server.status.node_load import OF_THE_NODE
+from ostraka_server.status.node_load import NODE_ERRORS
 
 LENGTH_S = 5.0
 SAMPLES_MAX = 120
@@ -53,6 +53,6 @@ class CallSamples:
 
     def _totals(self) -> tuple[float, ...]:
         operations = self._tally.operations
-        failed = sum(count for (_, code), count in operations.items() if code in OF_THE_NODE)
+        failed = sum(count for (_, code), count in operations.items() if code in NODE_ERRORS)
         by_size = (sum(counts) for counts in zip(*(each.counts for each in self._tally.seconds.values()), strict=True))
         return self._clock.now(), sum(operations.values()), failed, self._cpu_seconds(), *by_size

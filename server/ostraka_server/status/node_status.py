@@ -1,86 +1,72 @@
-"""What a node knows of itself and the others, for those who ask: the Cluster service, health, metrics."""
+"""Reports the state of this node and its view of the cluster to the Cluster service, health checks and metrics."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping
 from importlib.metadata import version
 
 from ostraka.clock import Clock
-from ostraka.v1.cluster_pb2 import CallSample
+from ostraka.v1 import cluster_pb2 as pb
+from ostraka.v1.common_pb2 import ResponseHeader
 from ostraka_server.config import Config
-from ostraka_server.coordination.txn.listing import Unfinished
 from ostraka_server.disk.directory.data_directory import cluster_id
-from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.levels import HIGHEST
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.handshake import Handshake
 from ostraka_server.peers.links import Links
-from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group
-from ostraka_server.status.readiness import lacking
+from ostraka_server.status.readiness import shard_problems
+from ostraka_server.status.serving import Serving
 
 STARTUP_S = 60.0
 """How long after opening its groups a node reports itself unhealthy while waiting for some of its shards."""
 
-
-@dataclass(frozen=True, slots=True)
-class MemberView:
-    """A node of the cluster, by what it advertises."""
-
-    node: str
-    client_address: str
-    replica_address: str
-    http_address: str
-    replicas: Mapping[int, int]
-    reachable: bool
-    zone: str
+TRANSACTIONS_MAX = 100
+"""The number of unfinished transactions that a status report lists. The oldest come first."""
 
 
 class NodeStatus:
-    """Read from the loop's thread. `groups` and `hosted` are there once the node serves."""
+    """A read-only view of the node, which works from the start of the process. Use it only on the event loop."""
 
-    def __init__(self, config: Config, peers: Peers, links: Links, handshake: Handshake, clock: Clock) -> None:
+    def __init__(
+        self,
+        config: Config,
+        peers: Peers,
+        links: Links,
+        handshake: Handshake,
+        samples: Iterable[pb.CallSample],
+        clock: Clock,
+        serving: Callable[[], Serving | None],
+    ) -> None:
+        """`serving` returns None until the cluster is formed and the replicas are open."""
+        self.name = config.node
+        self.cluster_name = config.cluster
+        self.version = version("ostraka")
+        self.serving = serving
         self._config = config
         self._peers = peers
         self._links = links
         self._handshake = handshake
+        self._samples = samples
         self._clock = clock
         self._started_at = clock.now()
         self._starting_until: float | None = None
-        self.groups: Mapping[int, Group] = {}
-        self.hosted: Mapping[int, HostedGroup] = {}
-        self.digest_checks: Mapping[int, DigestCheck] = {}
-        self.unfinished: Callable[[], Sequence[Unfinished]] = lambda: ()
-        """Transactions over several shards, as `Resolver.unfinished`."""
-        self.samples: Iterable[CallSample] = ()
-        """How its calls went lately, where somebody counts them."""
-        self.version = version("ostraka")
 
     @property
-    def cluster_name(self) -> str:
-        """As people write it."""
-        return self._config.cluster
+    def groups(self) -> Mapping[int, Group]:
+        """This node's replicas by group number. There are none before it serves."""
+        return {} if (serving := self.serving()) is None else serving.replicas.groups
 
     @property
-    def name(self) -> str:
-        """This node's."""
-        return self._config.node
-
-    @property
-    def cluster(self) -> int:
-        """The cluster's id; 0 while it is being formed."""
+    def header(self) -> ResponseHeader:
+        """The header for responses of the Cluster service. Its cluster ID is 0 while the cluster is being formed."""
         members = self._handshake.announcement.members
-        return cluster_id(members) if members else 0
-
-    @property
-    def uptime_s(self) -> float:
-        """Since this process started the node."""
-        return self._clock.now() - self._started_at
+        return ResponseHeader(cluster=cluster_id(members) if members else 0, node=self.name)
 
     @property
     def ready(self) -> bool:
         """Whether every group can serve here and the links to the other nodes work. /readyz lists what is missing."""
-        return bool(self.groups) and not lacking(self.groups) and not self._links.problems()
+        return bool(self.groups) and not shard_problems(self.groups) and not self._links.problems()
 
     def is_healthy(self) -> bool:
         """Whether gRPC health may report the node as serving. Call this regularly once the groups are open.
@@ -101,31 +87,103 @@ class NodeStatus:
 
     @property
     def awaited(self) -> list[str]:
-        """The nodes without which this one cannot serve and where it looks for them: "n2 at db2:7501"."""
-        missing, members = self._handshake.missing, list(self.members)
+        """The nodes that this node needs before it can serve, each with its address, such as "n2 at db2:7501"."""
+        missing, members = self._handshake.missing, self.members
         if self.ready or (not missing and 2 * sum(member.reachable for member in members) > len(members)):
             return []
         absent = (member for member in members if member.node in missing or not member.reachable)
         return [f"{member.node} at {member.replica_address}" for member in absent]
 
     @property
-    def members(self) -> Iterator[MemberView]:
-        """Every initial member, this node included."""
-        recorded = {m.node: dict(m.replicas) for m in self._handshake.announcement.members}
+    def members(self) -> list[pb.Member]:
+        """All configured members, including this node, with the addresses and zones that they advertise."""
+        replicas = {m.node: dict(m.replicas) for m in self._handshake.announcement.members}
         for number, group in self.groups.items():  # The announcement lacks the shards that splits have created.
             for replica, node in group.members.items():
-                recorded.setdefault(node, {})[number] = replica
-        for member in self._config.members:
-            own = member.node == self._config.node
-            hello = self._handshake.known.get(member.node)
-            http = str(self._config.advertise_http) if own else hello.http_address if hello else ""
-            zone = self._config.zone if own else hello.zone if hello else ""
-            yield MemberView(
-                node=member.node,
-                client_address=str(member.client_address),
-                replica_address=str(member.replica_address),
-                http_address=http,
-                replicas=dict(sorted(recorded.get(member.node, {}).items())),
-                reachable=own or self._peers.is_reachable(member.node),
-                zone=zone,
+                replicas.setdefault(node, {})[number] = replica
+        members = []
+        for each in self._config.members:
+            member = pb.Member(
+                node=each.node,
+                client_address=str(each.client_address),
+                replica_address=str(each.replica_address),
+                reachable=each.node == self.name or self._peers.is_reachable(each.node),
             )
+            if each.node == self.name:
+                member.http_address, member.zone = str(self._config.advertise_http), self._config.zone
+            elif hello := self._handshake.known.get(each.node):
+                member.http_address, member.zone = hello.http_address, hello.zone
+            for number, replica in sorted(replicas.get(each.node, {}).items()):
+                member.replicas.add(group=number, replica=replica)
+            members.append(member)
+        return members
+
+    def shards(self) -> pb.ShardsResponse:
+        """Return the shard layout and the leaders that this node knows. There are no shards before it serves."""
+        response = pb.ShardsResponse(header=self.header)
+        if (serving := self.serving()) is None:
+            return response
+        router = serving.replicas.router
+        addresses = {member.node: str(member.client_address) for member in self._config.members}
+        response.layout = router.layout.number
+        for each in router.layout.shards:
+            shard = response.shards.add(shard=each.shard, group=each.group, start=each.start, end=each.end)
+            if (group := router.groups.get(each.group)) is not None:
+                shard.leader_node = group.leader_node or ""
+                shard.leader_address = addresses.get(shard.leader_node, "")
+                shard.replica_nodes.extend(sorted(group.members.values()))
+        return response
+
+    def report(self, *, with_samples: bool = False) -> pb.StatusResponse:
+        """Return the status of this node and of each of its replicas."""
+        now = self._clock.now()
+        response = pb.StatusResponse(
+            header=self.header,
+            version=self.version,
+            uptime_ms=int((now - self._started_at) * 1000),
+            ready=self.ready,
+            feature_level=HIGHEST,
+            samples=self._samples if with_samples else (),
+        )
+        if (serving := self.serving()) is not None:
+            response.replicas.extend(_replica_status(serving, group) for group in self.groups.values())
+            response.declines_shards = serving.control.balancer.declines_shards
+            for each in serving.transactions.unfinished()[:TRANSACTIONS_MAX]:
+                response.transactions.add(
+                    id=each.id,
+                    shard=each.shard,
+                    anchor=each.anchor,
+                    committed=each.is_committed,
+                    age_ms=int((now - each.since) * 1000),
+                    shards=each.shards,
+                )
+        return response
+
+
+def _replica_status(serving: Serving, group: Group) -> pb.ReplicaStatus:
+    replica, machine = group.replica, group.machine
+    hosted, check = serving.replicas.hosted[group.id], serving.replicas.digest_checks[group.id]
+    status = pb.ReplicaStatus(
+        group=group.id,
+        shard=group.shard,
+        replica=replica.id,
+        role=replica.role,
+        leader_node=group.leader_node or "",
+        epoch=replica.epoch,
+        ballot_round=replica.ballot.round,
+        decided_through=replica.decided_through,
+        applied_slot=machine.applied_slot,
+        checkpoint_slot=machine.applied_slot - machine.unflushed_entries,
+        revision=machine.revision,
+        state_digest=machine.digest,
+        feature_level=machine.level,
+        upgrade_waits_for=serving.control.upgrade.waits_for(group),
+        keys=hosted.flusher.store.rows,
+        bytes=hosted.store_bytes,
+        writes_per_s=round(hosted.load.writes_per_s),
+        reads_per_s=round(hosted.load.reads_per_s),
+        verified_slot=check.verified_slot,
+    )
+    for node, mismatch in sorted(check.mismatches.items()):
+        status.mismatches.add(node=node, slot=mismatch.slot, outvoted=mismatch.is_outvoted)
+    return status

@@ -8,18 +8,17 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Iterator, Mapping
 from heapq import nlargest
 from typing import Any, Final
 
 from ostraka.background import Background
 from ostraka.clock import Clock
 from ostraka.transport import STATUS, Transport, TransportError
-from ostraka.v1.cluster_pb2 import ReplicaStatus, StatusRequest, StatusResponse
+from ostraka.transport.identity import OneCluster
+from ostraka.v1.cluster_pb2 import Member, ReplicaStatus, StatusRequest, StatusResponse
 from ostraka.v1.lock_pb2 import LockClient
-from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.status.node_status import MemberView, NodeStatus
+from ostraka_server.status.node_status import NodeStatus
 
 POLL_SHARED_S: Final = 1.0
 """Requests that arrive within this time after the start of a poll use its result."""
@@ -32,36 +31,34 @@ Statuses = Mapping[str, StatusResponse | None]
 """Responses by node name. The value is None if the node did not respond."""
 
 
-@dataclass(slots=True)
 class Overview:
     """The state of the cluster, as seen from one node."""
 
-    view: NodeStatus
-    own: Callable[[], StatusResponse]
-    """Returns this node's status, including its samples."""
-    gateway: Gateway
-    transport: Transport
-    clock: Clock
-    _poll: asyncio.Task[Statuses] | None = field(default=None, init=False)
-    _poll_started_at: float = field(default=0.0, init=False)
-    _background: Background = field(default_factory=Background, init=False)
+    def __init__(self, status: NodeStatus, clients: Transport, clock: Clock) -> None:
+        """`clients` connects to the client ports of the other nodes."""
+        self._status = status
+        self._clients = clients
+        self._clock = clock
+        self._poll: asyncio.Task[Statuses] | None = None
+        self._poll_started_at = 0.0
+        self._background = Background()
 
     async def document(self) -> dict[str, object]:
         """Return the content of /status.json. This waits for the other nodes for at most `POLL_TIMEOUT_S`."""
-        now = self.clock.now()
+        now = self._clock.now()
         if self._poll is None or now >= self._poll_started_at + POLL_SHARED_S:
             self._poll, self._poll_started_at = self._background.start(self._poll_others()), now
         others = await asyncio.shield(self._poll)
-        members = list(self.view.members)
-        said = {member.node: others.get(member.node) if member.reachable else None for member in members}
-        said[self.view.name] = self.own()
-        statuses = [status for status in said.values() if status is not None]
-        shards = list(self._shards(said))
+        members = self._status.members
+        responses = {member.node: others.get(member.node) if member.reachable else None for member in members}
+        responses[self._status.name] = self._status.report(with_samples=True)
+        statuses = [status for status in responses.values() if status is not None]
+        shards = list(self._shards(responses))
         return {
-            "cluster": self.view.cluster_name,
-            "node": self.view.name,
-            "problems": list(self._problems(members, said, shards)),
-            "nodes": [self._node(member, said[member.node]) for member in members],
+            "cluster": self._status.cluster_name,
+            "node": self._status.name,
+            "problems": list(self._problems(members, responses, shards)),
+            "nodes": [self._node(member, responses[member.node]) for member in members],
             "shards": shards,
             "locks": self._locks(),
             "transactions": _transactions(statuses),
@@ -72,28 +69,29 @@ class Overview:
         await self._background.cancel()
 
     async def _poll_others(self) -> Statuses:
-        others = [member for member in self.view.members if member.node != self.view.name and member.reachable]
+        others = [member for member in self._status.members if member.node != self._status.name and member.reachable]
         responses = await asyncio.gather(*(self._fetch(member.client_address) for member in others))
         return {member.node: response for member, response in zip(others, responses, strict=True)}
 
     async def _fetch(self, address: str) -> StatusResponse | None:
+        transport = OneCluster(self._clients, self._status.header.cluster)
         try:
-            return await STATUS.call(self.transport, address, StatusRequest(samples=True), POLL_TIMEOUT_S)
+            return await STATUS.call(transport, address, StatusRequest(samples=True), POLL_TIMEOUT_S)
         except TransportError:
             return None
 
-    def _node(self, member: MemberView, status: StatusResponse | None) -> dict[str, object]:
+    def _node(self, member: Member, status: StatusResponse | None) -> dict[str, object]:
         entry: dict[str, object] = {"node": member.node, "address": member.client_address, "zone": member.zone}
         if status is not None:
             return entry | _node(status)
         return entry | {"state": "silent" if member.reachable else "unreachable", "samples": []}
 
     def _problems(
-        self, members: Iterable[MemberView], said: Statuses, shards: Iterable[dict[str, Any]]
+        self, members: Iterable[Member], responses: Statuses, shards: Iterable[dict[str, Any]]
     ) -> Iterator[str]:
         """Yield a sentence for each problem that needs an operator's attention."""
         for member in members:
-            status = said[member.node]
+            status = responses[member.node]
             if not member.reachable:
                 yield f"{member.node} is unreachable."
             elif status is None:
@@ -103,19 +101,18 @@ class Overview:
         for shard in shards:
             if not shard["leader"]:
                 yield f"Shard {shard['shard']} has no leader, so its keys cannot be written."
-        yield from _mismatches(status for status in said.values() if status is not None)
-        if self.gateway.router is None:
+        yield from _mismatches(status for status in responses.values() if status is not None)
+        if self._status.serving() is None:
             yield "The cluster is not formed yet."
 
-    def _shards(self, said: Statuses) -> Iterator[dict[str, Any]]:
-        router = self.gateway.router
+    def _shards(self, responses: Statuses) -> Iterator[dict[str, Any]]:
         by_group: dict[int, dict[str, ReplicaStatus]] = defaultdict(dict)
-        for node, status in said.items():
+        for node, status in responses.items():
             for replica in () if status is None else status.replicas:
                 by_group[replica.group][node] = replica
-        for shard in () if router is None else router.layout.shards:
+        for shard in self._status.shards().shards:
             replicas = by_group[shard.group]
-            own = replicas.get(self.view.name)
+            own = replicas.get(self._status.name)
             leader = "" if own is None else own.leader_node
             leading = replicas.get(leader)
             yield {
@@ -127,12 +124,12 @@ class Overview:
                 "bytes": None if leading is None else leading.bytes,
                 "writes_per_s": None if leading is None else leading.writes_per_s,
                 "reads_per_s": sum(replica.reads_per_s for replica in replicas.values()),
-                "behind": {node: _behind(replicas.get(node), leading) for node in said},
+                "behind": {node: _behind(replicas.get(node), leading) for node in responses},
             }
 
     def _locks(self) -> dict[str, object]:
         """Describe the locks according to this node's replicas, which cover every shard."""
-        parts = [group.machine.lessor for group in self.view.groups.values()]
+        parts = [group.machine.lessor for group in self._status.groups.values()]
         held = [
             (len(lock.queue), leasing.leases.time_ms - holder.held_ms, lock.name, holder.by)
             for leasing in parts
@@ -143,7 +140,12 @@ class Overview:
             "held": sum(leasing.locks.held for leasing in parts),
             "waiting": sum(leasing.locks.waiting for leasing in parts),
             "list": [
-                {"name": shown(name), "holder": _who(LockClient.FromString(by)), "held_ms": held_ms, "waiting": waiting}
+                {
+                    "name": shown(name),
+                    "holder": _holder(LockClient.FromString(by)),
+                    "held_ms": held_ms,
+                    "waiting": waiting,
+                }
                 for waiting, held_ms, name, by in nlargest(LOCKS_MAX, held)
             ],
         }
@@ -200,7 +202,7 @@ def _behind(replica: ReplicaStatus | None, leading: ReplicaStatus | None) -> int
     return known - replica.applied_slot
 
 
-def _who(by: LockClient) -> str:
+def _holder(by: LockClient) -> str:
     """Format a lock holder as `host:pid label`."""
     process = f"{by.host}:{by.pid}" if by.host else ""
     return shown(f"{process} {by.label}".strip().encode())

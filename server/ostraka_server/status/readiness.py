@@ -1,4 +1,4 @@
-"""What keeps a node from serving every shard, as far as it knows."""
+"""Explains why a node cannot serve all shards."""
 
 from __future__ import annotations
 
@@ -12,9 +12,11 @@ from ostraka_server.shard.readiness import missing
 _NOT_HERE = "this node has not yet applied the split that created the shard"
 
 
-def lacking(groups: Mapping[int, Group]) -> list[str]:
-    """Of a node with these groups; nothing where it is ready. A shard that it has no replica of counts, too: others
-    have published it, and need its vote once one of them stops."""
-    whys = {group.shard: missing(group) for group in groups.values()}
-    whys |= {each.shard: _NOT_HERE for each in published_shards(groups[SYSTEM_GROUP]) if each.group not in groups}
-    return [f"shard {shard}: {why}" for shard, why in whys.items() if why]
+def shard_problems(groups: Mapping[int, Group]) -> list[str]:
+    """Return one problem for each shard that a node with these groups cannot serve.
+
+    A published shard without a local replica counts too, because it needs this node's vote if another node stops.
+    """
+    reasons = {group.shard: missing(group) for group in groups.values()}
+    reasons |= {each.shard: _NOT_HERE for each in published_shards(groups[SYSTEM_GROUP]) if each.group not in groups}
+    return [f"shard {shard}: {why}" for shard, why in reasons.items() if why]

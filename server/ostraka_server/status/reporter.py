@@ -30,19 +30,19 @@ log = logging.getLogger("ostraka.node")
 class Reporter:
     """Sends and receives the reports of one node, from the time its groups are open."""
 
-    def __init__(self, peers: Peers, links: Links, clock: Clock) -> None:
+    def __init__(self, peers: Peers, links: Links, checks: Mapping[int, DigestCheck], clock: Clock) -> None:
+        """`checks` has an entry for each group, and grows when a shard is split."""
         self._peers = peers
         self._links = links
-        self._checks: Mapping[int, DigestCheck] = {}
+        self._checks = checks
         self._clock = clock
         self._sent_links = Report()
         self._problems: list[str] = []
         self.listeners: list[Callable[[], None]] = []
         """Called before each periodic report, and when the problems with the links have changed."""
 
-    async def run(self, checks: Mapping[int, DigestCheck]) -> None:
-        """Send reports until cancelled. `checks` has an entry for each group, and grows when a shard is split."""
-        self._checks = checks
+    async def run(self) -> None:
+        """Send and receive reports until cancelled."""
         self._peers.on_report = self._receive
         compare_at = self._clock.now() + COMPARE_INTERVAL_S
         while True:

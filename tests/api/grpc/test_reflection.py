@@ -16,45 +16,31 @@ from grpc_reflection.v1alpha import reflection_pb2 as v1alpha
 
 from ostraka_server.api.grpc.health import Health
 from ostraka_server.api.grpc.orca import LoadService
-from ostraka_server.api.grpc.services import SERVICES, add_services
-from ostraka_server.api.v1.cluster_service import ClusterService
-from ostraka_server.api.v1.exchange_service import ExchangeService
-from ostraka_server.api.v1.kv_service import KvService
-from ostraka_server.api.v1.lease_service import LeaseService
-from ostraka_server.api.v1.lock_service import LockService
-from ostraka_server.api.v1.session_service import SessionService
+from ostraka_server.api.grpc.services import add_services, service_names
+from ostraka_server.api.v1.services import Services
 from ostraka_server.config import Limits
-from tests.api.cluster import Cluster, SplitterSeen, SpreaderSeen, UpgradeSeen, View, Wire
-from tests.api.loads import SteadyLoad
+from ostraka_server.status.node_load import NodeLoad
+from tests.api.cluster import Cluster
+from tests.api.cluster_node import ClusterNode
 from tests.api.serving import serving
 from tests.e2e.harness import tool
 
 V1 = "grpc.reflection.v1.ServerReflection"
 V1ALPHA = "grpc.reflection.v1alpha.ServerReflection"
+SERVICES = service_names(Services)
 LISTED = {*SERVICES, "grpc.health.v1.Health", V1, V1ALPHA}
 
 
 def add_all(server: grpc.aio.Server, *, reflection: bool = True) -> None:
     cluster = Cluster(1)
     cluster.elect("n1")
-    gateway = cluster.open_gateway("n1")
+    node = ClusterNode(cluster, "n1")
     health = Health(SERVICES)
     for group in cluster.nodes["n1"].values():
         health.serve(group)
-    add_services(
-        server,
-        kv=KvService(gateway, cluster.clock),
-        lease=LeaseService(gateway, Random(0)),
-        lock=LockService(gateway, Random(0)),
-        session=SessionService(gateway),
-        exchange=ExchangeService(gateway, Limits(), cluster.clock, Random(0), SteadyLoad()),
-        cluster=ClusterService(
-            View(cluster, "n1"), gateway, UpgradeSeen(), SplitterSeen(), SpreaderSeen(), Wire(), cluster.clock
-        ),
-        health=health,
-        load=LoadService(SteadyLoad(), cluster.clock),
-        reflection=reflection,
-    )
+    load = NodeLoad(node.gateway, cluster.clock, float, lambda: None)
+    services = Services(node.gateway, node.status, load, Limits(), cluster.clock, Random(0))
+    add_services(server, services, health, LoadService(load, cluster.clock), reflection=reflection)
 
 
 async def grpcurl(*arguments: str) -> str:

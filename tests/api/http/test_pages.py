@@ -72,7 +72,7 @@ async def test_a_node_is_not_ready_while_it_lacks_a_shard_that_was_published(clo
     node = LoneNode(clock)
     node.split(b"m")
     assert node.gateway.router is not None
-    LayoutPublisher(node.groups[SYSTEM_GROUP], node.gateway.router, clock).look()
+    LayoutPublisher(node.groups[SYSTEM_GROUP], node.gateway.router, clock).publish()
     assert missing(node.gateway) == []
     del node.groups[2]
     assert missing(node.gateway) == ["shard 2: this node has not yet applied the split that created the shard"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager
+from importlib.metadata import version
 from typing import TYPE_CHECKING
 
 import grpc
@@ -16,29 +17,20 @@ from ostraka.v1 import cluster_pb2 as pb
 from ostraka.v1.cluster_pb2_grpc import ClusterStub, add_ClusterServicer_to_server
 from ostraka.v1.common_pb2 import ErrorDetail, Reason
 from ostraka.v1.exchange_pb2 import Error
-from ostraka_server.api.v1.cluster_service import FINISH_TIMEOUT_S, TRANSFER_TIMEOUT_S, ClusterService
-from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.api.v1.cluster_service import FINISH_TIMEOUT_S, TRANSFER_TIMEOUT_S
+from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.levels import HIGHEST
-from tests.api.cluster import CLUSTER, Cluster, SplitterSeen, SpreaderSeen, UpgradeSeen, View, Wire
+from ostraka_server.paxos.formation import Identity
+from tests.api.cluster import CLUSTER, Cluster
+from tests.api.cluster_node import ClusterNode
 from tests.api.serving import serving
 
 if TYPE_CHECKING:
     from ostraka.v1.cluster_pb2_grpc import ClusterAsyncStub
 
 
-class Node:
-    """A node of the cluster, with what its service uses."""
-
-    def __init__(self, cluster: Cluster, name: str, gateway: Gateway | None = None) -> None:
-        self.wire = Wire()
-        self.clock = cluster.clock
-        self.view = View(cluster, name)
-        self.upgrade = UpgradeSeen()
-        gateway = gateway or cluster.open_gateway(name)
-        self.splitter = SplitterSeen()
-        self.service = ClusterService(
-            self.view, gateway, self.upgrade, self.splitter, SpreaderSeen(), self.wire, cluster.clock
-        )
+class Node(ClusterNode):
+    """A node whose Cluster service is called over gRPC."""
 
     @asynccontextmanager
     async def client(self) -> AsyncIterator[ClusterAsyncStub]:
@@ -67,10 +59,12 @@ async def refusal(call: Awaitable[object]) -> tuple[grpc.StatusCode, str, ErrorD
 
 def test_status_tells_of_the_node_and_its_replicas() -> None:
     async def main() -> None:
-        async with Node(elected("n1"), "n2").client() as stub:
+        node = Node(elected("n1"), "n2")
+        node.clock.advance(4.5)
+        async with node.client() as stub:
             status = await stub.Status(pb.StatusRequest())
-        assert (status.header.cluster, status.header.node) == (CLUSTER, "n2")
-        assert (status.version, status.uptime_ms, status.ready) == ("1.2.3", 4500, True)
+        assert (status.header.cluster, status.header.node) == (cluster_id([Identity("n2", ((0, 1),))]), "n2")
+        assert (status.version, status.uptime_ms, status.ready) == (version("ostraka"), 4500, True)
         assert [(replica.group, replica.shard, replica.replica) for replica in status.replicas] == [
             (0, 0, 2),
             (1, 1, 12),
@@ -140,7 +134,7 @@ def test_shards_tells_the_layout_and_who_leads() -> None:
 def test_before_the_cluster_is_formed_there_are_no_shards() -> None:
     async def main() -> None:
         cluster = Cluster()
-        async with Node(cluster, "n1", cluster.gateway("n1")).client() as stub:
+        async with Node(cluster, "n1", is_formed=False).client() as stub:
             code, _, detail = await refusal(stub.Shards(pb.ShardsRequest()))
         assert (code, detail.reason) == (grpc.StatusCode.UNAVAILABLE, Reason.NOT_READY)
 

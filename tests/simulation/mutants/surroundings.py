@@ -16,9 +16,9 @@ from ostraka_server.disk.directory.storage import Storage, open_log
 from ostraka_server.disk.log import AcceptorLog, RecoveredGroup
 from ostraka_server.disk.store import Store
 from ostraka_server.disk.store.snapshot import Image, MemoryImage
+from ostraka_server.hosting import replicas
 from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import Machine
-from ostraka_server.node import replicas
 from ostraka_server.peers.member_levels import Known
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.snapshots.installer import Installer

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from ostraka_server.disk.log import LogCorrupt
-from ostraka_server.node.replicas import Replicas
+from ostraka_server.hosting.replicas import Replicas
 from tests import audit
 from tests.simulation.stack.host import Host
 from tests.simulation.violation import Violation

@@ -17,10 +17,11 @@ from ostraka_server.config import Config
 from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.layout import FIRST_GROUP
+from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.node.node import Node
-from ostraka_server.node.replicas import Replicas
 from ostraka_server.node.surroundings import Surroundings
 from ostraka_server.shard.group import Group
+from ostraka_server.status.serving import Serving
 from tests.simulation.clock import Clock, WallClock
 from tests.simulation.coverage import DEATH
 from tests.simulation.faults import Fault
@@ -85,7 +86,7 @@ class Host:
     @property
     def serves(self) -> bool:
         """Whether a process is up, with its groups open."""
-        return self.life is not None and self.life.node.replicas is not None
+        return self.life is not None and self.life.node.serving is not None
 
     @property
     def whole(self) -> bool:
@@ -218,9 +219,8 @@ class Host:
     # What arrives, in the process
 
     def overtake(self, source: int, messages: Iterable[bytes]) -> None:
-        replicas = self.up.node.replicas
-        if replicas is not None:
-            replicas.driver.receive(f"n{source}", messages)
+        if self.serves:
+            self.up.replicas.driver.receive(f"n{source}", messages)
 
     def start_exchange(self, context: ExchangeContext) -> asyncio.Task[None]:
         return asyncio.create_task(self.up.node.services.exchange.exchange(None, cast(Any, context)))
@@ -251,10 +251,14 @@ class Life:
         self.running.add_done_callback(self._ended)
 
     @property
+    def serving(self) -> Serving:
+        assert self.node.serving is not None, f"{self._host.name} does not serve yet"
+        return self.node.serving
+
+    @property
     def replicas(self) -> Replicas:
         """Its replicas, once it serves."""
-        assert self.node.replicas is not None, f"{self._host.name} does not serve yet"
-        return self.node.replicas
+        return self.serving.replicas
 
     @property
     def group(self) -> Group:
@@ -283,8 +287,8 @@ class Life:
 
     def let_go(self) -> None:
         """The process is dead: its memory goes."""
-        if self.node.replicas is not None:
-            for hosted in self.node.replicas.hosted.values():
+        if self.node.serving is not None:
+            for hosted in self.replicas.hosted.values():
                 hosted.store.close()
 
     def _ended(self, task: asyncio.Task[None]) -> None:
@@ -296,7 +300,8 @@ class Life:
     async def open(self) -> None:
         await self.node.peers.listen(self._host.config.listen_replica)
 
-    def serve(self, replicas: Replicas) -> None:
+    def serve(self, serving: Serving) -> None:
+        replicas = serving.replicas
         self._host.watch.begins(self._host.name, replicas)
         if self.older_release:
             older_release.refuse(self._host.name, replicas.groups)

@@ -52,7 +52,7 @@ def left_over(cluster: Cluster) -> list[str]:
     for host in cluster.alive:
         node, groups, hosted = host.up.node, host.up.replicas.groups.values(), host.up.replicas.hosted.values()
         roots += (node.gateway._admission, node.forwarder, node.services.exchange)
-        roots += (host.up.replicas.transactions,)
+        roots += (host.up.serving.transactions,)
         roots += (each for one in hosted for each in (one.source, one.sink))
         for group in groups:
             roots += (group._proposals, group._reads.pending, group._local, group._inbox, group._leasing._waits)

@@ -64,7 +64,7 @@ def test_a_split_is_not_mistaken_for_an_earlier_one_that_timed_out():
         client, leader = cluster.client(), cluster.must_lead
         await client.finish_upgrade()
         await cluster.sleep(2.0)
-        splitter, process = leader.up.node.splitter, leader.process
+        splitter, process = leader.up.serving.control.splitter, leader.process
         cluster.cut_off([leader], 0.6)  # Too short for an election.
         first = await process.start(splitter.split(1, b"m", process.clock.now() + 0.3))
         assert not first.error.detail.surely_not_done

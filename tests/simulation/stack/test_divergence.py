@@ -32,7 +32,7 @@ def diverge(cluster: Cluster, node: Host, digest: bytes = b"!" * 16) -> None:
 
 def reported(node: Host, group: int = 1) -> dict[str, bool]:
     """Return the diverged replicas in a node's status, and whether each is outvoted."""
-    (replica,) = (each for each in node.up.node.services.cluster.status().replicas if each.group == group)
+    (replica,) = (each for each in node.up.node.status.report().replicas if each.group == group)
     return {mismatch.node: mismatch.outvoted for mismatch in replica.mismatches}
 
 
@@ -115,7 +115,7 @@ def test_the_status_page_names_the_replica():
         diverge(cluster, odd)
         await until_reported(cluster, {odd.name: True})
         node = host.up.node
-        overview = Overview(node.status, node.services.cluster.status, node.gateway, node.transport, host.process.clock)
+        overview = Overview(node.status, node.surroundings.clients, host.process.clock)
         (problem,) = (await host.process.start(overview.document()))["problems"]
         assert problem.startswith(f"The replica of shard 1 on {odd.name} has diverged from the majority.")
 

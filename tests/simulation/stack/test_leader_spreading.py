@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 from ostraka.v1.cluster_pb2 import StatusResponse
-from ostraka_server.cluster import leader_balancer as spreader
+from ostraka_server.cluster import leader_balancer
 from ostraka_server.gateway.layout import SYSTEM_GROUP
 from tests.simulation.stack.cluster import Cluster, run
 
@@ -26,8 +26,8 @@ async def shared_by(cluster, nodes):
 
 
 def test_a_node_that_was_drained_by_hand_stays_so_for_a_while(monkeypatch):
-    monkeypatch.setattr(spreader, "DRAINED_S", 30.0)
-    monkeypatch.setattr(spreader, "REST_S", 5.0)
+    monkeypatch.setattr(leader_balancer, "DRAINED_S", 30.0)
+    monkeypatch.setattr(leader_balancer, "COOLDOWN_S", 5.0)
 
     async def scenario(cluster: Cluster) -> None:
         client, drained, (named, other) = cluster.client(), cluster.must_lead, cluster.followers
@@ -47,7 +47,7 @@ def test_a_shard_that_was_moved_by_hand_is_not_the_one_to_be_handed_on():
         client, named, (one, other) = cluster.client(), cluster.must_lead, cluster.followers
         await six_shards(cluster, client)
         assert min(led_by(one)) < min(led_by(named))  # so that the order of numbers would choose it
-        await cluster.sleep(spreader.REST_S)
+        await cluster.sleep(leader_balancer.COOLDOWN_S)
         for shard in (moved := led_by(one)):
             await client.transfer_leader(shard, named.name)
         await shared_by(cluster, (named, other))
@@ -120,13 +120,14 @@ def test_a_status_from_another_cluster_is_not_used(monkeypatch):
 
     async def scenario(cluster: Cluster) -> None:
         client, leader = cluster.client(), cluster.must_lead
-        assert all(host.up.node.transport.cluster == host.up.replicas.cluster for host in cluster.nodes)
+        transport = leader.up.serving.control.balancer._transport
+        assert transport.cluster == leader.up.replicas.cluster
         with monkeypatch.context() as patch:
-            patch.setattr(leader.up.node.transport, "_transport", SimpleNamespace(unary=foreign))
+            patch.setattr(transport, "_transport", SimpleNamespace(unary=foreign))
             for key in "bc":
                 await client.split(key)
             await cluster.sleep(5.0)
             assert len(led_by(leader)) == 3
-        await cluster.until(lambda: len(led_by(leader)) == 1, 2 * spreader.DECLINED_S)
+        await cluster.until(lambda: len(led_by(leader)) == 1, 2 * leader_balancer.DECLINED_S)
 
     run(scenario)

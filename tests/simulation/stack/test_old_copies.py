@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from ostraka_server.disk.directory.data_directory import DirectoryRefused
-from ostraka_server.node.replicas import Replicas
+from ostraka_server.hosting.replicas import Replicas
 from tests.simulation.stack.cluster import Cluster, run
 
 pytestmark = pytest.mark.simulation

@@ -23,10 +23,10 @@ def test_a_node_without_room_for_the_copy_of_a_split_leads_no_shard_until_it_has
         await client.split("k1")
         await cluster.sleep(10)
         assert replicas.reserve.refusal is None
-        assert tight.up.node.spreader.declines_shards
+        assert tight.up.serving.control.balancer.declines_shards
         assert not any(group.leads for group in replicas.groups.values())
         tight.disk.free_bytes = plenty
-        await cluster.until(lambda: not tight.up.node.spreader.declines_shards, 5)
+        await cluster.until(lambda: not tight.up.serving.control.balancer.declines_shards, 5)
 
     run(scenario, log=SHORT_LOG)
 

@@ -13,8 +13,8 @@ from typing import Any
 
 from ostraka_server.driver.codec import ReplicaMessage
 from ostraka_server.gateway.layout import SHARDS
+from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.machine import ChildShard, Machine
-from ostraka_server.node.replicas import Replicas
 from ostraka_server.paxos import Ready
 from ostraka_server.paxos.messages import Promise
 from ostraka_server.shard.group import Group

@@ -8,7 +8,7 @@ from http import HTTPStatus
 
 from ostraka_server.api.http.server import Handler, Page
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.status.readiness import lacking
+from ostraka_server.status.readiness import shard_problems
 
 PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -36,7 +36,7 @@ def readiness(gateway: Gateway, link_problems: Callable[[], Sequence[str]]) -> P
         missing = [gateway.refusal.error.message]
     else:
         assert router is not None, "only a gateway with a router refuses nothing"
-        missing = [*lacking(router.groups), *link_problems()]
+        missing = [*shard_problems(router.groups), *link_problems()]
     status = HTTPStatus.SERVICE_UNAVAILABLE if missing else HTTPStatus.OK
     return _json(status, {"ready": not missing, "missing": missing})
 

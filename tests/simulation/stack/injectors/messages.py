@@ -75,7 +75,7 @@ class Withholder:
 
     def tap(self, host: Host) -> None:
         """Intercept the requests of the host's current process. Call this again after a restart."""
-        coordinator, process = host.up.replicas.transactions if host.serves else None, host.process
+        coordinator, process = host.up.serving.transactions if host.serves else None, host.process
         if (
             self._rules
             and coordinator is not None

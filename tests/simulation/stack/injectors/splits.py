@@ -6,7 +6,7 @@ from functools import partial
 from random import Random
 
 from ostraka_server.gateway.layout import FIRST_GROUP
-from ostraka_server.node.replicas import STOP_GRACE_S
+from ostraka_server.hosting.replicas import STOP_GRACE_S
 from tests.simulation.faults import Fault
 from tests.simulation.stack.host import Host
 from tests.simulation.stack.injectors.scene import Scene
@@ -41,7 +41,9 @@ class SplitInjectors:
             self._scene.fired(Fault.SPLIT)
             has_others = not group.machine.key_range.end  # keys of transactions, which the witness wants in one shard
             key = None if random.random() < 0.1 and not has_others else at
-            splitting = host.up.node.splitter.split(group.id, key, host.process.clock.now() + random.choice((0.5, 5.0)))
+            splitting = host.up.serving.control.splitter.split(
+                group.id, key, host.process.clock.now() + random.choice((0.5, 5.0))
+            )
             host.process.start(splitting)
             if self._has_faults and random.random() < STOPPED:
                 stopped = random.choice(self._scene.hosts)

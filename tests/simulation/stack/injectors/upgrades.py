@@ -56,7 +56,7 @@ class UpgradeInjectors:
         if not hosts or self._scene.cluster.now < self._back_at + SETTLED_S:
             return
         host = random.choice(hosts)
-        upgrade, process = host.up.node.upgrade, host.process
+        upgrade, process = host.up.serving.control.upgrade, host.process
         assert process is not None
         if upgrade.missing:
             self._scene.cluster.trace.count("upgrade refused")

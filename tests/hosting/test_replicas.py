@@ -9,7 +9,6 @@ import threading
 from collections.abc import Sequence
 from pathlib import Path
 from random import Random
-from typing import cast
 
 import pytest
 
@@ -23,11 +22,9 @@ from ostraka_server.disk.store.verification import verify
 from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.layout import FIRST_GROUP, SHARDS
+from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import UnknownEntry
-from ostraka_server.node.replicas import Replicas
-from ostraka_server.node.surroundings import Surroundings
-from ostraka_server.peers.sockets import Sockets
 from ostraka_server.values import NO_BALLOT
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.api.cluster import ManualClock, Wire
@@ -50,8 +47,16 @@ def new_gateway() -> Gateway:
 
 def replicas_of(storage: Storage, gateway: Gateway | None = None, clock: Clock | None = None) -> Replicas:
     """Of a node that forms a cluster alone."""
-    surroundings = Surroundings(clock or ManualClock(), StoppedWall(), Random(1), storage, cast(Sockets, None), Wire())
-    return Replicas(CONFIG, FORMED, gateway or new_gateway(), surroundings, Nobody())
+    return Replicas(
+        CONFIG,
+        FORMED,
+        gateway or new_gateway(),
+        Nobody(),
+        storage=storage,
+        clock=clock or ManualClock(),
+        wall=StoppedWall(),
+        random=Random(1),
+    )
 
 
 def test_stores_are_read_whole_beside_the_loop_and_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

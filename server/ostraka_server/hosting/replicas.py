@@ -1,23 +1,20 @@
-"""The groups of a formed node: opened, run, and closed."""
+"""The life cycle of a node's replicas: opening them, adding one after a split, running them and closing them."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from random import Random
 
 from ostraka.background import Background
+from ostraka.clock import Clock, WallClock
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
-from ostraka_server.cluster.layout_publisher import LayoutPublisher
 from ostraka_server.config import Config
-from ostraka_server.coordination.merges import MERGES
-from ostraka_server.coordination.scatter import ScatterGather
-from ostraka_server.coordination.txn.asking import Asking
-from ostraka_server.coordination.txn.coordinator import Coordinator
 from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.disk.directory.disk_reserve import DiskReserve
-from ostraka_server.disk.directory.storage import open_log
+from ostraka_server.disk.directory.storage import Storage, open_log
 from ostraka_server.driver.driver import EXPIRY_STEP_S, Driver
 from ostraka_server.driver.outbox import Transport
 from ostraka_server.gateway.gateway import Gateway
@@ -28,41 +25,45 @@ from ostraka_server.hosting.hosted_group import Descriptor, HostedGroup, NodePar
 from ostraka_server.levels import UnknownLevel
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import Caches, ChildShard
-from ostraka_server.node.surroundings import Surroundings
 from ostraka_server.paxos.formation import Announcement, members_of
 from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group
-from ostraka_server.shard.reads.quorum_reads import QuorumReads
 from ostraka_server.shard.transfer import hand_over, within
 from ostraka_server.shard.unflushed import Unflushed
 
 EPOCH = 1
 
 STOP_GRACE_S = 5.0
-"""How long a stopping node waits for calls under way, and for another to take over what it leads."""
+"""How long a stopping node waits for requests in flight and for the transfer of its leaderships."""
 
 log = logging.getLogger("ostraka.node")
 
 
 class Replicas:
-    """Of one node: `open`, `serve`, `run`; then `retire`, if others are to notice nothing, and `close`."""
+    """All replicas of one node, with the log, the driver and the threads that they share.
+
+    Call `open`, then `run`. To stop gracefully, call `retire`, cancel `run`, and call `close`.
+    """
 
     def __init__(
         self,
         config: Config,
         members: Announcement,
         gateway: Gateway,
-        surroundings: Surroundings,
         transport: Transport,
+        *,
+        storage: Storage,
+        clock: Clock,
+        wall: WallClock,
+        random: Random,
     ) -> None:
-        """`transport` carries messages to other nodes' replicas. Raises LogError for what the disk holds."""
-        storage, clock = surroundings.storage, surroundings.clock
+        """`transport` carries messages to the replicas of other nodes. Raises LogError if the log cannot be opened."""
         self._members = members
         self._gateway = gateway
         self._storage = storage
         self._clock = clock
         self._log_runner = storage.runner("log")
-        needed = config.limits.disk_reserve_bytes + config.log.segment_bytes  # the next segment is reserved at once
+        needed = config.limits.disk_reserve_bytes + config.log.segment_bytes  # A new segment is preallocated in full.
         self.reserve = DiskReserve(storage.path, needed, storage.runner("disk"), clock, storage.free_bytes)
         self.cluster = cluster_id(members.members)
         self.log = open_log(config, self.cluster, storage, must_exist=True)
@@ -71,8 +72,8 @@ class Replicas:
             config=config,
             cluster=self.cluster,
             clock=clock,
-            wall=surroundings.wall,
-            random=surroundings.random,
+            wall=wall,
+            random=random,
             log=self.log,
             driver=self.driver,
             store_runner=storage.runner("store"),
@@ -85,36 +86,35 @@ class Replicas:
             others=self,
         )
         self.hosted: dict[int, HostedGroup] = {}
-        """By the group's number."""
         self.digest_checks: dict[int, DigestCheck] = {}
-        """By the group's number."""
-        self.router: Router | None = None
-        """Once the groups are open."""
-        self.publisher: LayoutPublisher | None = None
-        self.transactions: Coordinator | None = None
-        """Both once it serves."""
+        """Like `hosted`, keyed by group number."""
+        self.router = Router(self.groups)
+        self.listeners: list[Callable[[], None]] = []
+        """Called when the key range of a replica may have changed."""
         self._births = Births(self._host, clock)
         self._hosting = asyncio.Lock()
         self._tasks: asyncio.TaskGroup | None = None
+        self.driver.follow(_log_leader_changes)
 
     @property
     def groups(self) -> Mapping[int, Group]:
-        """By number."""
+        """The open groups by number. The mapping is live: it grows when a shard is split."""
         return self.driver.groups
 
     def lacks_space(self) -> bool:
-        """Whether writes would be refused here, or come to a halt."""
+        """Return whether writes on this node would be rejected or stall because its disk is full."""
         return self.reserve.refusal is not None or bool(self._births.uncopied)
 
     async def open(self) -> None:
-        """Open every group. Raises StoreError for what the disk holds."""
+        """Open the initial groups and every group in the log. Raises StoreError if a store cannot be opened."""
         self._gateway.refusal = errors.loading()
         for number in sorted({*SHARDS, *self.log.groups}):
             await self._open(number)
-        self.router = Router(self.groups)
+        self.router.refresh()
+        await self.reserve.check()
 
     async def _open(self, number: int) -> HostedGroup:
-        """A shard that was split off has the members of the first one, and their replicas' ids."""
+        """Open one group. A child shard has the same members and replica IDs as the first shard."""
         formed_as = number if number in SHARDS else FIRST_GROUP
         descriptor = Descriptor(
             group=number,
@@ -123,103 +123,85 @@ class Replicas:
             replica=dict(self._members.identity.replicas)[formed_as],
             members=dict(members_of(self._members.members, formed_as)),
         )
-        compacts = number != SYSTEM_GROUP  # which hardly ever changes
+        compacts = number != SYSTEM_GROUP  # The system group changes too rarely to need compaction.
         hosted = await HostedGroup.open(descriptor, self._storage.store(number), self._parts, compacts=compacts)
         self.hosted[number] = hosted
         self.digest_checks[number] = DigestCheck(hosted.group)
         return hosted
 
-    async def serve(self) -> None:
-        """Let calls in."""
-        assert self.router is not None
-        await self.reserve.check()
-        self.publisher = LayoutPublisher(self.groups[SYSTEM_GROUP], self.router, self._clock)
-        first_nonce = self._parts.random.getrandbits(62)
-        asking = Asking(self._gateway.begin, self.router, self.driver.tell, first_nonce, self._clock)
-        self.driver.on_errand = asking.hear
-        self.transactions = Coordinator(asking, self.router, self._clock)
-        quorum_reads = QuorumReads(self.groups, self.driver.tell, first_nonce, self._clock)
-        self.driver.on_quorum_read = quorum_reads.hear
-        scatter = ScatterGather(MERGES, self._gateway, self._parts.config.limits.range_response_bytes_max, self._clock)
-        self._gateway.open(self.router, lambda: self.reserve.refusal, self.transactions, scatter)
-        self.driver.follow(_log_leaders)
-        log.info("serving", extra=fields(cluster=f"{self.cluster:016x}", groups=len(self.groups)))
-
     async def run(self) -> None:
-        """Turn the groups until cancelled. Any exception means that the node must not go on; UnknownLevel comes by
-        itself, others in groups."""
-        beside = Background()
-        beside.start(self.reserve.run())
+        """Run the driver and the background tasks of every replica until cancelled.
+
+        Any exception is fatal for the node. UnknownLevel is raised directly, and others in an exception group.
+        """
+        background = Background()
+        background.start(self.reserve.run())
         try:
             async with asyncio.TaskGroup() as tasks:
                 self._tasks = tasks
                 tasks.create_task(self.driver.run())
-                if self.publisher is not None:
-                    tasks.create_task(self.publisher.run())
-                if self.transactions is not None:
-                    tasks.create_task(self.transactions.run())
                 for hosted in list(self.hosted.values()):
                     tasks.create_task(hosted.run())
                     tasks.create_task(self._host_all(hosted.group.machine.key_range.children))
                     if hosted.group.applier.stands:
                         self.has_split(hosted)
                 try:
-                    await asyncio.Future()  # until it is cancelled, as it is by the first task that fails
+                    await asyncio.Future()  # The first task that fails cancels this wait.
                 finally:
-                    beside.start(self._end_calls())
+                    background.start(self._end_calls())
         except BaseExceptionGroup as failures:
             unknown: BaseException | None = failures.subgroup(UnknownLevel)
             while isinstance(unknown, BaseExceptionGroup):
                 unknown = unknown.exceptions[0]
             raise unknown or failures from None
         finally:
-            await beside.cancel()
+            await background.cancel()
             self.reserve.close()
 
     async def _end_calls(self) -> None:
-        """A node that ends waits for its disk, which may take long: it takes no call then, and keeps its deadlines."""
+        """Reject new requests and time out the others while the node waits for its disk, which may take long."""
         self._gateway.refusal = errors.shutting_down(self._members.identity.node)
         while True:
             await self._clock.sleep(EXPIRY_STEP_S)
             for group in list(self.groups.values()):
                 group.expire(self._clock.now())
 
-    # For the groups: see `hosted_group.Others`
+    # The groups call these methods. See `hosted_group.Others`.
 
     def reroute(self, group: Group, call: Call) -> None:
         self._gateway.reroute(group, call)
 
     def has_split(self, parent: HostedGroup) -> None:
-        assert self._tasks is not None, "nothing is applied before"
+        assert self._tasks is not None, "no entry is applied before `run`"
         self.refresh()
         self._tasks.create_task(self._births.begin(parent))
         self._tasks.create_task(self._births.stand(parent, parent.group.machine.key_range.children[-1]))
 
-    async def await_stores(self, births: Sequence[ChildShard]) -> None:
-        await self._births.await_stores(births)
+    async def await_stores(self, children: Sequence[ChildShard]) -> None:
+        await self._births.await_stores(children)
 
     def refresh(self) -> None:
-        assert self.router is not None and self.publisher is not None
         self.router.refresh()
-        self.publisher.look()
+        for listener in self.listeners:
+            listener()
 
-    async def _host(self, birth: ChildShard) -> HostedGroup:
-        """The replica of a shard that was split off, opened now if it is not there."""
+    async def _host(self, child: ChildShard) -> HostedGroup:
+        """Return the replica of a child shard, opening it if necessary."""
         async with self._hosting:
-            if birth.group not in self.hosted:
+            if child.group not in self.hosted:
                 assert self._tasks is not None
-                await self.driver.truncated(birth.group, birth.slot)
-                hosted = await self._open(birth.group)
+                await self.driver.truncated(child.group, child.slot)
+                hosted = await self._open(child.group)
                 self._tasks.create_task(hosted.run())
                 self._gateway.follow(hosted.group)
-        return self.hosted[birth.group]
+        return self.hosted[child.group]
 
-    async def _host_all(self, births: Sequence[ChildShard]) -> None:
-        for birth in births:
-            await self._host(birth)
+    async def _host_all(self, children: Sequence[ChildShard]) -> None:
+        for child in children:
+            await self._host(child)
 
     async def retire(self) -> None:
-        """While running: take nothing new, answer what is under way, let others lead."""
+        """Reject new requests, finish those in flight, and transfer all leaderships. `run` must still be running."""
         log.info("stopping")
         deadline = self._clock.now() + STOP_GRACE_S
         await within(self._clock, deadline, self._gateway.close())
@@ -227,11 +209,11 @@ class Replicas:
             await within(self._clock, deadline, hand_over(group, self._clock))
 
     async def close(self) -> None:
-        """After `run` has ended: checkpoint what was applied, and let go of the files."""
+        """Flush the applied state and close all files. `run` must have ended."""
         for hosted in self.hosted.values():
             await hosted.flusher.flush()
         for group in self.groups.values():
-            group.applier.lose()  # who still asks for the node's status is not to touch the stores
+            group.applier.lose()  # A status request that arrives later must not read the closed stores.
         await self._log_runner.run(self.log.close)
         for runner in (self._log_runner, self._parts.store_runner, self._parts.snapshot_runner):
             runner.close()
@@ -239,8 +221,8 @@ class Replicas:
             hosted.store.close()
 
 
-def _log_leaders(group: Group) -> None:
-    """From now on, whenever another leader is known here."""
+def _log_leader_changes(group: Group) -> None:
+    """From now on, log each change of the group's leader that this node observes."""
     logged: str | None = None
 
     def changed() -> None:

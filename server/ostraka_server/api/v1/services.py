@@ -1,0 +1,50 @@
+"""The `ostraka.v1` front end: constructs its services and registers them with a gRPC server."""
+
+from __future__ import annotations
+
+from random import Random
+
+import grpc
+
+from ostraka.clock import Clock
+from ostraka.v1 import cluster_pb2, exchange_pb2, kv_pb2, lease_pb2, lock_pb2, session_pb2
+from ostraka.v1.cluster_pb2_grpc import add_ClusterServicer_to_server
+from ostraka.v1.kv_pb2_grpc import add_KVServicer_to_server
+from ostraka.v1.lease_pb2_grpc import add_LeaseServicer_to_server
+from ostraka.v1.lock_pb2_grpc import add_LockServicer_to_server
+from ostraka.v1.session_pb2_grpc import add_SessionServicer_to_server
+from ostraka_server.api.v1.cluster_service import ClusterService
+from ostraka_server.api.v1.exchange_service import ExchangeService
+from ostraka_server.api.v1.kv_service import KvService
+from ostraka_server.api.v1.lease_service import LeaseService
+from ostraka_server.api.v1.lock_service import LockService
+from ostraka_server.api.v1.session_service import SessionService
+from ostraka_server.config import Limits
+from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.status.node_load import NodeLoad
+from ostraka_server.status.node_status import NodeStatus
+
+
+class Services:
+    """The services of `ostraka.v1`. This is an `api.grpc.services.FrontEnd`."""
+
+    files = tuple(module.DESCRIPTOR for module in (kv_pb2, lease_pb2, lock_pb2, session_pb2, exchange_pb2, cluster_pb2))
+
+    def __init__(
+        self, gateway: Gateway, status: NodeStatus, load: NodeLoad, limits: Limits, clock: Clock, random: Random
+    ) -> None:
+        self.kv = KvService(gateway, clock, load.cpu)
+        self.lease = LeaseService(gateway, random)
+        self.lock = LockService(gateway, random)
+        self.session = SessionService(gateway)
+        self.exchange = ExchangeService(gateway, limits, clock, random, load)
+        self.cluster = ClusterService(status, gateway)
+
+    def add_to(self, server: grpc.aio.Server) -> None:
+        """Register every service with `server`."""
+        add_KVServicer_to_server(self.kv, server)
+        add_LeaseServicer_to_server(self.lease, server)
+        add_LockServicer_to_server(self.lock, server)
+        add_SessionServicer_to_server(self.session, server)
+        server.add_generic_rpc_handlers((self.exchange.handler(),))
+        add_ClusterServicer_to_server(self.cluster, server)

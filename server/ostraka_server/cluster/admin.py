@@ -1,0 +1,159 @@
+"""Executes an operator's requests to transfer leadership, split a shard or finish an upgrade.
+
+Any node accepts these requests. A node that does not lead the shard forwards the request once, as the same RPC, to the
+leader's client port, where every release accepts it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TypeVar
+
+from google.protobuf.message import DecodeError, Message
+
+from ostraka.clock import Clock
+from ostraka.errors import Status, to_wire
+from ostraka.transport import SHARDS, SPLIT, TRANSFER_LEADER, Method, Transport, TransportError
+from ostraka.transport.identity import OneCluster
+from ostraka.v1 import cluster_pb2 as pb
+from ostraka.v1.common_pb2 import Reason
+from ostraka.v1.exchange_pb2 import Error, Reply
+from ostraka_server.calls import errors
+from ostraka_server.cluster.leader_balancer import LeaderBalancer
+from ostraka_server.cluster.splitter import Splitter
+from ostraka_server.cluster.upgrade import Upgrade
+from ostraka_server.gateway.layout import SYSTEM_GROUP
+from ostraka_server.gateway.router import Router
+from ostraka_server.shard.group import Group
+from ostraka_server.shard.transfer import TransferFailure, transfer
+
+Response = TypeVar("Response", bound=Message)
+
+CHECK_TIMEOUT_S = 1.0
+"""The timeout for checking the leader's cluster ID before a request is forwarded."""
+
+TIMEOUT_FRACTION = 0.95
+"""The fraction of the caller's timeout after which the node responds, because its error says more than a timeout."""
+
+
+class Admin:
+    """Each method returns the response to its RPC, or a `Reply` that holds the error."""
+
+    def __init__(
+        self,
+        router: Router,
+        splitter: Splitter,
+        balancer: LeaderBalancer,
+        upgrade: Upgrade,
+        clients: Transport,
+        addresses: Mapping[str, str],
+        clock: Clock,
+    ) -> None:
+        """`addresses` has the client address of each node, and `clients` connects to them."""
+        self._router = router
+        self._splitter = splitter
+        self._balancer = balancer
+        self._upgrade = upgrade
+        self._clients = clients
+        self._addresses = addresses
+        self._clock = clock
+
+    async def transfer_leader(
+        self, request: pb.TransferLeaderRequest, timeout_s: float
+    ) -> pb.TransferLeaderResponse | Reply:
+        """Make the requested node the leader of a shard, and return once it leads."""
+        group = self._router.group_of_shard(request.shard)
+        if group is None:
+            return errors.no_such_shard(request.shard)
+        target = next((id_ for id_, node in group.members.items() if node == request.node), None)
+        if target is None:
+            return errors.no_such_node(request.node)
+        if group.replica.leader == target:
+            return pb.TransferLeaderResponse()
+        if not group.leads:
+            return await self._forward(TRANSFER_LEADER, group, request, timeout_s)
+        is_balanced = group.id != SYSTEM_GROUP and not self._router.is_whole
+        failure = await transfer(group, target, self._clock, self._clock.now() + TIMEOUT_FRACTION * timeout_s)
+        if failure is TransferFailure.BUSY:
+            return errors.transfer_busy(request.shard, failure.value)
+        if failure is not None:
+            is_definite = failure is TransferFailure.NOT_CAUGHT_UP
+            return errors.transfer_failed(request.shard, request.node, failure.value, surely_not_done=is_definite)
+        if is_balanced:
+            self._balancer.drain()
+        return pb.TransferLeaderResponse()
+
+    async def split(self, request: pb.SplitRequest, timeout_s: float) -> pb.SplitResponse | Reply:
+        """Split a shard at the requested key or at its median key, and return once the new shard has a leader."""
+        router = self._router
+        if not request.key and not request.shard:
+            return errors.invalid(
+                "key and shard are both unset: pass the first key of the new shard, or the shard to split"
+            )
+        shard = router.layout.shard_of(request.key) if request.key else router.shard(request.shard)
+        if shard is None:
+            return errors.no_such_shard(request.shard)
+        group = router.groups.get(shard.group)
+        if group is None:
+            return errors.no_leader(shard.shard)
+        if request.key != (shard.start or b"\0"):
+            if not group.leads:
+                return await self._forward(SPLIT, group, request, timeout_s)
+            deadline = self._clock.now() + TIMEOUT_FRACTION * timeout_s
+            result = await self._splitter.split(shard.group, request.key or None, deadline)
+            if isinstance(result, Reply):
+                return result
+            shard = router.layout.shard_of(result)
+        return pb.SplitResponse(shard=shard.shard, key=shard.start)
+
+    async def finish_upgrade(self, timeout_s: float) -> pb.FinishUpgradeResponse | Reply:
+        """Raise every group to the highest feature level that a node supports, if all nodes support it."""
+        goal = self._upgrade.goal
+        if missing := self._upgrade.missing:
+            return errors.upgrade_blocked(goal, missing)
+        if not await self._upgrade.finish(self._clock.now() + timeout_s):
+            return errors.deadline(surely_not_done=False)
+        return pb.FinishUpgradeResponse(feature_level=goal)
+
+    async def _forward(
+        self,
+        method: Method[Response],
+        group: Group,
+        request: pb.TransferLeaderRequest | pb.SplitRequest,
+        timeout_s: float,
+    ) -> Response | Reply:
+        leader = group.leader_node
+        if leader is None:
+            return errors.no_leader(group.shard)
+        address = self._addresses[leader]
+        if request.forwarded:
+            return errors.not_leader(group.shard, leader, address)
+        request.forwarded = True
+        deadline = self._clock.now() + timeout_s
+        try:  # A harmless request first finds out whether the node is frozen, down or in another cluster.
+            checked = OneCluster(self._clients, group.cluster)
+            await checked.unary(address, SHARDS.path, b"", min(CHECK_TIMEOUT_S, timeout_s / 2))
+        except TransportError as failed:
+            reply = errors.connection_lost(leader, surely_not_done=True)
+            reply.error.message += f" ({failed.error.message})"
+            return reply
+        try:
+            left_s = deadline - self._clock.now()
+            data = await self._clients.unary(address, method.path, request.SerializeToString(), left_s)
+            return method.response.FromString(data)
+        except TransportError as failed:
+            return Reply(error=_forwarding_error(leader, failed.error))
+        except DecodeError:
+            expected = method.response.DESCRIPTOR.name
+            return Reply(error=to_wire(Status.INTERNAL, f"the response from {leader} is not a valid {expected}"))
+
+
+def _forwarding_error(leader: str, error: Error) -> Error:
+    """Return the error for the caller of a forwarded RPC that has failed with `error`."""
+    if error.detail.reason or error.detail.surely_not_done:
+        return error
+    if error.code in (Status.UNAVAILABLE, Status.CANCELLED):  # The caller's own connection is intact.
+        return errors.connection_lost(leader, surely_not_done=False).error
+    if error.code == Status.FAILED_PRECONDITION:  # Older releases give no reason for a failed transfer.
+        return to_wire(Status.FAILED_PRECONDITION, error.message, reason=Reason.DEADLINE)
+    return error

@@ -1,0 +1,49 @@
+"""Constructs a node's part of the control plane, and lists its background tasks."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from ostraka.clock import Clock
+from ostraka.transport import Transport
+from ostraka.transport.identity import OneCluster
+from ostraka_server.cluster.admin import Admin
+from ostraka_server.cluster.layout_publisher import LayoutPublisher
+from ostraka_server.cluster.leader_balancer import LeaderBalancer
+from ostraka_server.cluster.leader_tasks import Task, run_while_leading
+from ostraka_server.cluster.splitter import Splitter
+from ostraka_server.cluster.upgrade import Upgrade
+from ostraka_server.config import Config
+from ostraka_server.gateway.layout import SYSTEM_GROUP
+from ostraka_server.hosting.replicas import Replicas
+from ostraka_server.peers.connections import Peers
+from ostraka_server.peers.member_levels import MemberLevels
+
+
+class ControlPlane:
+    """The components that change the shard layout, the leaders and the feature level of the cluster."""
+
+    def __init__(
+        self, config: Config, replicas: Replicas, peers: Peers, levels: MemberLevels, clients: Transport, clock: Clock
+    ) -> None:
+        """`clients` connects to the client ports of the other nodes."""
+        system = replicas.groups[SYSTEM_GROUP]
+        addresses = {member.node: str(member.client_address) for member in config.members}
+        publisher = LayoutPublisher(system, replicas.router, clock)
+        replicas.listeners.append(publisher.wake)
+        self.splitter = Splitter(config, replicas.hosted, publisher.next_number, clock)
+        self.balancer = LeaderBalancer(
+            replicas, OneCluster(clients, replicas.cluster), addresses, clock, config.paxos.election_timeout_ms / 1000
+        )
+        self.upgrade = Upgrade(config, replicas.groups, levels, peers, clock)
+        replicas.driver.follow(self.upgrade.follow)
+        self.admin = Admin(replicas.router, self.splitter, self.balancer, self.upgrade, clients, addresses, clock)
+
+        leader_tasks: list[Task] = [publisher.run]  # These run only while this node leads the system group.
+        self.tasks: list[Task] = [
+            self.upgrade.run,
+            self.splitter.run,
+            self.balancer.run,
+            partial(run_while_leading, system, leader_tasks),
+        ]
+        """The node runs these for as long as it serves. An exception in any of them stops the node."""

@@ -1,0 +1,23 @@
+"""The parts of a node that exist only after the cluster is formed."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from ostraka_server.cluster.control_plane import ControlPlane
+from ostraka_server.coordination.txn.coordinator import Coordinator
+from ostraka_server.hosting.replicas import Replicas
+from ostraka_server.status.reporter import Reporter
+
+
+@dataclass(frozen=True, slots=True)
+class Serving:
+    """The parts that need the cluster ID or the open replicas. A node has either all of them or none.
+
+    Status, load and metrics must be available earlier, so they take a function that returns this object or None.
+    """
+
+    replicas: Replicas
+    transactions: Coordinator
+    control: ControlPlane
+    reporter: Reporter

@@ -1,0 +1,87 @@
+"""A node of the in-memory cluster with its real Cluster service, status and `Admin`. Other parts are fakes."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from types import SimpleNamespace as Fake
+from typing import Any
+
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.api.v1.cluster_service import ClusterService
+from ostraka_server.cluster.admin import Admin
+from ostraka_server.config import Address, Member
+from ostraka_server.paxos.formation import Identity
+from ostraka_server.shard.divergence import DigestCheck
+from ostraka_server.shard.group import Group
+from ostraka_server.status.node_status import NodeStatus
+from tests.api.cluster import Cluster, Wire
+from tests.metered_node import CONFIG
+
+
+class FakeUpgrade:
+    """An `Upgrade` whose state the test sets."""
+
+    def __init__(self) -> None:
+        self.goal = 5
+        self.missing: list[str] = []
+        self.finishes = True
+        self.deadlines: list[float] = []
+
+    def waits_for(self, group: Group) -> list[str]:
+        return [f"somebody, for group {group.id}"]
+
+    async def finish(self, deadline: float) -> bool:
+        self.deadlines.append(deadline)
+        return self.finishes
+
+
+class FakeSplitter:
+    """A `Splitter` that records its requests and returns `result`."""
+
+    def __init__(self) -> None:
+        self.asked: list[tuple[int, bytes | None, float]] = []
+        self.result: Reply | bytes = b"m"
+
+    async def split(self, group: int, at: bytes | None, deadline: float) -> Reply | bytes:
+        self.asked.append((group, at, deadline))
+        return self.result
+
+
+class ClusterNode:
+    """The node `name` of `cluster`. Requests to other nodes are recorded in `wire`."""
+
+    def __init__(self, cluster: Cluster, name: str, *, is_formed: bool = True) -> None:
+        self.clock, self.groups = cluster.clock, cluster.nodes[name]
+        self.gateway = cluster.open_gateway(name) if is_formed else cluster.gateway(name)
+        self.wire = Wire()
+        self.upgrade: Any = FakeUpgrade()
+        self.splitter: Any = FakeSplitter()
+        members = tuple(Member(node, Address(node, 7501), Address(node, 7401)) for node in cluster.nodes)
+        config = replace(
+            CONFIG,
+            node=name,
+            members=members,
+            advertise_replica=Address(name, 7501),
+            advertise_client=Address(name, 7401),
+        )
+        peers: Any = Fake(is_reachable=lambda node: not {node, name} & cluster.cut_off)
+        links: Any = Fake(problems=list)
+        handshake: Any = Fake(known={}, announcement=Fake(members=[Identity(name, ((0, 1),))]))
+        serving = self._serving(members) if is_formed else None
+        self.status = NodeStatus(config, peers, links, handshake, (), self.clock, lambda: serving)
+        self.service = ClusterService(self.status, self.gateway)
+
+    def _serving(self, members: tuple[Member, ...]) -> Any:
+        router: Any = self.gateway.router
+        balancer: Any = Fake(declines_shards=False, drain=lambda: None)
+        addresses = {member.node: str(member.client_address) for member in members}
+        admin = Admin(router, self.splitter, balancer, self.upgrade, self.wire, addresses, self.clock)
+        hosted = Fake(flusher=Fake(store=Fake(rows=0)), store_bytes=0, load=Fake(writes_per_s=0, reads_per_s=0))
+        checks = {number: DigestCheck(group) for number, group in self.groups.items()}
+        return Fake(
+            replicas=Fake(
+                groups=self.groups, router=router, hosted=dict.fromkeys(checks, hosted), digest_checks=checks
+            ),
+            transactions=Fake(unfinished=list),
+            control=Fake(admin=admin, balancer=balancer, upgrade=self.upgrade),
+        )
