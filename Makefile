@@ -9,6 +9,9 @@ RUN := .venv/.run
 DEV := .venv/.dev
 PIP := $(BIN)/python -m pip --disable-pip-version-check --no-input install --no-deps
 NO_PACKAGES := { echo 'Installation failed. Check that pip can reach its package index (see `pip config list`), or set PIP_INDEX_URL.' >&2; exit 1; }
+CORES := $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
+# The number of pytest workers in `make test`. End-to-end tests often wait for timers, and an extra worker keeps the cores busy meanwhile.
+WORKERS ?= $(shell expr $(CORES) + 1)
 # Variables that `make sim` passes to `python -m tests.simulation` as options. They are read from the command line, not the environment.
 SIM := TIER SEEDS HOURS FIRST SEED KEEP WITHOUT SECONDS MEMBERS LOAD MUTANT
 
@@ -44,19 +47,32 @@ run: $(RUN) ## Start a three-node cluster in the foreground, with its data in ./
 
 check: static unit ## Run the static checks and the unit tests (about 2 minutes)
 
+# The static checks are independent of each other, so they run concurrently.
+STATIC := static-lint static-types static-types-darwin static-types-win32
+.PHONY: $(STATIC)
+
 static: $(DEV) ## Check formatting, lint rules, types and import contracts
+	@$(MAKE) --no-print-directory --jobs=$(CORES) $(STATIC)
+
+static-lint:
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
-	$(BIN)/mypy
-	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin -p ostraka -p ostraka_server
-	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 -p ostraka --exclude 'cli/(dev/|commands/(dev|serve))'
 	$(BIN)/lint-imports --no-logo
+
+static-types:
+	$(BIN)/mypy
+
+static-types-darwin:
+	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin -p ostraka -p ostraka_server
+
+static-types-win32:
+	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 -p ostraka --exclude 'cli/(dev/|commands/(dev|serve))'
 
 unit: tools $(DEV) ## Run all tests except the simulation, fuzz and end-to-end tests
 	$(BIN)/python -m pytest -q -n auto --dist worksteal -m 'not simulation and not fuzz and not e2e'
 
-test: tools static ## Run the static checks and all tests, as CI does (about 20 minutes)
-	$(BIN)/python -m pytest -n auto --dist worksteal -m 'not alone'
+test: tools static ## Run the static checks and all tests, as CI does (about 15 minutes)
+	$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal -m 'not alone'
 	$(BIN)/python -m pytest -m alone tests/e2e
 
 soak: $(DEV) ## Run the fault campaigns at full size (hours); select with PARTS="kill-leader fuzz"

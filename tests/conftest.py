@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
+import sys
 from collections.abc import Generator
 from types import FrameType
 from typing import TypeVar
@@ -17,12 +19,22 @@ TIMEOUT_REPEAT_SECONDS = 10.0
 PHASE_STARTED = pytest.StashKey[int]()
 """When the setup or the body of a test started, in `ticks_since_boot()`."""
 
+# Container images often disable the bytecode cache. The tests start hundreds of Python processes, and each of them
+# would then compile the project and any freshly installed packages again.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+sys.dont_write_bytecode = False
+
 settings.register_profile("repeatable", derandomize=True, deadline=None, database=None)
 settings.load_profile("repeatable")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite", action="store_true", help="update transcripts and generated files")
+
+
+def pytest_collection_finish() -> None:
+    """Exclude the imported modules and the collected tests from garbage collection, which would rescan them often."""
+    gc.freeze()
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -75,15 +87,15 @@ Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    return vouched((yield))
+    return _fail_skip_in_ci((yield))
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
-    return vouched((yield))
+    return _fail_skip_in_ci((yield))
 
 
-def vouched(report: Report) -> Report:
+def _fail_skip_in_ci(report: Report) -> Report:
     """Turn a skip into a failure in CI (`.ci/run` sets CI=true), which must provide every tool and privilege."""
     if report.skipped and not hasattr(report, "wasxfail") and os.environ.get("CI") == "true":
         report.outcome = "failed"

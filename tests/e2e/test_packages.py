@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import tarfile
 import tomllib
 import zipfile
@@ -155,12 +156,7 @@ def test_the_shell_completes_the_installed_command(cli: Environment) -> None:
 def test_programs_are_type_checked_against_what_is_installed(sdk: Environment, tmp_path: Path) -> None:
     (tmp_path / "wrong.py").write_text(WRONG_PROGRAM)
     examples = [str(path) for path in (ROOT / "examples").glob("*.py")]
-    assert _mypy(sdk, *examples) == []
-    assert [line.rpartition("  ")[2] for line in _mypy(sdk, str(tmp_path / "wrong.py"))] == ["[union-attr]"]
-
-
-def _mypy(environment: Environment, *programs: str) -> list[str]:
-    """The errors, by the standards that a demanding user has."""
-    found = run(*environment.mypy(), *programs)
-    assert found.returncode in (0, 1), found.stderr
-    return [line for line in found.stdout.splitlines() if ": error: " in line]
+    found = run(*sdk.mypy(), *examples, str(tmp_path / "wrong.py"))
+    errors = [line for line in found.stdout.splitlines() if ": error: " in line]
+    assert len(errors) == 1, found.stdout + found.stderr
+    assert re.search(r"/wrong\.py:4: error: .*\[union-attr\]$", errors[0])
