@@ -1,4 +1,4 @@
-"""Every refusal: its code, its reason, and whether it promises that nothing was done."""
+"""The error replies: their wire values, what they promise, and what a node does about them."""
 
 from __future__ import annotations
 
@@ -7,106 +7,148 @@ from collections.abc import Callable
 
 import pytest
 
-from ostraka.errors import AnswerLost, OutcomeUnknown, ServerFault, Status, from_wire
+from ostraka.errors import AnswerLost, OutcomeUnknown, ServerFault, from_wire
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.calls import errors
+from ostraka_server.calls import conditions, errors
+from ostraka_server.calls.conditions import Condition
+from ostraka_server.commands.results import Rejected
 
-MAKERS = [
-    function
-    for name, function in inspect.getmembers(errors, inspect.isfunction)
-    if function.__module__ == errors.__name__ and not name.startswith("_")
+RELEASED_WIRE_VALUES = {
+    "INVALID_ARGUMENT INVALID 0": "INVALID",
+    "INVALID_ARGUMENT INVALID 100": "BATCH_BLOCKED",
+    "INVALID_ARGUMENT TOO_LARGE 0": "TOO_LARGE",
+    "OUT_OF_RANGE COMPACTED 0": "COMPACTED",
+    "OUT_OF_RANGE FUTURE_REVISION 0": "FUTURE_REVISION",
+    "NOT_FOUND NO_SUCH_LEASE 0": "NO_SUCH_LEASE",
+    "NOT_FOUND NO_SUCH_SHARD 0": "NO_SUCH_SHARD",
+    "NOT_FOUND NO_SUCH_NODE 0": "NO_SUCH_NODE",
+    "FAILED_PRECONDITION FENCED 0": "FENCED",
+    "FAILED_PRECONDITION EXPIRED 0": "SESSION_EXPIRED",
+    "FAILED_PRECONDITION ANSWER_LOST 0": "RESPONSE_LOST",
+    "FAILED_PRECONDITION NOT_UPGRADED 0": "LEVEL_TOO_LOW RELEASE_TOO_OLD UPGRADE_BLOCKED",
+    "FAILED_PRECONDITION OVERLOADED 100": "TRANSFER_BUSY",
+    "FAILED_PRECONDITION DEADLINE 0": "TRANSFER_FAILED",
+    "DEADLINE_EXCEEDED DEADLINE 0": "DEADLINE STREAM_EXPIRED",
+    "CANCELLED REASON_UNSPECIFIED 0": "CANCELLED",
+    "UNAVAILABLE WRONG_SHARD 0": "WRONG_SHARD",
+    "UNAVAILABLE NOT_LEADER 0": "NOT_LEADER",
+    "UNAVAILABLE NO_LEADER 0": "NO_READ_INDEX STILL_CLAIMED BATCH_WOULD_WAIT",
+    "UNAVAILABLE NO_LEADER 100": "NO_LEADER CONNECTION_LOST REPLICA_REBUILT NO_SHARD_NUMBER SPLIT_INTERRUPTED",
+    "UNAVAILABLE NOT_READY 200": "FORMING LOADING",
+    "UNAVAILABLE SHUTTING_DOWN 0": "SHUTTING_DOWN",
+    "ABORTED CLAIMED 0": "CLAIMED",
+    "ABORTED NOT_LEADER 0": "COORDINATOR_CHANGED",
+    "RESOURCE_EXHAUSTED OVERLOADED 50": "QUEUE_FULL RESPONSES_UNREAD",
+    "RESOURCE_EXHAUSTED OVERLOADED 1000": "DISK_LOW",
+}
+"""The status code, reason and retry delay that released clients expect, and the conditions that have them."""
+
+BUILDERS = [
+    function for _, function in inspect.getmembers(errors, inspect.isfunction) if function.__module__ == errors.__name__
 ]
-SAMPLES = {"str": "n7", "int": 7, "bool": True, "Sequence[str]": ["n7 is old"], "Sequence[int]": [1, 2]}
+SAMPLES = {
+    "str": "n7",
+    "int": 7,
+    "bool": True,
+    "Sequence[str]": ["n7 is old"],
+    "Sequence[int]": [1, 2],
+    "Rejected": Rejected(Reason.INVALID, "why"),
+}
 
-REFUSALS = [
-    errors.invalid("why"),
-    errors.too_large("why"),
-    errors.compacted("why", 7),
-    errors.future_revision("why"),
-    errors.not_leader(1, "n2", "a2:1"),
-    errors.no_leader(1),
-    errors.overloaded("a queue"),
-    errors.shutting_down("n1"),
-    errors.not_ready("n2"),
-    errors.loading(),
-    errors.no_such_shard(7),
-    errors.no_such_node("n7"),
-    errors.expired("why"),
-    errors.upgrade_blocked(5, ["n7 is old"]),
-    errors.needs_upgrade("a lock", 6),
-    errors.no_such_lease("why"),
-    errors.fenced("why", 7),
-    errors.wrong_shard("why"),
-    errors.claimed("why"),
-    errors.coordinator_changed("why"),
-    errors.transfer_busy(1, "why"),
-]
-"""Of requests that were not taken."""
+OUTCOME_UNKNOWN = {
+    errors.cancelled,
+    errors.outcome_unknown,
+    errors.split_interrupted,
+    errors.responses_unread,
+    errors.stream_expired,
+}
+EITHER_OUTCOME = [builder for builder in BUILDERS if "surely_not_done" in inspect.signature(builder).parameters]
 
 
-def made(maker: Callable[..., Reply], **given: object) -> Reply:
-    return maker(
-        **{name: SAMPLES[str(p.annotation)] for name, p in inspect.signature(maker).parameters.items()} | given
-    )
+def built(builder: Callable[..., Reply], **given: object) -> Reply:
+    parameters = inspect.signature(builder).parameters
+    return builder(**{name: SAMPLES[str(each.annotation)] for name, each in parameters.items()} | given)
 
 
-ENDS_OF_STREAMS = [errors.responses_unread, errors.stream_expired]
+def test_conditions_keep_the_wire_values_of_the_releases() -> None:
+    for expected, names in RELEASED_WIRE_VALUES.items():
+        for name in names.split():
+            condition, error = Condition[name], Condition[name].reply("why").error
+            assert error.code == condition.code
+            assert f"{condition.code.name} {Reason.Name(error.detail.reason)} {error.detail.retry_after_ms}" == expected
 
-WITHOUT_REASON = {errors.cancelled}
-"""Whoever gets them knows why."""
 
-UNSURE = [maker for maker in MAKERS if "surely_not_done" in inspect.signature(maker).parameters]
+def test_conditions_with_equal_wire_values_are_distinct() -> None:
+    assert len(Condition) == len(Condition.__members__)
 
 
-@pytest.mark.parametrize("maker", MAKERS)
-def test_every_failure_is_an_error_that_clients_know(maker: Callable[..., Reply]) -> None:
-    error = made(maker).error
+@pytest.mark.parametrize("condition", [each for each in Condition if each is not Condition.CANCELLED])
+def test_the_sdk_has_an_error_class_for_every_condition(condition: Condition) -> None:
+    assert type(from_wire(condition.reply("why").error, write=False, origin="a1:1")) is not ServerFault
+
+
+@pytest.mark.parametrize("builder", [each for each in BUILDERS if each is not errors.answer_lost])
+def test_an_error_says_whether_a_write_may_have_been_applied(builder: Callable[..., Reply]) -> None:
+    error = built(builder).error
     assert error.message
-    assert error.code in set(Status)
-    if maker not in WITHOUT_REASON:
-        assert error.detail.reason != Reason.REASON_UNSPECIFIED
-        fault = from_wire(error, write=False, origin="a1:1")
-        assert type(fault) is not ServerFault
+    assert error.detail.surely_not_done is (builder not in OUTCOME_UNKNOWN)
+    assert isinstance(from_wire(error, write=True, origin="a1:1"), OutcomeUnknown) is (builder in OUTCOME_UNKNOWN)
 
 
-@pytest.mark.parametrize("reply", REFUSALS, ids=lambda reply: Reason.Name(reply.error.detail.reason))
-def test_what_was_not_taken_was_surely_not_done(reply: Reply) -> None:
-    assert reply.error.detail.surely_not_done
-    assert not isinstance(from_wire(reply.error, write=True, origin="a1:1"), OutcomeUnknown)
-
-
-@pytest.mark.parametrize("maker", UNSURE)
+@pytest.mark.parametrize("builder", EITHER_OUTCOME)
 @pytest.mark.parametrize("surely", [True, False])
-def test_what_was_under_way_says_what_is_known(maker: Callable[..., Reply], surely: bool) -> None:
-    error = made(maker, surely_not_done=surely).error
+def test_an_interrupted_request_reports_what_is_known(builder: Callable[..., Reply], surely: bool) -> None:
+    error = built(builder, surely_not_done=surely).error
     assert error.detail.surely_not_done is surely
     assert isinstance(from_wire(error, write=True, origin="a1:1"), OutcomeUnknown) is not surely
     assert ("unknown" in error.message) is not surely
 
 
-@pytest.mark.parametrize("maker", ENDS_OF_STREAMS)
-def test_the_end_of_a_stream_tells_nothing_of_what_is_under_way_there(maker: Callable[..., Reply]) -> None:
-    assert isinstance(from_wire(made(maker).error, write=True, origin="a1:1"), OutcomeUnknown)
-
-
-def test_a_lost_answer_tells_that_the_write_took_effect() -> None:
+def test_a_lost_response_reports_that_the_write_took_effect() -> None:
     error = errors.answer_lost().error
     assert not error.detail.surely_not_done
     assert isinstance(from_wire(error, write=True, origin="a1:1"), AnswerLost)
 
 
-def test_all_failures_are_looked_at_here() -> None:
-    refused = {reply.error.detail.reason for reply in REFUSALS}
-    rest = {*WITHOUT_REASON, errors.answer_lost, errors.split_interrupted, *ENDS_OF_STREAMS, *UNSURE}
-    assert {made(maker).error.detail.reason for maker in MAKERS if maker not in rest} == refused
+def test_a_rejection_keeps_its_reason_and_details() -> None:
+    compacted = errors.rejected(Rejected(Reason.COMPACTED, "why", compact_revision=7)).error.detail
+    fenced = errors.rejected(Rejected(Reason.FENCED, "why", token=9)).error.detail
+    assert (compacted.reason, compacted.compact_revision) == (Reason.COMPACTED, 7)
+    assert (fenced.reason, fenced.token) == (Reason.FENCED, 9)
 
 
-def test_who_is_told_of_a_leader_is_told_where_it_is() -> None:
-    detail = errors.not_leader(1, "n2", "a2:1").error.detail
-    assert (detail.leader_node, detail.leader_address) == ("n2", "a2:1")
+def test_a_redirect_names_the_leader_and_its_address() -> None:
+    reply = errors.not_leader(1, "n2", "a2:1")
+    assert (conditions.named_leader(reply), reply.error.detail.leader_address) == ("n2", "a2:1")
+    assert conditions.named_leader(errors.no_leader(1)) == ""
 
 
-@pytest.mark.parametrize("reply", [errors.overloaded("q"), errors.no_leader(1), errors.not_ready("n2")])
-def test_what_passes_by_itself_says_when_to_try_again(reply: Reply) -> None:
-    assert reply.error.detail.retry_after_ms > 0
+def test_a_write_is_sent_elsewhere_only_if_it_was_definitely_not_applied() -> None:
+    lost = errors.connection_lost("n2", surely_not_done=False)
+    assert conditions.can_retry_elsewhere(lost, is_read=True)
+    assert not conditions.can_retry_elsewhere(lost, is_read=False)
+    assert conditions.can_retry_elsewhere(errors.no_leader(1), is_read=False)
+    assert not conditions.can_retry_elsewhere(errors.invalid("why"), is_read=True)
+
+
+@pytest.mark.parametrize(
+    ("reply", "expected"),
+    [
+        (errors.invalid("why"), True),
+        (errors.batch_would_wait(), True),
+        (errors.batch_blocked(), True),
+        (errors.overloaded("a queue"), False),
+        (errors.deadline(surely_not_done=False), False),
+        (Reply(put={}), False),
+    ],
+)
+def test_a_shared_command_is_divided_unless_that_is_unsafe_or_adds_load(reply: Reply, expected: bool) -> None:
+    assert conditions.should_retry_separately(reply) is expected
+
+
+def test_a_transaction_is_attempted_again_after_a_split_a_leader_change_or_a_timeout() -> None:
+    transient = [Condition.WRONG_SHARD, Condition.COORDINATOR_CHANGED, Condition.NO_LEADER, Condition.DEADLINE]
+    final = [Condition.INVALID, Condition.TOO_LARGE, Condition.QUEUE_FULL, Condition.NO_SUCH_LEASE]
+    assert [each for each in (*transient, *final) if conditions.is_transient(each.reply("why"))] == transient
+    assert conditions.is_transient(errors.cancelled())

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol, cast
 
-from ostraka.errors import Status
 from ostraka.v1.common_pb2 import LINEARIZABLE
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls import errors
+from ostraka_server.calls.conditions import should_retry_separately
 from ostraka_server.commands.bounds import Bounds
 from ostraka_server.commands.table import BATCH, MISSING, PUTS, Request, request_in
 from ostraka_server.commands.txn_validation import first_key, needs_leases
@@ -208,9 +208,7 @@ class Call:
     answer = respond
 
 
-def divides(reply: Reply) -> bool:
-    """Return whether the callers of a shared command should retry separately after this reply."""
-    return reply.error.detail.surely_not_done and reply.error.code != Status.RESOURCE_EXHAUSTED
+divides = should_retry_separately
 
 
 def deletes_ranges(command: Command) -> bool:

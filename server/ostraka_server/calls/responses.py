@@ -6,7 +6,7 @@ building it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from ostraka.v1.common_pb2 import WRONG_SHARD, Reason, ResponseHeader
@@ -107,7 +107,7 @@ class ReplyBuilder:
             header = reply.outcome.header
             reply.outcome.staged.extend(result.staged)
         else:
-            refusal = refused(result)
+            refusal = errors.rejected(result)
             refusal.error.detail.never_done = is_never_done(call.parsed, result)
             return refusal
         self._head(header, ballot_round, result.revision)
@@ -140,7 +140,7 @@ class ReplyBuilder:
             response = reply.txn
             refusal = _transaction(call.request, reply, machine)
         if refusal is not None:
-            return refused(refusal)
+            return errors.rejected(refusal)
         self._head(response.header, ballot_round, machine.revision)
         return reply
 
@@ -246,7 +246,7 @@ def _fill_batch(response: BatchResponse, call: Call, batch: BatchResult) -> None
         if isinstance(result, NumbersResult):
             fill_numbers(add(), kind or "", request, result.numbers).revision = result.revision
         elif isinstance(result, Rejected):
-            add().CopyFrom(refused(result))
+            add().CopyFrom(errors.rejected(result))
         else:
             fill_response(add(), result)
 
@@ -275,22 +275,4 @@ def state_of(request: GetRequest | RangeRequest, machine: Machine) -> tuple[int,
     return revision, rows
 
 
-_REFUSALS: Mapping[Reason.ValueType, Callable[[str], Reply]] = {
-    Reason.INVALID: errors.invalid,
-    Reason.TOO_LARGE: errors.too_large,
-    Reason.FUTURE_REVISION: errors.future_revision,
-    Reason.EXPIRED: errors.expired,
-    Reason.NO_SUCH_LEASE: errors.no_such_lease,
-    Reason.WRONG_SHARD: errors.wrong_shard,
-    Reason.CLAIMED: errors.claimed,
-    Reason.NOT_LEADER: errors.coordinator_changed,
-}
-
-
-def refused(refusal: Rejected) -> Reply:
-    """Convert a `Refused`, from validation or from applying a command, to an error reply."""
-    if refusal.reason == Reason.FENCED:
-        return errors.fenced(refusal.message, refusal.token)
-    if refusal.reason == Reason.COMPACTED:
-        return errors.compacted(refusal.message, refusal.compact_revision)
-    return _REFUSALS[refusal.reason](refusal.message)
+refused = errors.rejected

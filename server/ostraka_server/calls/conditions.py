@@ -1,0 +1,126 @@
+"""The conditions under which a call fails, their values on the wire, and what a node may do about each.
+
+The API has fewer reasons than there are conditions, and its values are fixed by released clients. This module is the
+only place that maps one to the other. A reply may come from another node, possibly of an older release, so the
+predicates depend only on wire values. Conditions with equal wire values must therefore call for the same action.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import Any
+
+from ostraka.errors import Status
+from ostraka.v1.common_pb2 import ErrorDetail, Reason
+from ostraka.v1.exchange_pb2 import Error, Reply
+
+
+class Condition(Enum):
+    """Why a call failed. Each member has a gRPC status code, an API reason and, optionally, a retry delay in ms."""
+
+    # The request itself
+    INVALID = Status.INVALID_ARGUMENT, Reason.INVALID
+    TOO_LARGE = Status.INVALID_ARGUMENT, Reason.TOO_LARGE
+    COMPACTED = Status.OUT_OF_RANGE, Reason.COMPACTED
+    FUTURE_REVISION = Status.OUT_OF_RANGE, Reason.FUTURE_REVISION
+    NO_SUCH_LEASE = Status.NOT_FOUND, Reason.NO_SUCH_LEASE
+    NO_SUCH_SHARD = Status.NOT_FOUND, Reason.NO_SUCH_SHARD
+    NO_SUCH_NODE = Status.NOT_FOUND, Reason.NO_SUCH_NODE
+    FENCED = Status.FAILED_PRECONDITION, Reason.FENCED
+    SESSION_EXPIRED = Status.FAILED_PRECONDITION, Reason.EXPIRED
+    RESPONSE_LOST = Status.FAILED_PRECONDITION, Reason.ANSWER_LOST
+    DEADLINE = Status.DEADLINE_EXCEEDED, Reason.DEADLINE
+    CANCELLED = Status.CANCELLED, Reason.REASON_UNSPECIFIED
+
+    # Feature levels
+    LEVEL_TOO_LOW = Status.FAILED_PRECONDITION, Reason.NOT_UPGRADED
+    RELEASE_TOO_OLD = Status.FAILED_PRECONDITION, Reason.NOT_UPGRADED
+    UPGRADE_BLOCKED = Status.FAILED_PRECONDITION, Reason.NOT_UPGRADED
+
+    # Routing and leadership. NO_LEADER is the reason that makes a client retry on another node.
+    WRONG_SHARD = Status.UNAVAILABLE, Reason.WRONG_SHARD
+    NOT_LEADER = Status.UNAVAILABLE, Reason.NOT_LEADER
+    NO_LEADER = Status.UNAVAILABLE, Reason.NO_LEADER, 100
+    NO_READ_INDEX = Status.UNAVAILABLE, Reason.NO_LEADER
+    CONNECTION_LOST = Status.UNAVAILABLE, Reason.NO_LEADER, 100
+    REPLICA_REBUILT = Status.UNAVAILABLE, Reason.NO_LEADER, 100
+
+    # Cross-shard transactions. INVALID is the reason that makes a released SDK divide a batch, and the retry delay
+    # tells it that the error applies to this attempt only.
+    CLAIMED = Status.ABORTED, Reason.CLAIMED
+    COORDINATOR_CHANGED = Status.ABORTED, Reason.NOT_LEADER
+    STILL_CLAIMED = Status.UNAVAILABLE, Reason.NO_LEADER
+    BATCH_WOULD_WAIT = Status.UNAVAILABLE, Reason.NO_LEADER
+    BATCH_BLOCKED = Status.INVALID_ARGUMENT, Reason.INVALID, 100
+
+    # The node and its streams
+    QUEUE_FULL = Status.RESOURCE_EXHAUSTED, Reason.OVERLOADED, 50
+    DISK_LOW = Status.RESOURCE_EXHAUSTED, Reason.OVERLOADED, 1000
+    RESPONSES_UNREAD = Status.RESOURCE_EXHAUSTED, Reason.OVERLOADED, 50
+    STREAM_EXPIRED = Status.DEADLINE_EXCEEDED, Reason.DEADLINE
+    FORMING = Status.UNAVAILABLE, Reason.NOT_READY, 200
+    LOADING = Status.UNAVAILABLE, Reason.NOT_READY, 200
+    SHUTTING_DOWN = Status.UNAVAILABLE, Reason.SHUTTING_DOWN
+
+    # Administration. The SDK does not retry DEADLINE, which suits a transfer, because each attempt pauses writes.
+    TRANSFER_BUSY = Status.FAILED_PRECONDITION, Reason.OVERLOADED, 100
+    TRANSFER_FAILED = Status.FAILED_PRECONDITION, Reason.DEADLINE
+    NO_SHARD_NUMBER = Status.UNAVAILABLE, Reason.NO_LEADER, 100
+    SPLIT_INTERRUPTED = Status.UNAVAILABLE, Reason.NO_LEADER, 100
+
+    def __new__(cls, *wire_values: int) -> Condition:
+        member = object.__new__(cls)
+        member._value_ = len(cls.__members__)  # Otherwise members with equal wire values would be aliases.
+        return member
+
+    def __init__(self, code: Status, reason: Reason.ValueType, retry_after_ms: int = 0) -> None:
+        self.code, self.reason, self.retry_after_ms = code, reason, retry_after_ms
+
+    def reply(self, message: str, *, surely_not_done: bool = True, **details: Any) -> Reply:
+        """Build the error reply. `details` are further fields of `ErrorDetail`."""
+        detail = ErrorDetail(
+            reason=self.reason, surely_not_done=surely_not_done, retry_after_ms=self.retry_after_ms, **details
+        )
+        return Reply(error=Error(code=self.code, message=message, detail=detail))
+
+
+def should_retry_separately(reply: Reply) -> bool:
+    """Return whether the callers that shared a command should each send their own request after this reply.
+
+    The error may concern only one of them. Under overload, however, separate requests would only add to the load.
+    """
+    return reply.error.detail.surely_not_done and reply.error.code != Status.RESOURCE_EXHAUSTED
+
+
+def can_retry_elsewhere(reply: Reply, *, is_read: bool) -> bool:
+    """Return whether the node could not serve the request, and sending it to another node or shard is safe."""
+    return reply.error.code == Status.UNAVAILABLE and (reply.error.detail.surely_not_done or is_read)
+
+
+def named_leader(reply: Reply) -> str:
+    """Return the node to which the reply redirects the request, or "" if it is not a redirect."""
+    return reply.error.detail.leader_node if reply.error.detail.reason == Reason.NOT_LEADER else ""
+
+
+def is_transient(reply: Reply) -> bool:
+    """Return whether the error came from a split, a leader change or a timeout, which a new attempt may not meet."""
+    detail = reply.error.detail
+    return detail.reason in _TRANSIENT or not detail.surely_not_done
+
+
+def is_overloaded(reply: Reply) -> bool:
+    """Return whether the same request may succeed after the reply's `retry_after_ms`, once there is capacity."""
+    return reply.error.detail.reason == Reason.OVERLOADED
+
+
+def is_claimed(reply: Reply) -> bool:
+    """Return whether the request conflicted with an unfinished cross-shard transaction."""
+    return reply.error.detail.reason == Reason.CLAIMED
+
+
+def is_too_large(reply: Reply) -> bool:
+    """Return whether the request or its response exceeded a limit."""
+    return reply.error.detail.reason == Reason.TOO_LARGE
+
+
+_TRANSIENT = (Reason.WRONG_SHARD, Reason.NOT_LEADER, Reason.NO_LEADER, Reason.DEADLINE)
