@@ -7,7 +7,7 @@ import pytest
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import Compare, GetRequest, RangeRequest
-from ostraka_server.calls.responses import refused
+from ostraka_server.calls import errors
 from ostraka_server.levels import Level
 from ostraka_server.machine import Machine, Rejected
 from ostraka_server.wire.entry_pb2 import Entry
@@ -178,6 +178,6 @@ def test_what_cannot_be_read_is_an_error(revision: int, at_unix_ms: int, reason:
 
 @pytest.mark.parametrize("reason", [Reason.INVALID, Reason.TOO_LARGE, Reason.COMPACTED, Reason.FUTURE_REVISION])
 def test_a_refusal_of_the_machine_keeps_its_reason_and_words(reason: Reason.ValueType) -> None:
-    error = refused(Rejected(reason, "because", compact_revision=7)).error
+    error = errors.rejected(Rejected(reason, "because", 7 if reason == Reason.COMPACTED else 0)).error
     assert (error.detail.reason, error.message, error.detail.surely_not_done) == (reason, "because", True)
     assert error.detail.compact_revision == (7 if reason == Reason.COMPACTED else 0)
