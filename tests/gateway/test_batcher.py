@@ -1,4 +1,4 @@
-"""Unary calls that come together are carried out together, and answered each by itself."""
+"""Unary puts and gets share commands, and each caller still gets its own result."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ import pytest
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.kv_pb2 import GetRequest, PutRequest
-from ostraka_server.api.v1.kv_service import KvService
-from ostraka_server.gateway.batcher import HELD_S, HELD_SHARE, LOOK_S, MANY
+from ostraka_server.api.v1.command_services import KvService
+from ostraka_server.gateway.batcher import BATCH_REQUESTS_MAX, DEADLINE_SHARE, STALLED_S
 from ostraka_server.machine.txn.claims import of_key
-from tests.api.v1.test_kv_service import Aborted, Context, leading
+from tests.api.v1.test_command_services import Aborted, Context, leading
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.gateway.lone_node import LoneNode
 from tests.gateway.test_gateway import Entrance
@@ -83,7 +83,7 @@ async def test_calls_gather_while_a_command_is_under_way_but_not_for_long(clock:
     third = putting(kv, b"d")
     await turns()
     assert entrance.gateway.in_flight == 2
-    await clock.sleep(HELD_S)
+    await clock.sleep(STALLED_S)
     assert entrance.gateway.in_flight == 3
     await carry_out(entrance)
     assert all(put.done() for put in (*second, *third))
@@ -112,52 +112,42 @@ async def test_an_error_is_every_callers(clock: VirtualClock) -> None:
     assert all(context.detail.reason == Reason.DEADLINE for context in contexts)
 
 
-async def crowded(clock: VirtualClock, cpu: float, callers=MANY) -> tuple[Entrance, KvService]:
-    """A node whose latest command was shared by many, and took a while."""
-    entrance, _ = leading(clock)
-    kv = KvService(entrance.gateway, clock, lambda: cpu)
-    puts = putting(kv, *[b"a"] * callers)
-    await clock.sleep(HELD_S / 2)
-    await carry_out(entrance)
-    assert all(put.done() for put in puts)
-    return entrance, kv
-
-
 @virtual_time
-async def test_calls_that_keep_coming_gather_on_a_busy_node_for_a_bounded_time(clock):
-    for cpu, remaining_s, held_s in ((1.0, None, HELD_S), (1.0, 0.2, HELD_SHARE * 0.2), (0.3, None, 0.0)):
-        entrance, kv = await crowded(clock, cpu, callers=100)
-        began, puts = clock.now(), []
-        while not entrance.gateway.in_flight:
-            puts += putting(kv, b"b", remaining_s=remaining_s)
-            await clock.sleep(LOOK_S / 4)
-        assert clock.now() - began == pytest.approx(held_s, abs=LOOK_S / 2)
-        for put in puts:
-            put.cancel()
-        await turns()
-
-
-@virtual_time
-async def test_calls_leave_as_soon_as_all_who_were_answered_are_back(clock):
-    entrance, kv = await crowded(clock, 1.0)
-    puts = []
-    for _ in range(MANY):
-        assert entrance.gateway.in_flight == 0
-        puts += putting(kv, b"b")
-        await turns()
+async def test_a_request_with_a_short_timeout_waits_only_briefly_for_a_stalled_batch(clock):
+    entrance, kv = leading(clock)
+    puts = putting(kv, b"a")
+    await turns()
+    puts += putting(kv, b"b", remaining_s=0.1)
+    await clock.sleep(1.1 * DEADLINE_SHARE * 0.1)
+    assert entrance.gateway.in_flight == 2
     await carry_out(entrance)
     assert all(put.done() for put in puts)
 
 
 @virtual_time
-async def test_once_the_crowd_has_gone_one_call_waits_for_one_look_and_the_next_for_none(clock):
-    entrance, kv = await crowded(clock, 1.0)
-    for waits_s in (1.1 * LOOK_S, 0.0):
-        (put,) = putting(kv, b"b")
-        await turns()
-        await clock.sleep(waits_s)
-        await carry_out(entrance)
-        assert put.done()
+async def test_a_full_batch_does_not_wait(clock):
+    entrance, kv = leading(clock)
+    puts = putting(kv, b"a")
+    await turns()
+    puts += putting(kv, *[b"b"] * (BATCH_REQUESTS_MAX + 1))
+    await turns()
+    assert entrance.gateway.in_flight == 1 + BATCH_REQUESTS_MAX
+    await carry_out(entrance)
+    await carry_out(entrance)
+    assert all(put.done() for put in puts)
+
+
+@virtual_time
+async def test_a_silent_shard_does_not_delay_other_shards(clock):
+    node = LoneNode(clock)
+    node.split(b"m")
+    node.groups[2].submit = lambda call: None
+    kv, began = KvService(node.gateway, clock), clock.now()
+    (stuck,) = putting(kv, b"z")
+    for _ in range(10):
+        await asyncio.gather(*putting(kv, b"a", b"b"))
+    assert clock.now() == began and stuck.cancel()
+    await turns()
 
 
 @virtual_time
@@ -219,11 +209,11 @@ def test_nobody_waits_for_a_claim_on_anothers_key(method, kind):
         node.groups[1].machine.staging.claims.add(b"somebody", [of_key(b"claimed", writes=True)])
         ask = getattr(KvService(node.gateway, clock), method)
         claimed, free = (asyncio.create_task(ask(kind(key=key), Context())) for key in (b"claimed", b"free"))
-        await clock.sleep(LOOK_S)
+        await turns()
         assert free.done() and not free.exception() and not claimed.done()
         for _ in range(10):
             await ask(kind(key=b"free"), Context())
-        assert clock.now() < 2 * HELD_S, "nor do later calls"
+        assert clock.now() == 0, "later requests do not wait either"
         claimed.cancel()
         await turns()
 

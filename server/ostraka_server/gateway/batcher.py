@@ -1,17 +1,15 @@
-"""Unary puts and gets that arrive together, carried out as one command.
+"""Batches the unary puts and gets of different callers.
 
-A command costs about the same whatever is in it. So callers without the SDK, each with a gRPC call of its own, share it
-as the SDK's do.
+A command costs about the same CPU time however many keys it has. The SDK batches its own requests, and this module does
+the same for callers that send one request per RPC.
 
-1. A call waits for the end of its turn of the loop, and for the command that left last. Where `MANY` come together it
-   also waits while more keep coming, until as many have come as were answered before: grpcio hands over one call at a
-   time, however many wait inside it. That spares the processor at the cost of time, so only a `BUSY` node does it, for
-   `GATHERED_FOR` times as long as a command takes. A single caller never waits, and nobody for longer than `HELD_S` or
-   `HELD_SHARE` of its time.
-2. Only calls whose deadlines differ by `HELD_SHARE` of their time at most share a command, which has the earliest. So
-   no put is begun after its own.
-3. A shared command waits neither for a leader nor for a claim. Then, and where it is refused, which may be meant for
-   one call only, each is carried out by itself (`divides`). Any other error is true of each of them.
+1. Each shard has one queue for puts and one for gets, and the queues are independent. An idle queue sends at the end of
+   the event loop iteration. Otherwise it accumulates requests until a reply arrives or the batch is full.
+2. A batch that is stalled holds back later requests for at most `STALLED_S`, or `DEADLINE_SHARE` of their timeout.
+3. Requests share a batch only if their deadlines differ by at most `DEADLINE_SHARE` of their remaining time. The batch
+   has the earliest of these deadlines, so no put starts after its own deadline.
+4. A batch never waits for a leader or for a claim; it is rejected instead. After a rejection, which may concern only
+   one of the requests, each request is sent separately, outside the queue. Any other error applies to all of them.
 """
 
 from __future__ import annotations
@@ -20,250 +18,192 @@ import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic, TypeVar
-
-import grpc
+from math import inf
+from typing import Any, NamedTuple
 
 from ostraka.clock import Clock, Timer
-from ostraka.v1.common_pb2 import KeyValue
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import GetRequest, GetResponse, PutRequest, PutResponse
-from ostraka_server.api.grpc.errors import refuse
-from ostraka_server.calls.call import Call, divides
+from ostraka_server.calls import errors
+from ostraka_server.calls.call import Call
+from ostraka_server.calls.conditions import should_retry_separately
 from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.gateway.unary import execute, timeout_ms
 
-CALLS_MAX = 256
-"""In one command."""
-HELD_S = 0.05
-HELD_SHARE = 0.05
-MANY = 4
-GATHERED_FOR = 8
-BUSY = 1 / 3
-"""Of a core."""
-LOOK_S = 0.004
-"""A batch that waits is looked at this often. Where no call came meanwhile, none is waited for."""
-CALL_BYTES_MAX = 4096
-"""A larger request costs by its bytes, and gets a command of its own."""
+BATCH_REQUESTS_MAX = 256
+PUT_BYTES_MAX = 4096
+"""A larger put is not batched, because its cost depends mostly on its size."""
 
-Request = TypeVar("Request", bound=PutRequest | GetRequest)
-Response = TypeVar("Response")
+STALLED_S = 0.05
+DEADLINE_SHARE = 0.05
+
+
+class Batcher:
+    """Executes unary puts and gets, in batches where their options allow it."""
+
+    def __init__(self, gateway: Gateway, clock: Clock) -> None:
+        self._gateway = gateway
+        self._clock = clock
+        self._queues: dict[tuple[str, int], _Queue] = {}
+
+    async def put(self, request: PutRequest, timeout_s: float | None) -> PutResponse | Reply:
+        """Return the response to a put, or a Reply with its error. A timeout of None means the default."""
+        can_share = not request.prev_kv and 0 < len(request.key) <= PUT_BYTES_MAX - len(request.value)
+        result: PutResponse | Reply = await self._execute(_PUTS, request, timeout_s, can_share=can_share)
+        return result
+
+    async def get(self, request: GetRequest, timeout_s: float | None) -> GetResponse | Reply:
+        """Return the response to a get, or a Reply with its error. A timeout of None means the default."""
+        can_share = request == GetRequest(key=request.key)
+        result: GetResponse | Reply = await self._execute(_GETS, request, timeout_s, can_share=can_share)
+        return result
+
+    async def _execute(self, kind: _Kind, request: Any, timeout_s: float | None, *, can_share: bool) -> Any:
+        gateway, clock = self._gateway, self._clock
+        deadline = clock.now() + (gateway.default_timeout_ms / 1000 if timeout_s is None else timeout_s)
+        if can_share:
+            name = kind.name, gateway.shard_of(request.key)
+            queue = self._queues.get(name) or self._queues.setdefault(name, _Queue(kind, gateway, clock))
+            if (result := await queue.submit(request, deadline)) is not None:
+                return result
+            if clock.now() >= deadline:
+                reply = errors.deadline(surely_not_done=True)
+                gateway.tally.count(kind.name, reply)
+                return reply
+        reply = await execute(gateway, Command(**{kind.name: request}), deadline - clock.now())
+        return reply if reply.HasField("error") else getattr(reply, kind.name)
+
+
+class _Kind(NamedTuple):
+    """How one kind of request is batched."""
+
+    name: str
+    combine: Callable[[Sequence[Any]], Command]
+    separate: Callable[[Sequence[Any], Reply], Sequence[Any]]
+    """Returns the responses in the order of the requests. If the reply was full, the last ones are missing."""
 
 
 @dataclass(slots=True)
-class _Caller(Generic[Request]):
-    """One gRPC call."""
-
-    request: Request
+class _Caller:
+    request: Any
     deadline: float
-    answer: asyncio.Future[Any]
-    withdraw: Callable[[], None] | None = None
-    """Once it is in a command."""
-
-    def resolve(self, response: object) -> None:
-        """Answer it, unless the caller has gone."""
-        if not self.answer.done():
-            self.answer.set_result(response)
+    result: asyncio.Future[Any]
+    """The response, a Reply with an error, or None if the request has to be sent separately."""
+    on_cancel: Callable[[], None] | None = None
+    """Set once the request has been sent."""
 
 
-class _Batch(Generic[Request]):
-    """Calls about one shard that have not left yet."""
+class _Queue:
+    """The requests of one kind for one shard that have not been sent yet."""
 
-    def __init__(self, began: float) -> None:
-        self.began = began
-        self.held_s = HELD_S
-        """At most."""
-        self.held: Timer | None = None
-        """While it waits for the command under way, or for more calls."""
-        self.seen = 0
-        """How many calls it had when it was looked at last."""
-        self.callers: list[_Caller[Request]] = []
-
-
-class GatheredCalls(Generic[Request, Response]):
-    """Those of one kind."""
-
-    def __init__(
-        self,
-        gateway: Gateway,
-        clock: Clock,
-        cpu: Callable[[], float],
-        together: Callable[[Sequence[Request]], Command],
-        responses: Callable[[Sequence[Request], Reply], Sequence[Response]],
-    ) -> None:
-        """`together` makes a command of several requests, `responses` as many answers of its reply, or less: then the
-        other requests are made again. `cpu`: the share of a core that the node uses."""
-        self._cpu = cpu
+    def __init__(self, kind: _Kind, gateway: Gateway, clock: Clock) -> None:
+        self._kind = kind
         self._gateway = gateway
         self._clock = clock
-        self._together = together
-        self._responses = responses
-        self._growing: dict[int, _Batch[Request]] = {}
-        """By shard, what takes further calls."""
-        self._latest: dict[int, Call] = {}
-        """By shard, the command that left last, while it is under way."""
-        self._shared_by = 0
-        """Calls in the latest command."""
-        self._expected = 0
-        """Callers who were answered, and are likely to ask again."""
-        self._takes_s = 0.0
-        """A command, on average lately."""
+        self._waiting: list[_Caller] = []
+        self._latest: Call | None = None
+        """The batch that was sent last."""
+        self._timer: Timer | None = None
+        self._send_by = inf
 
-    async def call(self, request: Request, timeout_ms: int, context: grpc.aio.ServicerContext[Any, Any]) -> Response:
-        """Its response; an error ends the RPC instead."""
-        loop = asyncio.get_running_loop()
-        shard = self._gateway.shard_of(request.key)
-        batch = self._growing.get(shard)
-        if batch is None or len(batch.callers) == CALLS_MAX:
-            if batch is not None:
-                self._release(shard, batch)
-            batch = self._growing[shard] = _Batch(self._clock.now())
-            loop.call_soon(self._flush, shard, batch)
-        seconds = (timeout_ms or self._gateway.default_timeout_ms) / 1000
-        caller = _Caller(request, self._clock.now() + seconds, loop.create_future())
-        batch.callers.append(caller)
-        batch.held_s = min(batch.held_s, HELD_SHARE * seconds)
-        self._count_arrival()
+    async def submit(self, request: Any, deadline: float) -> Any:
+        """Add a request to the next batch, and return its `_Caller.result`."""
+        loop, now = asyncio.get_running_loop(), self._clock.now()
+        caller = _Caller(request, deadline, loop.create_future())
+        self._waiting.append(caller)
+        if len(self._waiting) == BATCH_REQUESTS_MAX:
+            self._flush()
+        elif self._latest is None or self._latest.is_done:
+            if len(self._waiting) == 1:
+                loop.call_soon(self._flush)
+        elif (send_by := now + min(STALLED_S, DEADLINE_SHARE * (deadline - now))) < self._send_by:
+            self._set_timer(send_by)
         try:
-            response: Response | Reply = await caller.answer
+            return await caller.result
         except asyncio.CancelledError:
-            if caller.withdraw is not None:
-                caller.withdraw()
+            if caller.on_cancel is not None:
+                caller.on_cancel()
             raise
         finally:
-            caller.withdraw = None  # or it and its command would keep each other
-        if isinstance(response, Reply):
-            await refuse(context, response.error)
-        return response
+            caller.on_cancel = None  # This breaks the reference cycle between the caller and its batch.
 
-    def _count_arrival(self) -> None:
-        if self._expected:
-            self._expected -= 1
-            if not self._expected:
-                for shard, batch in self._growing.items():
-                    if batch.held is not None:
-                        asyncio.get_running_loop().call_soon(self._flush, shard, batch)
+    def _set_timer(self, send_by: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._send_by, self._timer = send_by, None if send_by == inf else self._clock.call_at(send_by, self._flush)
 
-    def _flush(self, shard: int, batch: _Batch[Request]) -> None:
-        """Send it, or look again later (rule 1)."""
-        if self._growing.get(shard) is not batch:
-            return  # it has left already
-        now = self._clock.now()
-        until = batch.began + min(batch.held_s, self._worth_waiting_s(shard, batch))
-        if now >= until:
-            return self._release(shard, batch)
-        if batch.held is not None:
-            batch.held.cancel()
-        batch.seen = len(batch.callers)
-        batch.held = self._clock.call_at(min(until, now + LOOK_S), partial(self._flush, shard, batch))
-
-    def _worth_waiting_s(self, shard: int, batch: _Batch[Request]) -> float:
-        if shard in self._latest:
-            return HELD_S
-        calls = len(batch.callers)
-        keep_coming = self._expected and calls > batch.seen and max(calls, self._shared_by) >= MANY
-        return GATHERED_FOR * self._takes_s if keep_coming and self._cpu() >= BUSY else 0.0
-
-    def _release(self, shard: int, batch: _Batch[Request]) -> None:
-        """No more calls for this one."""
-        del self._growing[shard]
-        self._shared_by, self._expected = len(batch.callers), 0
-        if batch.held is not None:
-            batch.held.cancel()
-        left, now = batch.callers, self._clock.now()
-        while left:  # rule 2
+    def _flush(self) -> None:
+        """Send the waiting requests, in one batch for each group of similar deadlines."""
+        self._set_timer(inf)
+        left, self._waiting = [each for each in self._waiting if not each.result.done()], []
+        while left:
             earliest = min(each.deadline for each in left)
-            until = earliest + HELD_SHARE * max(0.0, earliest - now)
-            self._send(shard, [each for each in left if each.deadline <= until])
-            left = [each for each in left if each.deadline > until]
+            latest = earliest + DEADLINE_SHARE * max(0.0, earliest - self._clock.now())
+            self._send([each for each in left if each.deadline <= latest], earliest)
+            left = [each for each in left if each.deadline > latest]
 
-    def _send(self, shard: int, callers: Sequence[_Caller[Request]]) -> None:
-        """One command, for those of them who still wait."""
-        callers, now = [each for each in callers if not each.answer.done()], self._clock.now()
-        if not callers:
-            return
-        command = self._together([each.request for each in callers]).SerializeToString()
-        if (refusal := self._gateway.refuse(len(callers), len(command))) is not None:
-            for each in callers:
-                each.resolve(refusal)
-            return
-        timeout_ms = max(1, round((min(each.deadline for each in callers) - now) * 1000))
-        answer = partial(self._answer, shard, callers, now)
-        call = self._gateway.submit(command, timeout_ms, answer, shared=len(callers) > 1)
+    def _send(self, callers: Sequence[_Caller], deadline: float) -> None:
+        command = self._kind.combine([each.request for each in callers]).SerializeToString()
+        if (rejection := self._gateway.refuse(len(callers), len(command))) is not None:
+            return _complete(callers, [rejection] * len(callers))
+        timeout = timeout_ms(deadline - self._clock.now())
+        call = self._gateway.submit(command, timeout, partial(self._on_reply, callers), shared=True)
         if call is not None and not call.is_done:
-            self._latest[shard], withdraw = call, partial(self._withdraw, call, callers)
+            self._latest, on_cancel = call, partial(self._withdraw_if_unwanted, call, callers)
             for each in callers:
-                each.withdraw = withdraw
+                each.on_cancel = on_cancel
 
-    def _withdraw(self, call: Call, callers: Sequence[_Caller[Request]]) -> None:
-        if all(each.answer.done() for each in callers):
+    def _withdraw_if_unwanted(self, call: Call, callers: Sequence[_Caller]) -> None:
+        if all(each.result.done() for each in callers):
             self._gateway.withdraw(call)
 
-    def _answer(self, shard: int, callers: Sequence[_Caller[Request]], sent_at: float, reply: Reply) -> None:
-        self._takes_s += (min(HELD_S, self._clock.now() - sent_at) - self._takes_s) / 4
-        if shard in self._latest and self._latest[shard].is_done:
-            del self._latest[shard]
-        self._expected += len(callers)
-        if (following := self._growing.get(shard)) is not None and following.held is not None:
-            following.seen = 0
-            self._flush(shard, following)
+    def _on_reply(self, callers: Sequence[_Caller], reply: Reply) -> None:
         if not reply.HasField("error"):
-            responses = self._responses([each.request for each in callers], reply)
-            for each, response in zip(callers, responses, strict=False):
-                each.resolve(response)
-            self._send(shard, callers[len(responses) :])
-        elif len(callers) > 1 and divides(reply):
-            for each in callers:
-                self._send(shard, [each])
+            _complete(callers, self._kind.separate([each.request for each in callers], reply))
         else:
-            for each in callers:
-                each.resolve(reply)
+            _complete(callers, [] if should_retry_separately(reply) else [reply] * len(callers))
+        if self._waiting:
+            self._flush()
 
 
-def puts(gateway: Gateway, clock: Clock, cpu: Callable[[], float]) -> GatheredCalls[PutRequest, PutResponse]:
-    """Of keys without options."""
-
-    def together(requests: Sequence[PutRequest]) -> Command:
-        command = Command()
-        if len(requests) == 1:
-            command.put.CopyFrom(requests[0])
-        else:
-            command.puts.keys.extend([each.key for each in requests])
-            command.puts.values.extend([each.value for each in requests])
-        return command
-
-    def responses(requests: Sequence[PutRequest], reply: Reply) -> Sequence[PutResponse]:
-        """Each put had a revision of its own, in their order."""
-        if len(requests) == 1:
-            return [reply.put]
-        header, made = reply.put.header, []
-        last = header.revision
-        for revision in range(last - len(requests) + 1, last + 1):
-            header.revision = revision
-            made.append(PutResponse(header=header))
-        return made
-
-    return GatheredCalls(gateway, clock, cpu, together, responses)
+def _complete(callers: Sequence[_Caller], results: Sequence[Any]) -> None:
+    """Give each caller its result, or None if there are fewer results than callers."""
+    for index, each in enumerate(callers):
+        if not each.result.done():
+            each.result.set_result(results[index] if index < len(results) else None)
 
 
-def gets(gateway: Gateway, clock: Clock, cpu: Callable[[], float]) -> GatheredCalls[GetRequest, GetResponse]:
-    """Of keys as they are now."""
+def _combine_puts(requests: Sequence[PutRequest]) -> Command:
+    command = Command()
+    command.puts.keys.extend([each.key for each in requests])
+    command.puts.values.extend([each.value for each in requests])
+    return command
 
-    def together(requests: Sequence[GetRequest]) -> Command:
-        command = Command()
-        if len(requests) == 1:
-            command.get.CopyFrom(requests[0])
-        else:
-            command.gets.keys.extend([each.key for each in requests])
-        return command
 
-    def responses(requests: Sequence[GetRequest], reply: Reply) -> Sequence[GetResponse]:
-        if len(requests) == 1:
-            return [reply.get]
-        page = reply.range
-        found: dict[bytes, KeyValue] = {kv.key: kv for kv in page.kvs}
-        return [
-            GetResponse(header=page.header, read_revision=page.read_revision, kv=found.get(request.key))
-            for request in requests[: page.count]
-        ]
+def _separate_puts(requests: Sequence[PutRequest], reply: Reply) -> Sequence[PutResponse]:
+    """The puts of a batch have consecutive revisions, and the reply has the last one."""
+    header, responses = reply.put.header, []
+    last = header.revision
+    for revision in range(last - len(requests) + 1, last + 1):
+        header.revision = revision
+        responses.append(PutResponse(header=header))
+    return responses
 
-    return GatheredCalls(gateway, clock, cpu, together, responses)
+
+def _combine_gets(requests: Sequence[GetRequest]) -> Command:
+    command = Command()
+    command.gets.keys.extend([each.key for each in requests])
+    return command
+
+
+def _separate_gets(requests: Sequence[GetRequest], reply: Reply) -> Sequence[GetResponse]:
+    page = reply.range
+    found = {kv.key: kv for kv in page.kvs}
+    return [
+        GetResponse(header=page.header, read_revision=page.read_revision, kv=found.get(request.key))
+        for request in requests[: page.count]
+    ]
+
+
+_PUTS = _Kind("put", _combine_puts, _separate_puts)
+_GETS = _Kind("get", _combine_gets, _separate_gets)

@@ -13,8 +13,8 @@ from ostraka.clock import BootClock
 from ostraka.transport.grpc import GrpcTransport
 from ostraka.v1.kv_pb2_grpc import add_KVServicer_to_server
 from ostraka_server.api.grpc.counting import RpcCounter
+from ostraka_server.api.v1.command_services import KvService
 from ostraka_server.api.v1.exchange_service import ExchangeService
-from ostraka_server.api.v1.kv_service import KvService
 from ostraka_server.config import Limits
 from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import Gateway

@@ -14,11 +14,8 @@ from ostraka.v1.lease_pb2_grpc import add_LeaseServicer_to_server
 from ostraka.v1.lock_pb2_grpc import add_LockServicer_to_server
 from ostraka.v1.session_pb2_grpc import add_SessionServicer_to_server
 from ostraka_server.api.v1.cluster_service import ClusterService
+from ostraka_server.api.v1.command_services import KvService, LeaseService, LockService, SessionService
 from ostraka_server.api.v1.exchange_service import ExchangeService
-from ostraka_server.api.v1.kv_service import KvService
-from ostraka_server.api.v1.lease_service import LeaseService
-from ostraka_server.api.v1.lock_service import LockService
-from ostraka_server.api.v1.session_service import SessionService
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.status.node_load import NodeLoad
@@ -33,9 +30,9 @@ class Services:
     def __init__(
         self, gateway: Gateway, status: NodeStatus, load: NodeLoad, limits: Limits, clock: Clock, random: Random
     ) -> None:
-        self.kv = KvService(gateway, clock, load.cpu)
+        self.kv = KvService(gateway, clock)
         self.lease = LeaseService(gateway, random)
-        self.lock = LockService(gateway, random)
+        self.lock = LockService(gateway, clock, random)
         self.session = SessionService(gateway)
         self.exchange = ExchangeService(gateway, limits, clock, random, load)
         self.cluster = ClusterService(status, gateway)

@@ -11,7 +11,7 @@ import pytest
 from ostraka.transport import DETAIL_KEY
 from ostraka.v1.common_pb2 import SERIALIZABLE, ErrorDetail, Reason
 from ostraka.v1.kv_pb2 import DeleteRequest, GetRequest, PutRequest, RangeRequest
-from ostraka_server.api.v1.kv_service import KvService
+from ostraka_server.api.v1.command_services import KvService
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.gateway.test_gateway import LIMITS, Entrance
 

@@ -1,0 +1,169 @@
+"""The KV, Lease, Lock and Session services. Each RPC becomes a Command, and its reply a response or a gRPC error."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterable, AsyncIterator
+from random import Random
+from typing import Any, TypeVar
+
+from ostraka.clock import Clock
+from ostraka.v1 import kv_pb2 as kv
+from ostraka.v1 import lease_pb2 as lease
+from ostraka.v1 import lock_pb2 as lock
+from ostraka.v1 import session_pb2 as session
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.kv_pb2_grpc import KVServicer
+from ostraka.v1.lease_pb2_grpc import LeaseServicer
+from ostraka.v1.lock_pb2_grpc import LockServicer
+from ostraka.v1.session_pb2_grpc import SessionServicer
+from ostraka_server.api.grpc.errors import refuse
+from ostraka_server.api.grpc.handlers import seconds_left
+from ostraka_server.gateway.batcher import Batcher
+from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.gateway.unary import acquire, execute, observe
+
+ID_BITS = 63
+"""The size of a lease id or owner id that the node chooses. It fits the signed integers of every language."""
+
+Response = TypeVar("Response")
+
+
+class _CommandService:
+    """A service whose RPCs are executed as commands."""
+
+    def __init__(self, gateway: Gateway) -> None:
+        self._gateway = gateway
+
+    async def _execute(self, context: Any, command: Command) -> Reply:
+        """Execute a command within the RPC's deadline and return its reply. An error ends the RPC instead."""
+        reply = await execute(self._gateway, command, seconds_left(context))
+        if reply.HasField("error"):
+            await refuse(context, reply.error)
+        return reply
+
+
+class KvService(_CommandService, KVServicer):
+    """Implements `ostraka.v1.KV`."""
+
+    def __init__(self, gateway: Gateway, clock: Clock) -> None:
+        super().__init__(gateway)
+        self._batcher = Batcher(gateway, clock)
+
+    async def Get(self, request: kv.GetRequest, context: Any) -> kv.GetResponse:
+        return await _response(context, await self._batcher.get(request, seconds_left(context)))
+
+    async def Put(self, request: kv.PutRequest, context: Any) -> kv.PutResponse:
+        return await _response(context, await self._batcher.put(request, seconds_left(context)))
+
+    async def Range(self, request: kv.RangeRequest, context: Any) -> kv.RangeResponse:
+        return (await self._execute(context, Command(range=request))).range
+
+    async def Delete(self, request: kv.DeleteRequest, context: Any) -> kv.DeleteResponse:
+        return (await self._execute(context, Command(delete=request))).delete
+
+    async def Txn(self, request: kv.TxnRequest, context: Any) -> kv.TxnResponse:
+        return (await self._execute(context, Command(txn=request))).txn
+
+    async def Compact(self, request: kv.CompactRequest, context: Any) -> kv.CompactResponse:
+        return (await self._execute(context, Command(compact=request))).compact
+
+
+class LeaseService(_CommandService, LeaseServicer):
+    """Implements `ostraka.v1.Lease`."""
+
+    def __init__(self, gateway: Gateway, random: Random) -> None:
+        super().__init__(gateway)
+        self._random = random
+
+    async def Grant(self, request: lease.GrantRequest, context: Any) -> lease.GrantResponse:
+        request.lease = request.lease or _new_id(self._random)
+        return (await self._execute(context, Command(grant=request))).grant
+
+    async def Renew(self, request: lease.RenewRequest, context: Any) -> lease.RenewResponse:
+        return (await self._execute(context, Command(renew=request))).renew
+
+    async def KeepAlive(
+        self, requests: AsyncIterable[lease.RenewRequest], context: Any
+    ) -> AsyncIterator[lease.RenewResponse]:
+        async for request in requests:
+            yield await self.Renew(request, context)
+
+    async def Revoke(self, request: lease.RevokeRequest, context: Any) -> lease.RevokeResponse:
+        return (await self._execute(context, Command(revoke=request))).revoke
+
+    async def Describe(self, request: lease.LeasesRequest, context: Any) -> lease.LeasesResponse:
+        return (await self._execute(context, Command(leases=request))).leases
+
+    List = Describe
+
+    async def Put(self, request: kv.LeasedPutRequest, context: Any) -> kv.PutResponse:
+        if request.ttl_ms:
+            request.lease = request.lease or _new_id(self._random)
+        return (await self._execute(context, Command(leased_put=request))).put
+
+
+class LockService(_CommandService, LockServicer):
+    """Implements `ostraka.v1.Lock`."""
+
+    def __init__(self, gateway: Gateway, clock: Clock, random: Random) -> None:
+        super().__init__(gateway)
+        self._clock = clock
+        self._random = random
+
+    async def Acquire(self, request: lock.AcquireRequest, context: Any) -> lock.AcquireResponse:
+        request.owner = request.owner or _new_id(self._random)
+        return await _response(context, await acquire(self._gateway, request, seconds_left(context), self._clock))
+
+    async def Release(self, request: lock.ReleaseRequest, context: Any) -> lock.ReleaseResponse:
+        return (await self._execute(context, Command(release=request))).release
+
+    async def Verify(self, request: lock.VerifyRequest, context: Any) -> lock.VerifyResponse:
+        found = await self.Describe(lock.LocksRequest(name=request.name), context)
+        response = lock.VerifyResponse(header=found.header)
+        for each in found.locks:
+            response.token, response.remaining_ms = each.holder.token, each.holder.remaining_ms
+        response.held = bool(request.token) and response.token == request.token
+        return response
+
+    async def Describe(self, request: lock.LocksRequest, context: Any) -> lock.LocksResponse:
+        return (await self._execute(context, Command(locks=request))).locks
+
+    async def List(self, request: lock.LocksRequest, context: Any) -> lock.LocksResponse:
+        request.prefix = True
+        return await self.Describe(request, context)
+
+    async def Observe(self, request: lock.LocksRequest, context: Any) -> AsyncIterator[lock.LocksResponse]:
+        async for result in observe(self._gateway, request):
+            yield await _response(context, result)
+
+    async def Proclaim(self, request: lock.ProclaimRequest, context: Any) -> lock.ProclaimResponse:
+        return (await self._execute(context, Command(proclaim=request))).proclaim
+
+    async def RaiseTokenFloor(self, request: lock.TokenFloorRequest, context: Any) -> lock.TokenFloorResponse:
+        return (await self._execute(context, Command(token_floor=request))).token_floor
+
+    async def Write(self, request: lock.FencedRequest, context: Any) -> lock.FencedResponse:
+        reply = await self._execute(context, Command(fenced=request))
+        kind = reply.WhichOneof("result")
+        return lock.FencedResponse(**{kind: getattr(reply, kind)} if kind else {})
+
+
+class SessionService(_CommandService, SessionServicer):
+    """Implements `ostraka.v1.Session`."""
+
+    async def Register(self, request: session.RegisterRequest, context: Any) -> session.RegisterResponse:
+        return (await self._execute(context, Command(register=request))).register
+
+    async def Close(self, request: session.CloseRequest, context: Any) -> session.CloseResponse:
+        return (await self._execute(context, Command(close=request))).close
+
+
+async def _response(context: Any, result: Response | Reply) -> Response:
+    """Return a response, or end the RPC with the error in a Reply."""
+    if isinstance(result, Reply):
+        await refuse(context, result.error)
+    return result
+
+
+def _new_id(random: Random) -> int:
+    return random.getrandbits(ID_BITS) or 1

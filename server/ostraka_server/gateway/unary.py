@@ -1,0 +1,116 @@
+"""Awaitable requests, for front ends that have one request per RPC: any command, and the long polls of locks.
+
+`batcher.py` adds batching for puts and gets.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from functools import partial
+from math import inf
+
+from ostraka.clock import Clock
+from ostraka.errors import Status
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.lock_pb2 import (
+    AcquireRequest,
+    AcquireResponse,
+    LocksRequest,
+    LocksResponse,
+    ReleaseRequest,
+    WaitRequest,
+)
+from ostraka_server.gateway.gateway import Gateway
+
+LEAVE_QUEUE_S = 0.3
+"""The time before the caller's deadline that `acquire` reserves for leaving the queue, up to half of the timeout."""
+
+
+async def execute(gateway: Gateway, command: Command, timeout_s: float | None) -> Reply:
+    """Submit a command and return its reply. Cancelling the caller withdraws the command.
+
+    A `timeout_s` of None means the node's default timeout.
+    """
+    replied: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+    call = gateway.submit(command.SerializeToString(), timeout_ms(timeout_s), partial(resolve, replied))
+    try:
+        return await replied
+    except asyncio.CancelledError:
+        if call is not None:
+            gateway.withdraw(call)
+        raise
+
+
+async def acquire(
+    gateway: Gateway, request: AcquireRequest, timeout_s: float | None, clock: Clock
+) -> AcquireResponse | Reply:
+    """Acquire a lock, waiting in its queue until shortly before the timeout, or indefinitely if there is none.
+
+    Return the response, or a Reply with an error. If the lock does not become free, the owner leaves the queue and the
+    response has the token 0. The owner also leaves the queue if the wait fails or the caller is cancelled.
+    """
+    began = clock.now()
+    wait_until = inf if timeout_s is None else began + max(timeout_s - LEAVE_QUEUE_S, timeout_s / 2)
+    reply = await execute(gateway, Command(acquire=request), timeout_s)
+    if reply.HasField("error"):
+        return reply
+    response = reply.acquire
+    wait = Command(wait=WaitRequest(name=request.name, owner=request.owner))
+    release = Command(release=ReleaseRequest(name=request.name, owner=request.owner))
+    try:
+        while response.position and (sent_at := clock.now()) < wait_until:
+            reply = await execute(gateway, wait, None if timeout_s is None else wait_until - sent_at)
+            if not reply.HasField("error"):
+                response = reply.acquire
+                response.waited_ms += int((sent_at - began) * 1000)
+            elif _has_timed_out(reply):
+                response.waited_ms = int((clock.now() - began) * 1000)
+            else:
+                return reply
+        if response.position:
+            if (reply := await execute(gateway, release, None)).HasField("error"):
+                return reply
+            response.position = 0
+        return response
+    finally:
+        if response.position:
+            gateway.submit(release.SerializeToString(), 0, lambda _: None)
+
+
+async def observe(gateway: Gateway, request: LocksRequest) -> AsyncIterator[LocksResponse | Reply]:
+    """Yield the state of a lock whenever it has changed, until a Reply with an error ends the sequence.
+
+    If the request has no `after_revision`, the current state comes first.
+    """
+    seen = request.after_revision
+    while True:
+        reply = await execute(gateway, Command(locks=request), None)
+        if not reply.HasField("error"):
+            revision = max((lock.revision for lock in reply.locks.locks), default=0)
+            if revision > seen or not request.after_revision:
+                yield reply.locks
+            seen = max(seen, revision)
+            request.after_revision = seen or 1  # Revision 1 precedes the first change of every lock.
+        elif not (request.after_revision and _has_timed_out(reply)):
+            yield reply
+            return
+
+
+def _has_timed_out(reply: Reply) -> bool:
+    """Return whether a long poll has merely ended.
+
+    The leader replies to a long poll at its deadline, so a node that has forwarded it usually times out first.
+    """
+    return reply.error.code == Status.DEADLINE_EXCEEDED
+
+
+def timeout_ms(timeout_s: float | None) -> int:
+    """Convert a timeout to the form that `Gateway.submit` takes, in which 0 means the default."""
+    return 0 if timeout_s is None else max(1, round(timeout_s * 1000))
+
+
+def resolve(replied: asyncio.Future[Reply], reply: Reply) -> None:
+    """Set the result of a future, unless the task that awaited it was cancelled."""
+    if not replied.done():
+        replied.set_result(reply)
