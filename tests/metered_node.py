@@ -13,7 +13,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from ostraka.v1.cluster_pb2 import CallSample
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka_server.api.grpc.counting import Rpcs
+from ostraka_server.api.grpc.interceptor import MethodStats
 from ostraka_server.api.v1.exchange_service import ExchangeService
 from ostraka_server.cluster.control_plane import ControlPlane
 from ostraka_server.config import Address, Config, Limits, Member
@@ -155,9 +155,9 @@ class MeteredNode:
         self.serving: Serving | None = None
         self.samples: list[CallSample] = []
         self.status = NodeStatus(CONFIG, self.peers, self._links, handshake, self.samples, clock, lambda: self.serving)
-        self.rpcs = Rpcs("unary")
+        self.rpcs = MethodStats("unary")
         self.metrics = Metrics()
-        metric_definitions.show_edges(
+        metric_definitions.show_node(
             self.metrics,
             node=self.status,
             gateway=self.gateway,

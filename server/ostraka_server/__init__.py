@@ -1,7 +1,7 @@
-"""The Ostraka node. Start at `node.py`; ARCHITECTURE.md has the map."""
+"""The Ostraka server. Start reading at `node/node.py`; ARCHITECTURE.md describes the packages."""
 
 import os
 
-# gRPC's core writes lines of its own to standard error, in another format and about what is handled here anyway.
-# It reads this once, when it is first imported.
+# gRPC's core logs to standard error in its own format, about conditions that the server already handles. It reads this
+# variable only once, when it is first imported.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")

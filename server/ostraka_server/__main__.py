@@ -19,7 +19,7 @@ from ostraka.clock import SystemWallClock
 from ostraka.parsing.paths import literal_reason, path
 from ostraka.tls import CertificateError
 from ostraka_server import logging_setup
-from ostraka_server.api.grpc.server import PortTaken
+from ostraka_server.api import PortTaken
 from ostraka_server.config import Config, ConfigError
 from ostraka_server.disk.directory.data_directory import DirectoryRefused
 from ostraka_server.disk.log import LogError
@@ -28,12 +28,12 @@ from ostraka_server.levels import UnknownLevel
 from ostraka_server.logging_setup import fields
 from ostraka_server.node.endpoints import MachinePorts
 from ostraka_server.node.node import Node
-from ostraka_server.node.open_files import warn_of_few, with_room_for_connections
+from ostraka_server.node.open_files import raise_open_files_limit, warn_about_open_files_limit
 from ostraka_server.node.surroundings import this_machine
 from ostraka_server.paxos.formation import FormationError
 from ostraka_server.tls.certificates import Certificates
 
-REFUSALS = (CertificateError, DirectoryRefused, FormationError, LogError, PortTaken, StoreError, UnknownLevel)
+SETUP_ERRORS = (CertificateError, DirectoryRefused, FormationError, LogError, PortTaken, StoreError, UnknownLevel)
 
 log = logging.getLogger("ostraka.node")
 
@@ -57,8 +57,8 @@ def run(config: Config) -> int:
         check_sqlite()
         with runner:
             runner.run(_run(config))
-    except REFUSALS as refusal:
-        sys.stderr.write(f"ostraka: {refusal}\n")
+    except SETUP_ERRORS as error:
+        sys.stderr.write(f"ostraka: {error}\n")
         return REFUSED
     return OK
 
@@ -73,7 +73,7 @@ def _log_data_directory(config: Config) -> None:
 
 
 async def _run(config: Config) -> None:
-    configured, config = config.limits.connections_max, with_room_for_connections(config)
+    configured, config = config.limits.connections_max, raise_open_files_limit(config)
     certificates = Certificates(config.tls) if config.tls.cert else None
     node = Node(config, this_machine(config, certificates))
     _tune_garbage_collector()
@@ -82,7 +82,7 @@ async def _run(config: Config) -> None:
         loop.add_signal_handler(signal_number, node.stop)
     _log_data_directory(config)  # The first log line implies that the signal handlers are installed.
     if config.limits.connections_max != configured:
-        warn_of_few(configured, config.limits.connections_max)
+        warn_about_open_files_limit(configured, config.limits.connections_max)
     if certificates is not None and certificates.expiry() * 1000 < SystemWallClock().unix_ms():
         what = "this node's certificate has expired, so clients and peers will reject it: replace tls.cert and tls.key"
         log.error(what, extra=fields(cert=str(config.tls.cert)))

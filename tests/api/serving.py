@@ -7,14 +7,21 @@ from contextlib import asynccontextmanager
 
 import grpc
 
-from ostraka_server.api.grpc.handlers import add_wrapped
+from ostraka.clock import BootClock, Clock
+from ostraka_server.api.grpc.interceptor import Interceptor, RpcStats
+from ostraka_server.api.grpc.orca import Load
 
 
 @asynccontextmanager
-async def serving(add: Callable[[grpc.aio.Server], object], *wrappers) -> AsyncIterator[str]:
-    """Its address. `add` adds the services."""
+async def serving(
+    add: Callable[[grpc.aio.Server], object],
+    stats: RpcStats | None = None,
+    load: Load | None = None,
+    clock: Clock | None = None,
+) -> AsyncIterator[str]:
+    """Serve the services that `add` registers, and yield the address."""
     server = grpc.aio.server()
-    add_wrapped(server, add, wrappers)
+    Interceptor(1000, clock or BootClock(), RpcStats() if stats is None else stats, load).install(server, add)
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     try:

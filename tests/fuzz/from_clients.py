@@ -19,8 +19,8 @@ from ostraka.v1 import cluster_pb2, kv_pb2, session_pb2
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, ExchangeRequest, ExchangeResponse, Reply
 from ostraka.v1.load_pb2 import LoadReportRequest
+from ostraka_server.api.grpc.interceptor import Malformed, lenient
 from ostraka_server.api.grpc.orca import INTERVAL_MAX_S, LoadService
-from ostraka_server.api.grpc.parsing import Malformed, lenient
 from ostraka_server.api.grpc.reflection import parse_request
 from ostraka_server.api.http.server import HttpServer, Page
 from ostraka_server.api.v1.exchange_service import ExchangeService
@@ -86,7 +86,7 @@ def _unary_requests() -> list[type[Message]]:
 
 
 def _unary(kind: type[Message]) -> Decoder:
-    """A request of its own, as `RpcCounter` reads it; what is in it is a command's affair."""
+    """A request of its own, as `Interceptor` reads it; what is in it is a command's affair."""
     parse = lenient(kind.FromString)
 
     def decode(data: bytes) -> None:

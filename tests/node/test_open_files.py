@@ -6,10 +6,10 @@ import resource
 
 import pytest
 
-from ostraka_server.node.open_files import BESIDE_CLIENTS, warn_of_few, with_room_for_connections
+from ostraka_server.node.open_files import RESERVED_FILES, raise_open_files_limit, warn_about_open_files_limit
 from tests.metered_node import CONFIG
 
-WANTED = CONFIG.limits.connections_max + BESIDE_CLIENTS
+WANTED = CONFIG.limits.connections_max + RESERVED_FILES
 UNLIMITED = resource.RLIM_INFINITY
 
 
@@ -33,13 +33,13 @@ def limits(monkeypatch):
 )
 def test_the_soft_limit_is_raised_where_it_is_too_low(limits, before, soft):
     limits[:] = before
-    assert with_room_for_connections(CONFIG) is CONFIG
+    assert raise_open_files_limit(CONFIG) is CONFIG
     assert limits == [soft, before[1]]
 
 
 def test_where_the_hard_limit_is_too_low_fewer_connections_are_taken(limits):
     limits[:] = 256, 1000
-    assert with_room_for_connections(CONFIG).limits.connections_max == 1000 - BESIDE_CLIENTS
+    assert raise_open_files_limit(CONFIG).limits.connections_max == 1000 - RESERVED_FILES
     assert limits == [1000, 1000]
 
 
@@ -52,10 +52,10 @@ def test_a_ceiling_below_the_hard_limit_is_found_as_on_macos(limits, monkeypatch
 
     limits[:] = 256, UNLIMITED
     monkeypatch.setattr(resource, "setrlimit", setrlimit)
-    assert with_room_for_connections(CONFIG).limits.connections_max == max(1, ceiling - BESIDE_CLIENTS)
+    assert raise_open_files_limit(CONFIG).limits.connections_max == max(1, ceiling - RESERVED_FILES)
     assert limits == [ceiling, UNLIMITED]
 
 
 def test_the_warning_names_the_remedy(caplog):
-    warn_of_few(1024, 744)
+    warn_about_open_files_limit(1024, 744)
     assert "LimitNOFILE" in str(vars(caplog.records[0]))

@@ -12,9 +12,8 @@ import pytest
 from ostraka.errors import Status
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.load_pb2 import LoadReport
-from ostraka_server.api.grpc.counting import RpcCounter
+from ostraka_server.api.grpc.interceptor import MethodStats, RpcStats
 from ostraka_server.status.node_load import MEASURE_INTERVAL_S, OrcaLoad
-from tests.api.cluster import ManualClock
 from tests.api.grpc.test_orca import METHOD, adding
 from tests.api.loads import SteadyLoad
 from tests.api.serving import serving
@@ -87,13 +86,16 @@ def test_only_errors_of_the_node_count_and_the_report_for_the_sdk_is_unaffected(
 
 
 def test_completed_unary_rpcs_are_counted_and_streams_are_not() -> None:
-    counter = RpcCounter(ManualClock(), SteadyLoad())
+    counter = RpcStats()
 
     async def call() -> None:
-        async with serving(adding(SteadyLoad()), counter.wrap) as address, grpc.aio.insecure_channel(address) as to:
+        async with (
+            serving(adding(SteadyLoad()), counter, SteadyLoad()) as address,
+            grpc.aio.insecure_channel(address) as to,
+        ):
             await to.unary_unary(METHOD)(b"")
 
     asyncio.run(call())
-    counter.wrap("/test.Service/Stream", grpc.stream_stream_rpc_method_handler(call))
-    counter.methods["/test.Service/Stream"].handled[0] += 1
+    counter["/test.Service/Stream"] = MethodStats("bidi_stream")
+    counter["/test.Service/Stream"].handled[0] += 1
     assert counter.unary_rpcs() == {0: 1}

@@ -1,0 +1,1 @@
+"""The composition root: constructs the parts of a node and runs them."""

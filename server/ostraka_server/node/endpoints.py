@@ -5,11 +5,12 @@ from __future__ import annotations
 import logging
 from functools import partial
 
-from ostraka_server.api.grpc import server as rpc_server
+from ostraka_server.api import PortTaken
 from ostraka_server.api.grpc.channelz import channelz_server
-from ostraka_server.api.grpc.counting import RpcCounter
 from ostraka_server.api.grpc.health import Health
+from ostraka_server.api.grpc.interceptor import RpcStats
 from ostraka_server.api.grpc.orca import LoadService
+from ostraka_server.api.grpc.server import listen, new_server
 from ostraka_server.api.grpc.services import add_services, service_names
 from ostraka_server.api.http.pages import pages
 from ostraka_server.api.http.server import HttpServer
@@ -34,8 +35,8 @@ class MachinePorts:
         clock = node.surroundings.clock
         self._node = node
         self._health = Health(service_names(node.services), node.status.is_healthy)
-        load = OrcaLoad(node.load, clock, lambda: self._rpcs.unary_rpcs())
-        self._rpcs: RpcCounter = RpcCounter(clock, load)
+        rpcs = RpcStats()
+        load = OrcaLoad(node.load, clock, rpcs.unary_rpcs)
         add = partial(
             add_services,
             front_end=node.services,
@@ -43,45 +44,45 @@ class MachinePorts:
             load=LoadService(load, clock),
             reflection=node.config.reflection,
         )
-        self._servers = [rpc_server.new_server(node.config.limits, add, self._rpcs.wrap)]
+        self._servers = [new_server(node.config.limits, add, rpcs, load)]
         self._metrics = Metrics()
-        metric_definitions.show_edges(
+        metric_definitions.show_node(
             self._metrics,
             node=node.status,
             gateway=node.gateway,
             exchange=node.services.exchange,
             forwarder=node.forwarder,
             peers=node.peers,
-            methods=self._rpcs.methods,
+            methods=rpcs,
         )
         self._certificates = certificates
         if certificates is not None:
             metric_definitions.show_certificates(self._metrics, certificates)
         self._overview = Overview(node.status, node.surroundings.clients, clock)
-        shown = pages(node.gateway, self._metrics.exposition, node.links.problems)
+        handlers = pages(node.gateway, self._metrics.exposition, node.links.problems)
         if node.config.status_page:
-            shown |= status_page(self._overview.document)
-        self._http = HttpServer(shown, clock, certificates.http if certificates else None)
+            handlers |= status_page(self._overview.document)
+        self._http = HttpServer(handlers, clock, certificates.http if certificates else None)
 
     async def open(self) -> None:
         config, (main,) = self._node.config, self._servers
-        client = rpc_server.listen(main, config.listen_client, certificates=self._certificates)
+        client = listen(main, config.listen_client, certificates=self._certificates)
         try:
             replica = await self._node.peers.listen(config.listen_replica)
         except OSError as error:
-            raise rpc_server.PortTaken(
+            raise PortTaken(
                 f"cannot listen for replicas on {config.listen_replica} ({error.strerror}): stop what uses it, or set "
                 f"listen_replica"
             ) from error
         http = await self._http.listen(config.listen_http)
         channelz = None
         if config.listen_channelz is not None:
-            beside, channelz = channelz_server(config.limits, config.listen_channelz, reflection=config.reflection)
-            self._servers.append(beside)
+            server, channelz = channelz_server(config.limits, config.listen_channelz, reflection=config.reflection)
+            self._servers.append(server)
         for server in self._servers:
             await server.start()
         addresses = {"client": client, "replica": replica, "http": http, "channelz": channelz}
-        log.info("listening", extra=fields(**{port: str(taken) for port, taken in addresses.items() if taken}))
+        log.info("listening", extra=fields(**{port: str(bound) for port, bound in addresses.items() if bound}))
 
     def serve(self, serving: Serving) -> None:
         metric_definitions.show_serving(self._metrics, serving)

@@ -3,6 +3,9 @@
 Names include the unit. Counters end in `_total` and start at 0 with the process. Label values are constants, node names
 and group numbers, never data from clients. The `grpc_server_*` metrics match those of Go's gRPC servers, so that
 existing dashboards work.
+
+To add a metric, keep a plain counter or a `Histogram` in the object that it describes, add a line to that object's
+table below, and add a row to docs/metrics.md. A new table must also be passed to `Metrics.show` at the end.
 """
 
 from __future__ import annotations
@@ -15,8 +18,8 @@ from prometheus_client.core import GaugeMetricFamily as G
 from prometheus_client.core import HistogramMetricFamily as H
 
 from ostraka.v1.common_pb2 import Reason
-from ostraka_server.api.grpc.counting import Rpcs
-from ostraka_server.api.grpc.errors import code_name
+from ostraka_server.api.grpc.context import code_name
+from ostraka_server.api.grpc.interceptor import MethodStats
 from ostraka_server.api.v1.exchange_service import ExchangeService
 from ostraka_server.coordination.txn.coordinator import Coordinator
 from ostraka_server.disk.directory.disk_reserve import DiskReserve
@@ -28,12 +31,8 @@ from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.levels import HIGHEST
 from ostraka_server.metrics.registry import Labelled, Labels, Metric, Metrics
 from ostraka_server.peers.connections import Peers
-from ostraka_server.shard.checkpoint.flusher import Flusher
-from ostraka_server.shard.checkpoint.reclaimer import Reclaimer
 from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group
-from ostraka_server.shard.snapshots.sink import SnapshotSink
-from ostraka_server.shard.snapshots.source import SnapshotSource
 from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.status.serving import Serving
 from ostraka_server.tls.certificates import Certificates
@@ -83,12 +82,12 @@ def diverged(check: DigestCheck) -> Labelled:
     return {(node,): node in check.mismatches for node in check.nodes}
 
 
-def handled(rpcs: Rpcs) -> Labelled:
+def handled(rpcs: MethodStats) -> Labelled:
     return {(code_name(code),): count for code, count in rpcs.handled.items()}
 
 
 def of_group(read: Callable[[AcceptorLog, int], float]) -> Callable[[AcceptorLog], Labelled]:
-    """A log is its node's, and holds entries of each group."""
+    """Turn a function of the shared log and a group number into a metric with one sample per group."""
     return lambda log: {(str(group),): read(log, group) for group in log.groups}
 
 
@@ -263,37 +262,38 @@ OF_LOG: tuple[Metric[AcceptorLog], ...] = (
         BY_GROUP,
     ),
 )
-OF_FLUSHER: tuple[Metric[Flusher], ...] = (
-    Metric(H, "ostraka_store_flush_seconds", "Time to write applied changes to the store.", lambda f: f.flush_seconds),
+OF_HOSTED_GROUP: tuple[Metric[HostedGroup], ...] = (
+    Metric(
+        H,
+        "ostraka_store_flush_seconds",
+        "Time to write applied changes to the store.",
+        lambda h: h.flusher.flush_seconds,
+    ),
     Metric(
         H,
         "ostraka_store_checkpoint_seconds",
         "Time to sync the store before the log is truncated.",
-        lambda f: f.checkpoint_seconds,
+        lambda h: h.flusher.checkpoint_seconds,
     ),
-    Metric(G, "ostraka_store_past_rows", "Old key versions in the store.", lambda f: f.store.past_rows),
-)
-OF_RECLAIMER: tuple[Metric[Reclaimer], ...] = (
+    Metric(G, "ostraka_store_past_rows", "Old key versions in the store.", lambda h: h.flusher.store.past_rows),
     Metric(
         H,
         "ostraka_store_reclaim_seconds",
         "Time to remove one batch of compacted versions.",
-        lambda r: r.batch_seconds,
+        lambda h: h.reclaimer.batch_seconds,
     ),
-)
-OF_SOURCE: tuple[Metric[SnapshotSource], ...] = (
-    Metric(C, "ostraka_snapshots_taken_total", "Snapshots created for other replicas.", lambda s: s.taken),
-    Metric(C, "ostraka_snapshot_sent_bytes_total", "Snapshot bytes sent.", lambda s: s.sent_bytes),
-)
-OF_SINK: tuple[Metric[SnapshotSink], ...] = (
+    Metric(C, "ostraka_snapshots_taken_total", "Snapshots created for other replicas.", lambda h: h.source.taken),
+    Metric(C, "ostraka_snapshot_sent_bytes_total", "Snapshot bytes sent.", lambda h: h.source.sent_bytes),
     Metric(
         C,
         "ostraka_snapshots_installed_total",
         "Snapshots from other replicas that were installed on this node.",
-        lambda s: s.installed,
+        lambda h: h.sink.installed,
     ),
-    Metric(C, "ostraka_snapshots_refused_total", "Snapshots that were corrupt when they arrived.", lambda s: s.refused),
-    Metric(C, "ostraka_snapshot_received_bytes_total", "Snapshot bytes received.", lambda s: s.received_bytes),
+    Metric(
+        C, "ostraka_snapshots_refused_total", "Snapshots that were corrupt when they arrived.", lambda h: h.sink.refused
+    ),
+    Metric(C, "ostraka_snapshot_received_bytes_total", "Snapshot bytes received.", lambda h: h.sink.received_bytes),
 )
 OF_DISK: tuple[Metric[DiskReserve], ...] = (
     Metric(
@@ -422,14 +422,14 @@ OF_CERTIFICATES: tuple[Metric[Certificates], ...] = (
         lambda c: c.start(),
     ),
 )
-OF_METHOD: tuple[Metric[Rpcs], ...] = (
+OF_METHOD: tuple[Metric[MethodStats], ...] = (
     Metric(C, "grpc_server_started_total", "RPCs started.", lambda m: m.started),
     Metric(C, "grpc_server_handled_total", "RPCs completed.", handled, ("grpc_code",)),
     Metric(H, "grpc_server_handling_seconds", "Duration of RPCs.", lambda m: m.seconds),
 )
 
 
-def show_edges(
+def show_node(
     metrics: Metrics,
     *,
     node: NodeStatus,
@@ -437,11 +437,11 @@ def show_edges(
     exchange: ExchangeService,
     forwarder: Forwarder,
     peers: Peers,
-    methods: Mapping[str, Rpcs],
+    methods: Mapping[str, MethodStats],
 ) -> None:
-    """What a node has from its start. `methods` by `/package.Service/Method`."""
+    """Export the metrics that exist from the start of the process. `methods` is keyed by `/package.Service/Method`."""
 
-    def called() -> Mapping[Labels, Rpcs]:
+    def called() -> Mapping[Labels, MethodStats]:
         return {(rpcs.kind, *name[1:].split("/")): rpcs for name, rpcs in methods.items()}
 
     metrics.show(OF_NODE, node)
@@ -453,27 +453,20 @@ def show_edges(
 
 
 def show_certificates(metrics: Metrics, certificates: Certificates) -> None:
-    """What a node has with TLS."""
+    """Export the metrics that exist only with TLS."""
     metrics.show(OF_CERTIFICATES, certificates)
 
 
 def show_serving(metrics: Metrics, serving: Serving) -> None:
     """Export the metrics that exist once the node serves."""
     replicas = serving.replicas
-
-    def of_each(part: Callable[[HostedGroup], S]) -> Callable[[], Mapping[Labels, S]]:
-        return lambda: by_group({number: part(hosted) for number, hosted in replicas.hosted.items()})
-
     metrics.show(OF_DRIVER, replicas.driver)
     metrics.show(OF_LOG, replicas.log)
     metrics.show(OF_DISK, replicas.reserve)
     metrics.show(OF_TRANSACTIONS, serving.transactions)
-    metrics.show_each(OF_GROUP, BY_GROUP, of_each(lambda hosted: hosted.group))
+    metrics.show_each(OF_GROUP, BY_GROUP, lambda: by_group(replicas.groups))
     metrics.show_each(OF_DIGEST_CHECK, BY_GROUP, lambda: by_group(replicas.digest_checks))
-    metrics.show_each(OF_FLUSHER, BY_GROUP, of_each(lambda hosted: hosted.flusher))
-    metrics.show_each(OF_RECLAIMER, BY_GROUP, of_each(lambda hosted: hosted.reclaimer))
-    metrics.show_each(OF_SOURCE, BY_GROUP, of_each(lambda hosted: hosted.source))
-    metrics.show_each(OF_SINK, BY_GROUP, of_each(lambda hosted: hosted.sink))
+    metrics.show_each(OF_HOSTED_GROUP, BY_GROUP, lambda: by_group(replicas.hosted))
 
 
 def by_group(sources: Mapping[int, S]) -> Mapping[Labels, S]:

@@ -1,4 +1,4 @@
-"""How many files and connections the operating system lets this process have open."""
+"""Adapts the process's limit on open files and the node's limit on connections to each other."""
 
 from __future__ import annotations
 
@@ -9,23 +9,26 @@ from dataclasses import replace
 from ostraka_server.config import Config
 from ostraka_server.logging_setup import fields
 
-BESIDE_CLIENTS = 256
-"""Files and connections of a node besides those of its clients: log, stores, snapshots, other nodes, HTTP."""
+RESERVED_FILES = 256
+"""The file descriptors that are reserved for the log, the stores, snapshots, other nodes and HTTP."""
 
 log = logging.getLogger("ostraka.node")
 
 
-def with_room_for_connections(config: Config) -> Config:
-    """Raise this process's soft limit to what `limits.connections_max` asks for. Where the hard limit is lower, take
-    fewer connections: a node that runs out of files cannot write its log, and stops."""
-    wanted = config.limits.connections_max + BESIDE_CLIENTS
+def raise_open_files_limit(config: Config) -> Config:
+    """Raise the soft limit as far as `limits.connections_max` requires, and return the configuration to use.
+
+    If the hard limit is too low, `connections_max` is reduced, because a node that runs out of file descriptors cannot
+    write its log and must stop.
+    """
+    wanted = config.limits.connections_max + RESERVED_FILES
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY or soft >= wanted:
         return config
     granted = _raise_soft_limit(soft, wanted if hard == resource.RLIM_INFINITY else min(wanted, hard), hard)
     if granted == wanted:
         return config
-    return replace(config, limits=replace(config.limits, connections_max=max(1, granted - BESIDE_CLIENTS)))
+    return replace(config, limits=replace(config.limits, connections_max=max(1, granted - RESERVED_FILES)))
 
 
 def _raise_soft_limit(soft: int, wanted: int, hard: int) -> int:
@@ -44,8 +47,8 @@ def _raise_soft_limit(soft: int, wanted: int, hard: int) -> int:
     return soft
 
 
-def warn_of_few(wanted: int, connections_max: int) -> None:
+def warn_about_open_files_limit(wanted: int, connections_max: int) -> None:
     """Warn that the node accepts fewer connections than configured, and name the remedy."""
     remedy = "raise the hard limit with LimitNOFILE= (systemd), --ulimit nofile= (Docker) or ulimit -Hn"
-    told = fields(connections_max=connections_max, configured=wanted, remedy=remedy)
-    log.warning("the limit on open files allows fewer connections than configured", extra=told)
+    details = fields(connections_max=connections_max, configured=wanted, remedy=remedy)
+    log.warning("the limit on open files allows fewer connections than configured", extra=details)

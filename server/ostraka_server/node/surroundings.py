@@ -1,4 +1,4 @@
-"""What a node is put into: time, chance, disk and network. The simulator has its own."""
+"""The interfaces through which a node uses time, randomness, the disk and the network."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ from ostraka_server.tls.certificates import Certificates
 
 @dataclass(frozen=True, slots=True)
 class Surroundings:
-    """Of one node."""
+    """The environment of one node. The simulator passes its own implementations."""
 
     clock: Clock
     wall: WallClock
     random: Random
     storage: Storage
     sockets: Sockets
-    """To and from other nodes' replicas."""
+    """Makes and accepts the replica connections between nodes."""
     clients: Transport
-    """To other nodes' gateways, as a client reaches them."""
+    """Connects to the client ports of other nodes."""
     cpu_seconds: Callable[[], float] = float
-    """Processor time that this process has used so far; 0 where nobody counts it."""
+    """Returns the CPU time that this process has used. The default always returns 0."""
 
 
 def this_machine(config: Config, certificates: Certificates | None) -> Surroundings:
-    """What a node really runs in. To be called on its event loop. `certificates`: None without TLS."""
+    """Return the real environment. Call this on the node's event loop. `certificates` is None without TLS."""
     clock = BootClock()
     return Surroundings(
         clock=clock,

@@ -14,8 +14,8 @@ from grpc_channelz.v1.channelz_pb2_grpc import ChannelzStub
 
 from ostraka.v1.kv_pb2 import PutRequest
 from ostraka.v1.kv_pb2_grpc import KVStub
+from ostraka_server.api import PortTaken
 from ostraka_server.api.grpc.channelz import channelz_server
-from ostraka_server.api.grpc.server import PortTaken
 from ostraka_server.config import Address, Limits
 from tests.api.grpc.test_reflection import add_all, grpcurl
 from tests.api.serving import serving

@@ -13,9 +13,8 @@ import pytest
 
 from ostraka.clock import BootClock
 from ostraka.v1.load_pb2 import LoadReport, LoadReportRequest
-from ostraka_server.api.grpc.counting import RpcCounter
+from ostraka_server.api.grpc.interceptor import RpcStats
 from ostraka_server.api.grpc.orca import SERVICE, TRAILER, TRAILERS_MAX, LoadService, Trailers
-from tests.api.cluster import ManualClock
 from tests.api.loads import SteadyLoad
 from tests.api.serving import serving
 
@@ -40,10 +39,10 @@ def adding(load: SteadyLoad) -> Callable[[grpc.aio.Server], None]:
 
 async def shares(config: dict[str, object], calls: int = 600) -> list[float]:
     """Of three nodes, as busy as `UTILIZATIONS` say, when a channel picks by its own policy."""
-    counting = [RpcCounter(ManualClock(), SteadyLoad(each)) for each in UTILIZATIONS]
+    counting = [RpcStats() for _ in UTILIZATIONS]
     async with AsyncExitStack() as stack:
         addresses = [
-            await stack.enter_async_context(serving(adding(SteadyLoad(utilization)), counter.wrap))
+            await stack.enter_async_context(serving(adding(SteadyLoad(utilization)), counter, SteadyLoad(utilization)))
             for utilization, counter in zip(UTILIZATIONS, counting, strict=True)
         ]
         options = [("grpc.service_config", json.dumps({"loadBalancingConfig": [{"weighted_round_robin": config}]}))]
@@ -53,7 +52,7 @@ async def shares(config: dict[str, object], calls: int = 600) -> list[float]:
         echo = channel.unary_unary(METHOD)
 
         def found() -> list[int]:
-            return [each.methods[METHOD].started if METHOD in each.methods else 0 for each in counting]
+            return [each[METHOD].started if METHOD in each else 0 for each in counting]
 
         def settled(before: list[int]) -> bool:
             """Whether the channel goes by weights: by turns each would get as much as the others."""

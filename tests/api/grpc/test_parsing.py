@@ -12,13 +12,11 @@ import pytest
 from ostraka.clock import BootClock
 from ostraka.transport.grpc import GrpcTransport
 from ostraka.v1.kv_pb2_grpc import add_KVServicer_to_server
-from ostraka_server.api.grpc.counting import RpcCounter
 from ostraka_server.api.v1.command_services import KvService
 from ostraka_server.api.v1.exchange_service import ExchangeService
 from ostraka_server.config import Limits
 from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import Gateway
-from tests.api.cluster import ManualClock
 from tests.api.loads import SteadyLoad
 from tests.api.serving import serving
 
@@ -38,7 +36,7 @@ def test_malformed_requests_are_refused_by_name(caplog: pytest.LogCaptureFixture
             )
 
         async with (
-            serving(add, RpcCounter(ManualClock(), SteadyLoad()).wrap) as address,
+            serving(add) as address,
             grpc.aio.insecure_channel(address) as channel,
         ):
             for method, expected in (

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ostraka_server.api.grpc.server import PortTaken
+from ostraka_server.api import PortTaken
 from ostraka_server.api.http.server import CONNECTION_S, CONNECTIONS_MAX, REQUEST_BYTES_MAX, HttpServer, Page
 from ostraka_server.config import Address
 from tests.api.cluster import ManualClock

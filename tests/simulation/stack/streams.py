@@ -16,7 +16,7 @@ from ostraka.errors import Status, to_wire
 from ostraka.transport import TransportError
 from ostraka.transport.frames_pb2 import ExchangeRequest, ExchangeResponse
 from ostraka.v1.exchange_pb2 import Error
-from ostraka_server.api.grpc.parsing import lenient
+from ostraka_server.api.grpc.interceptor import lenient
 from tests.simulation.stack.lines import Line
 from tests.simulation.stack.process import Process, resolve
 

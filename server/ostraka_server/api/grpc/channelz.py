@@ -1,7 +1,7 @@
-"""channelz: what gRPC itself knows of this process's servers, connections and calls, for a search on the spot.
+"""The channelz service, which exposes gRPC's internal state of servers, connections and RPCs for debugging.
 
-It shows who is connected, so it has a port of its own on a loopback address. On the clients' port, open to callers by
-their address, it would be open to everyone as soon as a proxy on this machine carries the calls.
+It reveals who is connected, so it has its own port on a loopback address. Filtering by the caller's address on the
+client port would not be safe, because a local proxy makes every caller look local.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from ostraka_server.config import Address, Limits
 
 
 def channelz_server(limits: Limits, address: Address, *, reflection: bool) -> tuple[grpc.aio.Server, Address]:
-    """A server that serves nothing else, to be started, and its address with the port that was taken.
+    """Return a server for channelz only, which is not started yet, and the address that it has bound.
 
-    Raises PortTaken. `address` is of the loopback network: `Config` takes no other.
+    Raises PortTaken. `Config` has already checked that `address` is a loopback address.
     """
 
     def add(server: grpc.aio.Server) -> None:

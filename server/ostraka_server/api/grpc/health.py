@@ -5,8 +5,8 @@ is SERVING and the node is healthy: it has finished starting, and its links work
 lost its quorum must not take every node out of rotation, but a node that is cut off must leave it. Nothing is SERVING
 before the cluster is formed or while the node is stopping.
 
-grpcio-health-checking's own servicer is not used: there the end of one Watch leaves the others of its service waiting
-for ever, and statuses are pushed into it one by one. Here they are read when asked.
+The servicer of grpcio-health-checking is not used. When one of its Watch RPCs ends, the other watchers of that service
+stop receiving updates. It also needs every status to be pushed into it, whereas this one computes them on demand.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from ostraka_server.shard.group import Group
 from ostraka_server.shard.readiness import reaches_quorum
 
 NODE = ""
-"""The name that stands for the node itself."""
+"""The service name for the node as a whole."""
 
 SERVING: int = HealthCheckResponse.SERVING
 NOT_SERVING: int = HealthCheckResponse.NOT_SERVING
@@ -30,7 +30,7 @@ UNKNOWN: int = HealthCheckResponse.SERVICE_UNKNOWN
 
 
 class Health:
-    """One node's servicer."""
+    """Implements the Check and Watch methods."""
 
     def __init__(self, services: Iterable[str], is_healthy: Callable[[], bool] = lambda: True) -> None:
         """`is_healthy` is `NodeStatus.is_healthy`. Call `refresh` whenever its result may have changed."""
@@ -42,7 +42,7 @@ class Health:
         self._changed = asyncio.Event()
 
     def serve(self, group: Group) -> None:
-        """The node serves this group, too, from now on."""
+        """Start reporting the status of this group's shard."""
         self._shards[f"shard-{group.shard}"] = group
         group.listeners.append(self._wake_watchers)
         self._wake_watchers()
@@ -55,12 +55,12 @@ class Health:
             self._wake_watchers()
 
     def retire(self) -> None:
-        """The node takes nothing any more."""
+        """Report NOT_SERVING for everything from now on, because the node is stopping."""
         self._retired = True
         self._wake_watchers()
 
     def status(self, name: str) -> int:
-        """A HealthCheckResponse.ServingStatus: what is known now."""
+        """Return the current `HealthCheckResponse.ServingStatus` of a service name."""
         if name in self._names:
             serving = any(map(reaches_quorum, self._shards.values())) and self._is_healthy()
         elif (group := self._shards.get(name)) is not None:
@@ -92,14 +92,14 @@ class Health:
         return HealthCheckResponse(status=status)
 
     async def Watch(self, request: HealthCheckRequest, context: Any) -> None:
-        """The status now and at each change, until the client goes."""
-        told = None
+        """Send the current status, and then every change, until the client cancels the RPC."""
+        sent = None
         while True:
-            changed = self._changed  # taken before the status is: no change falls in between
+            changed = self._changed  # Read this before the status, so that no change is missed.
             status = self.status(request.service)
-            if status != told:
+            if status != sent:
                 await context.write(HealthCheckResponse(status=status))
-                told = status
+                sent = status
             await changed.wait()
 
     def _wake_watchers(self) -> None:

@@ -1,62 +1,64 @@
-"""How load reports leave through gRPC: in the trailers of unary calls, and as a stream of their own.
+"""Sends load reports in the trailers of unary RPCs and on a dedicated stream.
 
-Names and formats are those of ORCA, so that clients of any language can balance with what their gRPC has.
+The names and formats are those of ORCA (Open Request Cost Aggregation), so that clients in any language can use the
+load balancing policies of their gRPC library.
 """
 
 from __future__ import annotations
 
-from typing import Any, Protocol
+from typing import Protocol
 
 import grpc
 
 from ostraka.clock import Clock
 from ostraka.v1.load_pb2 import LoadReportRequest
+from ostraka_server.api.grpc.context import Context
 
 TRAILER = "endpoint-load-metrics-bin"
 TRAILERS_MAX = 50
-"""Calls that carry the same report. To send it with every call would cost a busy node a tenth of its rate."""
+"""The number of RPCs that carry the same report. Sending it with every RPC would cost 10 % of a node's throughput."""
 SERVICE = "xds.service.orca.v3.OpenRcaService"
 INTERVAL_MIN_S, INTERVAL_S, INTERVAL_MAX_S = 0.1, 1.0, 60.0
-"""Between two reports of a stream: at least, where the client does not say, and at most."""
+"""The minimum, default and maximum interval between two reports on a stream."""
 
 
 class Load(Protocol):
-    """What a node tells."""
+    """A source of load reports. See `status/node_load.py`."""
 
     @property
     def number(self) -> int:
-        """Of the latest report."""
+        """The sequence number of the latest report."""
 
     def report(self) -> bytes:
-        """A serialised `LoadReport`."""
+        """Return a serialized `LoadReport`."""
 
 
 class Trailers:
-    """Each report goes into the trailers of the calls that end first after it was made."""
+    """Attaches each new report to the first `TRAILERS_MAX` unary RPCs that complete after it was measured."""
 
     def __init__(self, load: Load) -> None:
         self._load = load
-        self._number = self._told = 0
+        self._number = self._sent = 0
 
-    def add_to(self, context: grpc.aio.ServicerContext[Any, Any]) -> None:
-        """Of a unary call that is about to be answered."""
+    def add_to(self, context: Context) -> None:
+        """Call this just before a unary RPC returns its response."""
         report = self._load.report()
         if self._load.number != self._number:
-            self._number, self._told = self._load.number, 0
-        if self._told < TRAILERS_MAX:
-            self._told += 1
+            self._number, self._sent = self._load.number, 0
+        if self._sent < TRAILERS_MAX:
+            self._sent += 1
             context.set_trailing_metadata(((TRAILER, report),))
 
 
 class LoadService:
-    """One method, which streams reports until the client goes."""
+    """Implements ORCA's out-of-band reporting service."""
 
     def __init__(self, load: Load, clock: Clock) -> None:
         self._load = load
         self._clock = clock
 
-    async def stream(self, request: LoadReportRequest, context: grpc.aio.ServicerContext[Any, Any]) -> None:
-        """At the interval that the client wants."""
+    async def stream(self, request: LoadReportRequest, context: Context) -> None:
+        """Send reports at the requested interval until the client cancels the RPC."""
         wanted = request.report_interval
         interval = wanted.seconds + wanted.nanos / 1e9 or INTERVAL_S
         interval = min(INTERVAL_MAX_S, max(INTERVAL_MIN_S, interval))
@@ -65,7 +67,7 @@ class LoadService:
             await self._clock.sleep(interval)
 
     def handler(self) -> grpc.GenericRpcHandler:
-        """To be added to a server."""
+        """Return the handler to register with a server."""
         method = grpc.unary_stream_rpc_method_handler(
             self.stream,
             request_deserializer=LoadReportRequest.FromString,

@@ -1,8 +1,8 @@
-"""gRPC reflection, v1 and v1alpha: what lets grpcurl work without proto files.
+"""gRPC server reflection, v1 and v1alpha, which lets tools such as grpcurl work without `.proto` files.
 
-grpcio-reflection has v1alpha only. v1 differs in nothing but its package's name, so that the same servicer answers
-both; the descriptors of v1 are made from those of v1alpha. They live in a pool of their own: what is not served is not
-shown, and nothing is added to the process's default pool, where another package may bring the same file.
+grpcio-reflection implements only v1alpha. v1 differs only in its package name, so one servicer handles both, and the v1
+descriptors are derived from those of v1alpha. The descriptors live in a private pool. This hides files that are not
+served, and avoids conflicts with other packages that add the same file to the default pool.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ V1 = "grpc.reflection.v1"
 
 
 class _Pool:
-    """A DescriptorPool that finds the file of a method by its service: the compiled one knows no methods by name."""
+    """A DescriptorPool that also resolves method names, which protobuf's native implementation does not."""
 
     def __init__(self, protos: Iterable[FileDescriptorProto]) -> None:
         self._pool = DescriptorPool()
@@ -46,18 +46,18 @@ def add_reflection(server: grpc.aio.Server, files: Iterable[FileDescriptor]) -> 
     protos.append(_as_v1(protos[-1]))
     pool = _Pool(protos)
     names = [f"{proto.package}.{service.name}" for proto in protos for service in proto.service]
-    answer = grpc.stream_stream_rpc_method_handler(
+    info = grpc.stream_stream_rpc_method_handler(
         aio.ReflectionServicer(names, pool).ServerReflectionInfo,
         request_deserializer=parse_request,
         response_serializer=v1alpha.ServerReflectionResponse.SerializeToString,
     )
     for package in (V1, V1ALPHA):
-        handler = grpc.method_handlers_generic_handler(f"{package}.ServerReflection", {"ServerReflectionInfo": answer})
+        handler = grpc.method_handlers_generic_handler(f"{package}.ServerReflection", {"ServerReflectionInfo": info})
         server.add_generic_rpc_handlers((handler,))
 
 
 def parse_request(data: bytes) -> v1alpha.ServerReflectionRequest:
-    """A request; where the bytes are none, one that asks for nothing, which the servicer answers with an error."""
+    """Parse a request. Malformed bytes yield an empty request, to which the servicer responds with an error."""
     try:
         return v1alpha.ServerReflectionRequest.FromString(data)
     except DecodeError:
@@ -65,7 +65,7 @@ def parse_request(data: bytes) -> v1alpha.ServerReflectionRequest:
 
 
 def _with_dependencies(files: Iterable[FileDescriptor]) -> Iterator[FileDescriptorProto]:
-    """Each file once, after those that it imports."""
+    """Yield each file and its transitive imports once, with imports first."""
     seen: set[str] = set()
 
     def visit(file: FileDescriptor) -> Iterator[FileDescriptorProto]:

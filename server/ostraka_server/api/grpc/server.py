@@ -1,4 +1,4 @@
-"""The gRPC server for clients: services, limits, reflection. What a client can do to it is bounded here."""
+"""Creates gRPC servers and their ports, with limits on everything that a client can consume."""
 
 from __future__ import annotations
 
@@ -8,51 +8,53 @@ from collections.abc import Callable
 
 import grpc
 
-from ostraka.clock import SystemWallClock
+from ostraka.clock import BootClock, SystemWallClock
 from ostraka.tls import GrpcCredentials, MadeOfFiles, Pem, Tls
-from ostraka_server.api.grpc.handlers import Wrapper, add_wrapped
-from ostraka_server.api.grpc.rpc_limit import RpcLimit
+from ostraka_server.api import PortTaken
+from ostraka_server.api.grpc.interceptor import Interceptor, RpcStats
+from ostraka_server.api.grpc.orca import Load
 from ostraka_server.config import Address, Limits
 from ostraka_server.tls.certificates import Certificates
 
 AHEAD_BYTES_MAX = 32 << 10
-"""What a client may send on a stream before it is read, beside the message being read."""
+"""The flow-control window of a stream: how much a client may send beyond the message that is being read."""
 
 METADATA_BYTES_MAX = 16 << 10
 
 PING_INTERVAL_MIN_MS = 1000
-"""Clients that ping more often without data are cut off, after PING_STRIKES_MAX warnings."""
+"""A client that pings more often without sending data is disconnected after `PING_STRIKES_MAX` violations."""
 
 PING_STRIKES_MAX = 2
 
 HANDSHAKE_TIMEOUT_MS = 5000
-"""A connection that has not become an HTTP/2 one by then is closed."""
+"""A connection that has not completed the HTTP/2 handshake within this time is closed."""
 
 DEAD_AFTER_IDLE_MS, DEAD_UNANSWERED_MS = 10_000, 5000
-"""A client that is silent is asked for a sign of life this often, and given up when it gives none for so long."""
+"""The idle time after which a client is pinged, and the time within which it must respond to stay connected."""
 
 
-class PortTaken(Exception):
-    """The address cannot be listened on: the message names it, the reason and the remedy."""
+def new_server(
+    limits: Limits, add: Callable[[grpc.aio.Server], object], stats: RpcStats | None = None, load: Load | None = None
+) -> grpc.aio.Server:
+    """Return a server, without ports, for the services that `add` registers.
 
-
-def new_server(limits: Limits, add: Callable[[grpc.aio.Server], object], *wrappers: Wrapper) -> grpc.aio.Server:
-    """A server without ports. `add` adds its services; `wrappers` also see the calls that `rpcs_max` refuses."""
+    Its RPCs are counted in `stats`, and reports from `load` go into the trailers of unary RPCs.
+    """
     server = grpc.aio.server(
         options=[
-            ("grpc.so_reuseport", 0),  # else a second node on the same port would silently take half of the calls
+            ("grpc.so_reuseport", 0),  # Otherwise a second node on the same port would silently get half of the RPCs.
             ("grpc.max_receive_message_length", limits.request_bytes_max),
-            ("grpc.max_send_message_length", -1),  # responses are bounded by what makes them
+            ("grpc.max_send_message_length", -1),  # The services limit the size of their responses.
             ("grpc.max_concurrent_streams", limits.streams_per_connection_max),
-            # What a stream may send ahead waits unseen by admission: no more than is worked off in some milliseconds.
+            # Admission control cannot see data in the flow-control window, so it holds only milliseconds of work.
             ("grpc.http2.bdp_probe", 0),
             ("grpc.http2.lookahead_bytes", AHEAD_BYTES_MAX),
             ("grpc.max_metadata_size", METADATA_BYTES_MAX),
-            ("grpc.absolute_max_metadata_size", METADATA_BYTES_MAX),  # else what is above is refused at random
+            ("grpc.absolute_max_metadata_size", METADATA_BYTES_MAX),  # Otherwise larger metadata fails at random.
             ("grpc.max_allowed_incoming_connections", limits.connections_max),
             ("grpc.max_connection_idle_ms", limits.connection_idle_ms),
-            # From this age on, give or take a tenth, a connection takes no more RPCs. Those it has may go on; Exchanges
-            # are asked by their service to end, and are gone before gRPC would cut them.
+            # At this age, with 10 % jitter, a connection stops accepting new RPCs. The Exchange service asks its
+            # clients to end their streams before the grace period is over.
             ("grpc.max_connection_age_ms", limits.connection_age_ms),
             ("grpc.max_connection_age_grace_ms", 2 * limits.connection_age_ms + limits.connection_age_grace_ms),
             ("grpc.server_handshake_timeout_ms", HANDSHAKE_TIMEOUT_MS),
@@ -65,32 +67,32 @@ def new_server(limits: Limits, add: Callable[[grpc.aio.Server], object], *wrappe
             ("grpc.http2.max_ping_strikes", PING_STRIKES_MAX),
         ],
     )
-    add_wrapped(server, add, (RpcLimit(limits.rpcs_max).wrap, *wrappers))
+    Interceptor(limits.rpcs_max, BootClock(), RpcStats() if stats is None else stats, load).install(server, add)
     return server
 
 
 def _credentials(certificates: Certificates) -> grpc.ServerCredentials:
     """Return the credentials for one client port. Changed files apply to all later connections."""
-    shown, authorities = certificates.as_client, certificates.client_authorities
+    own, authorities = certificates.as_client, certificates.client_authorities
 
     def read() -> Pem:
-        return shown.read()._replace(ca=b"\n".join(Tls(authority).read().ca for authority in authorities))
+        return own.read()._replace(ca=b"\n".join(Tls(authority).read().ca for authority in authorities))
 
     def make(pem: Pem) -> grpc.ServerCertificateConfiguration:
         return grpc.ssl_server_certificate_configuration([(pem.key, pem.cert)], pem.ca or None)
 
-    present = GrpcCredentials(MadeOfFiles([*shown.files, *authorities], read), make, SystemWallClock())
-    used = present.get()
+    current = GrpcCredentials(MadeOfFiles([*own.files, *authorities], read), make, SystemWallClock())
+    used = current.get()
 
     def changed() -> grpc.ServerCertificateConfiguration | None:
         """gRPC calls this for each connection. None keeps the current configuration, which is much cheaper."""
         nonlocal used
-        before, used = used, present.get()
+        before, used = used, current.get()
         return None if used is before else used
 
     return grpc.dynamic_ssl_server_credentials(
         used,
-        changed,  # type: ignore[arg-type]  # the stubs leave out None
+        changed,  # type: ignore[arg-type]  # The type stubs omit None.
         require_client_authentication=bool(authorities),
     )
 
@@ -101,11 +103,13 @@ def listen(
     setting: str = "listen_client",
     certificates: Certificates | None = None,
 ) -> Address:
-    """Listen on what `setting` says: on every address of this machine that the name stands for, or on none; with TLS
-    where there are certificates. The address with the port that was taken. Raises PortTaken."""
+    """Listen on all local addresses that `address` resolves to, and return it with the port that was bound.
+
+    The port uses TLS if `certificates` is given. Raises PortTaken, whose message names `setting`.
+    """
     port = address.port
     try:
-        # gRPC itself takes a name for served once one of its addresses is: another server would get the other callers.
+        # gRPC would succeed if it can bind any address of a name, and another server could receive the other clients.
         for host in _own_addresses(address):
             own = str(Address(host, port))
             if certificates is None:
@@ -121,10 +125,12 @@ def listen(
 
 
 def _own_addresses(address: Address) -> list[str]:
-    """What the host stands for, as numbers, without addresses that this machine does not have (`::1` without IPv6).
-    Raises OSError where none is left."""
+    """Resolve the host, omitting IP addresses that this machine does not have, such as `::1` without IPv6.
+
+    Raises OSError if no address remains.
+    """
     own: list[str] = []
-    lacking: OSError | None = None
+    unavailable: OSError | None = None
     for family, _, _, _, found in socket.getaddrinfo(address.host, None, type=socket.SOCK_STREAM):
         host = str(found[0])
         try:
@@ -133,9 +139,9 @@ def _own_addresses(address: Address) -> list[str]:
         except OSError as error:
             if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
                 raise
-            lacking = error
+            unavailable = error
         else:
             own.append(host)
-    if lacking is not None and not own:
-        raise lacking
+    if unavailable is not None and not own:
+        raise unavailable
     return list(dict.fromkeys(own))

@@ -1,0 +1,1 @@
+"""The HTTP server for metrics, probes and the status page."""

@@ -15,12 +15,12 @@ from typing import NamedTuple, cast
 
 from ostraka.clock import Clock, Timer
 from ostraka.tls import MadeOfFiles
-from ostraka_server.api.grpc.server import PortTaken
+from ostraka_server.api import PortTaken
 from ostraka_server.config import Address
 from ostraka_server.tls import listening
 
 REQUEST_BYTES_MAX = 8 << 10
-"""Request line and headers."""
+"""The maximum size of the request line and the headers together."""
 
 CONNECTION_S = 5.0
 """The deadline for a whole connection, from accepting it to sending the last byte."""
@@ -102,7 +102,7 @@ class _Connection(asyncio.Protocol):
     def __init__(self, server: HttpServer) -> None:
         self._server = server
         self._received = b""
-        self._answered = False
+        self._has_responded = False
         self._transport: asyncio.Transport | None = None
         self._timer: Timer | None = None
         self._pending: asyncio.Task[bytes] | None = None
@@ -123,32 +123,32 @@ class _Connection(asyncio.Protocol):
             self._pending.cancel()
 
     def data_received(self, data: bytes) -> None:
-        if self._answered or self._pending is not None:
+        if self._has_responded or self._pending is not None:
             return
         self._received += data
         head, end, _ = self._received.partition(_END_OF_HEAD)
         if end and len(head) <= REQUEST_BYTES_MAX:
             response = self._server.answer(head)
             if isinstance(response, bytes):
-                self._answer(response).close()  # Closing flushes the response first.
+                self._send(response).close()  # Closing flushes the response first.
             else:
                 self._pending = response
-                response.add_done_callback(self._answer_when_done)
+                response.add_done_callback(self._send_when_done)
         elif len(self._received) > REQUEST_BYTES_MAX:
-            answered = self._answer(_response(_plain(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)))
-            if answered.can_write_eof():  # Closing with unread bytes would reset the connection and lose the response.
-                answered.write_eof()
+            transport = self._send(_response(_plain(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)))
+            if transport.can_write_eof():  # Closing with unread bytes would reset the connection and lose the response.
+                transport.write_eof()
 
     def eof_received(self) -> bool:
         """Keep the connection open if a client half-closes it while waiting. TLS does not support that."""
         assert self._transport is not None
         return self._pending is not None and self._transport.can_write_eof()
 
-    def _answer_when_done(self, task: asyncio.Task[bytes]) -> None:
+    def _send_when_done(self, task: asyncio.Task[bytes]) -> None:
         assert self._transport is not None
         try:
             if not task.cancelled() and not self._transport.is_closing():
-                self._answer(task.result())  # The event loop logs a handler's exception.
+                self._send(task.result())  # The event loop logs a handler's exception.
         finally:
             self._transport.close()
 
@@ -157,9 +157,9 @@ class _Connection(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
 
-    def _answer(self, response: bytes) -> asyncio.Transport:
+    def _send(self, response: bytes) -> asyncio.Transport:
         assert self._transport is not None
-        self._answered = True
+        self._has_responded = True
         self._received = b""
         self._transport.write(response)
         return self._transport

@@ -7,8 +7,7 @@ from typing import Any, TypeVar
 from ostraka.v1 import cluster_pb2 as pb
 from ostraka.v1.cluster_pb2_grpc import ClusterServicer
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.api.grpc.errors import refuse
-from ostraka_server.api.grpc.handlers import Context, timeout_s
+from ostraka_server.api.grpc.context import Context, abort, timeout_s
 from ostraka_server.calls import errors
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.status.node_status import NodeStatus
@@ -54,12 +53,12 @@ class ClusterService(ClusterServicer):
         """Return the parts of a serving node, or reject the RPC if the node is still starting."""
         serving = self._status.serving()
         if serving is None:
-            await refuse(context, (self._gateway.refusal or errors.not_ready("the first epoch")).error)
+            await abort(context, (self._gateway.refusal or errors.not_ready("the first epoch")).error)
         return serving
 
     async def _respond(self, context: Context, result: Response | Reply) -> Response:
         if isinstance(result, Reply):
-            await refuse(context, result.error)
+            await abort(context, result.error)
         if not result.HasField("header"):  # The response to a forwarded request keeps the leader's header.
             result.header.CopyFrom(self._status.header)
         return result

@@ -16,8 +16,7 @@ from ostraka.v1.kv_pb2_grpc import KVServicer
 from ostraka.v1.lease_pb2_grpc import LeaseServicer
 from ostraka.v1.lock_pb2_grpc import LockServicer
 from ostraka.v1.session_pb2_grpc import SessionServicer
-from ostraka_server.api.grpc.errors import refuse
-from ostraka_server.api.grpc.handlers import seconds_left
+from ostraka_server.api.grpc.context import abort, seconds_left
 from ostraka_server.gateway.batcher import Batcher
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.unary import acquire, execute, observe
@@ -38,7 +37,7 @@ class _CommandService:
         """Execute a command within the RPC's deadline and return its reply. An error ends the RPC instead."""
         reply = await execute(self._gateway, command, seconds_left(context))
         if reply.HasField("error"):
-            await refuse(context, reply.error)
+            await abort(context, reply.error)
         return reply
 
 
@@ -161,7 +160,7 @@ class SessionService(_CommandService, SessionServicer):
 async def _response(context: Any, result: Response | Reply) -> Response:
     """Return a response, or end the RPC with the error in a Reply."""
     if isinstance(result, Reply):
-        await refuse(context, result.error)
+        await abort(context, result.error)
     return result
 
 

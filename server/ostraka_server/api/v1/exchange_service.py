@@ -25,9 +25,9 @@ import grpc
 from ostraka.clock import Clock
 from ostraka.transport import frames_pb2 as frames
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.api.grpc.errors import refuse
+from ostraka_server.api.grpc.context import abort
+from ostraka_server.api.grpc.interceptor import Malformed, lenient
 from ostraka_server.api.grpc.orca import Load
-from ostraka_server.api.grpc.parsing import Malformed, lenient
 from ostraka_server.api.v1.intake import Intake
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import READS, Call
@@ -241,7 +241,7 @@ class ExchangeService:
     async def exchange(self, _: Any, context: grpc.aio.ServicerContext[Any, Any]) -> None:
         """Until the client half-closes (then what is under way is still answered) or the stream breaks."""
         if self.streams >= self._limits.streams_max:
-            await refuse(context, errors.overloaded(f"this node's streams_max ({self._limits.streams_max})").error)
+            await abort(context, errors.overloaded(f"this node's streams_max ({self._limits.streams_max})").error)
         self.streams += 1
         try:
             await self._serve(context)
@@ -263,7 +263,7 @@ class ExchangeService:
             session.close()
         if problem is not None:  # told only now: a client that does not read would keep all that it has here
             problem.error.detail.surely_not_done = False  # of all the calls on this stream
-            await refuse(context, problem.error)
+            await abort(context, problem.error)
 
     async def _read(self, session: _Session, context: grpc.aio.ServicerContext[Any, Any]) -> Reply | None:
         """Take frames until the client has no more and every reply is sent; or why it has to end before."""

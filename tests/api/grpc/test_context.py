@@ -5,7 +5,7 @@ from __future__ import annotations
 import grpc
 import pytest
 
-from ostraka_server.api.grpc.errors import code_name
+from ostraka_server.api.grpc.context import code_name
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
-from ostraka_server.api.grpc.counting import RpcCounter, Rpcs
+from ostraka_server.api.grpc.interceptor import MethodStats, RpcStats
 from tests.api.cluster import ManualClock
 from tests.api.loads import SteadyLoad
 from tests.api.serving import serving
@@ -23,8 +23,8 @@ class Service:
     """Each method takes what to do as its (first) request. `ended` is set when a handler is over."""
 
     def __init__(self) -> None:
-        self._clock = ManualClock()
-        self.counter = RpcCounter(self._clock, SteadyLoad())
+        self.clock = ManualClock()
+        self.stats = RpcStats()
         self.entered = asyncio.Event()
         self.ended = asyncio.Event()
 
@@ -50,7 +50,7 @@ class Service:
             await context.write(await self.unary(request, context))
 
     async def _do(self, request: bytes, context: Context) -> None:
-        self._clock.advance(0.25)
+        self.clock.advance(0.25)
         if request == b"abort":
             await context.abort(grpc.StatusCode.NOT_FOUND, "no such thing")
         if request == b"raise":
@@ -101,7 +101,7 @@ async def finish(call: Any) -> None:
             await call
 
 
-def counted(test: Callable[[grpc.aio.Channel, Service], Awaitable[None]]) -> dict[str, Rpcs]:
+def counted(test: Callable[[grpc.aio.Channel, Service], Awaitable[None]]) -> dict[str, MethodStats]:
     """What is counted in the course of a test, by method, once the server has stopped."""
     service = Service()
 
@@ -109,11 +109,14 @@ def counted(test: Callable[[grpc.aio.Channel, Service], Awaitable[None]]) -> dic
         server.add_generic_rpc_handlers((service.handler(),))
 
     async def main() -> None:
-        async with serving(add, service.counter.wrap) as address, grpc.aio.insecure_channel(address) as channel:
+        async with (
+            serving(add, service.stats, SteadyLoad(), service.clock) as address,
+            grpc.aio.insecure_channel(address) as channel,
+        ):
             await test(channel, service)
 
     asyncio.run(main())
-    return {name.removeprefix("/test.Service/"): rpcs for name, rpcs in service.counter.methods.items()}
+    return {name.removeprefix("/test.Service/"): rpcs for name, rpcs in service.stats.items()}
 
 
 @pytest.mark.parametrize("method", KINDS)
@@ -163,7 +166,7 @@ def test_an_rpc_under_way_is_started_and_not_handled() -> None:
     async def test(channel: grpc.aio.Channel, service: Service) -> None:
         call = begin(channel, "Unary", b"wait")
         await service.entered.wait()
-        (rpcs,) = service.counter.methods.values()
+        (rpcs,) = service.stats.values()
         assert (rpcs.started, rpcs.handled) == (1, {})
         call.cancel()
 

@@ -1,0 +1,187 @@
+"""The processing that every RPC shares: counting it, rejecting it if it is malformed or the server is full, and
+attaching a load report.
+
+grpcio's own mechanisms are not used:
+
+- It rebuilds a chain of interceptors for every RPC. Here, each method is wrapped once, when it is first called.
+- `maximum_concurrent_rpcs` miscounts: each RPC that it rejects raises the effective limit by one.
+- It responds to a malformed request with UNKNOWN and logs a traceback, so any client could flood the log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from typing import Any, TypeAlias, cast
+
+import grpc
+from google.protobuf.message import DecodeError
+
+from ostraka.clock import Clock, next_turn
+from ostraka.v1.exchange_pb2 import Error
+from ostraka_server.api.grpc.context import Context, abort, seconds_left
+from ostraka_server.api.grpc.orca import Load, Trailers
+from ostraka_server.calls import errors
+from ostraka_server.metrics.histogram import seconds
+
+Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"  # The class is generic only in the type stubs.
+
+_KINDS: Mapping[tuple[bool, bool], tuple[str, Callable[..., Handler]]] = {
+    (False, False): ("unary", grpc.unary_unary_rpc_method_handler),
+    (True, False): ("client_stream", grpc.stream_unary_rpc_method_handler),
+    (False, True): ("server_stream", grpc.unary_stream_rpc_method_handler),
+    (True, True): ("bidi_stream", grpc.stream_stream_rpc_method_handler),
+}
+"""The name and the handler factory of each kind of method, keyed by whether its requests and its responses stream."""
+
+_DEADLINE_SLACK_S = 0.1
+"""A client whose deadline passes cancels the RPC slightly before the deadline passes on the server."""
+
+
+class MethodStats:
+    """The counters of one method, which `node/metric_definitions.py` exports."""
+
+    def __init__(self, kind: str) -> None:
+        self.kind = kind
+        """unary, client_stream, server_stream or bidi_stream."""
+        self.started = 0
+        self.handled: Counter[int] = Counter()
+        """The number of completed RPCs by status code."""
+        self.seconds = seconds()
+
+
+class RpcStats(dict[str, MethodStats]):
+    """The counters of the methods that exist and have been called, keyed by `/package.Service/Method`."""
+
+    def unary_rpcs(self) -> Counter[int]:
+        """Return the number of completed unary RPCs of all methods, by status code."""
+        return sum((method.handled for method in self.values() if method.kind == "unary"), Counter())
+
+
+class Malformed:
+    """Takes the place of a request that could not be parsed as the message type `expected`."""
+
+    def __init__(self, expected: str) -> None:
+        self._expected = expected
+
+    def error(self) -> Error:
+        """Return the error with which the request is rejected."""
+        return errors.invalid(f"the request is not a valid {self._expected} message").error
+
+
+def lenient(deserialize: Callable[[bytes], Any], expected: str = "") -> Callable[[bytes], Any]:
+    """Wrap a deserializer to return `Malformed` instead of raising. `expected` overrides the type name in the error."""
+    malformed = Malformed(expected or deserialize(b"").DESCRIPTOR.full_name)
+
+    def parse(data: bytes) -> Any:
+        try:
+            return deserialize(data)
+        except DecodeError:
+            return malformed
+
+    return parse
+
+
+class Interceptor(grpc.GenericRpcHandler):
+    """Dispatches the RPCs of one server to its services. Services register with it as they would with the server."""
+
+    def __init__(self, rpcs_max: int, clock: Clock, stats: RpcStats, load: Load | None = None) -> None:
+        """`rpcs_max` limits the number of concurrent RPCs. Reports from `load` go into the trailers of unary RPCs."""
+        self.rpcs_max = rpcs_max
+        self.running = 0
+        self.clock = clock
+        self._stats = stats
+        self._trailers = None if load is None else Trailers(load)
+        self._services: list[grpc.GenericRpcHandler] = []
+        self._wrapped: dict[str, Handler] = {}
+
+    def install(self, server: grpc.aio.Server, add: Callable[[grpc.aio.Server], object]) -> None:
+        """Make `server` serve, through this interceptor, the services that `add` registers."""
+        add(cast(grpc.aio.Server, self))
+        server.add_generic_rpc_handlers((self,))
+
+    def add_generic_rpc_handlers(self, services: Iterable[grpc.GenericRpcHandler]) -> None:
+        self._services.extend(services)
+
+    def add_registered_method_handlers(self, service: str, handlers: Mapping[str, Handler]) -> None:
+        """Do nothing, because generated code also registers each service with `add_generic_rpc_handlers`."""
+
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> Handler | None:
+        method = handler_call_details.method
+        if method not in self._wrapped:
+            handler = next(filter(None, (each.service(handler_call_details) for each in self._services)), None)
+            if handler is None:
+                return None
+            self._wrapped[method] = self._wrap(method, handler)
+        return self._wrapped[method]
+
+    def _wrap(self, method: str, handler: Handler) -> Handler:
+        kind, make_handler = _KINDS[handler.request_streaming, handler.response_streaming]
+        stats = self._stats.setdefault(method, MethodStats(kind))
+        trailers = self._trailers if kind == "unary" else None
+        inner: Any = handler.unary_unary or handler.stream_unary or handler.unary_stream or handler.stream_stream
+
+        async def coroutine(request: Any, context: Context) -> Any:
+            with _Rpc(self, stats, context) as rpc:
+                if (error := rpc.admit(request)) is not None:
+                    await abort(context, error)
+                response = await inner(request, context)
+                if handler.request_streaming:
+                    await next_turn()  # A cancellation first looks like the end of the stream, and is raised here.
+                elif trailers is not None:
+                    trailers.add_to(context)
+                return response
+
+        async def generator(request: Any, context: Context) -> AsyncIterator[Any]:
+            with _Rpc(self, stats, context) as rpc:
+                if (error := rpc.admit(request)) is not None:
+                    await abort(context, error)
+                async for response in inner(request, context):
+                    yield response
+
+        deserializer = handler.request_deserializer
+        if deserializer is not None and not handler.request_streaming:
+            deserializer = lenient(deserializer)
+        behavior = generator if inspect.isasyncgenfunction(inner) else coroutine
+        return make_handler(behavior, deserializer, handler.response_serializer)
+
+
+class _Rpc:
+    """Accounts for one RPC. This is a class because `contextmanager` is several times slower."""
+
+    __slots__ = ("_context", "_interceptor", "_is_admitted", "_started_at", "_stats")
+
+    def __init__(self, interceptor: Interceptor, stats: MethodStats, context: Context) -> None:
+        self._interceptor, self._stats, self._context = interceptor, stats, context
+        self._started_at = interceptor.clock.now()
+        self._is_admitted = False
+
+    def __enter__(self) -> _Rpc:
+        self._stats.started += 1
+        return self
+
+    def admit(self, request: Any) -> Error | None:
+        """Count the RPC as running, or return the error with which it must be rejected."""
+        interceptor = self._interceptor
+        if isinstance(request, Malformed):
+            return request.error()
+        if interceptor.running >= interceptor.rpcs_max:
+            return errors.overloaded(f"this node's rpcs_max ({interceptor.rpcs_max})").error
+        interceptor.running += 1
+        self._is_admitted = True
+        return None
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self._interceptor.running -= self._is_admitted
+        if error is None or isinstance(error, grpc.aio.AbortError):
+            code = cast("grpc.StatusCode | None", self._context.code()) or grpc.StatusCode.OK
+        elif isinstance(error, asyncio.CancelledError | GeneratorExit):
+            left_s = seconds_left(self._context)
+            is_late = left_s is not None and left_s < _DEADLINE_SLACK_S
+            code = grpc.StatusCode.DEADLINE_EXCEEDED if is_late else grpc.StatusCode.CANCELLED
+        else:
+            code = grpc.StatusCode.UNKNOWN  # This is how gRPC reports an exception.
+        self._stats.handled[code.value[0]] += 1
+        self._stats.seconds.observe(self._interceptor.clock.now() - self._started_at)
