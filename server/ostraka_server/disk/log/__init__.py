@@ -1,6 +1,6 @@
 """The acceptor log, which persists the promises and accepted entries of all groups on a node.
 
-From the rest of the server, this package imports only `values`.
+From the rest of the server, this package imports only `values` and `file_system`.
 """
 
 from ostraka_server.disk.log.acceptor import AcceptorLog, RecoveredGroup

@@ -44,7 +44,7 @@ function list(parent, items, key, create, update) {
   const taken = new Set();
   items.forEach((item, index) => {
     let name = String(key(item));
-    while (taken.has(name)) name += "'"; // different names may look the same
+    while (taken.has(name)) name += "'"; // Different names may look the same.
     taken.add(name);
     let child = present.get(name);
     present.delete(name);
