@@ -10,11 +10,12 @@ from ostraka_server.api.grpc.channelz import channelz_server
 from ostraka_server.api.grpc.health import Health
 from ostraka_server.api.grpc.interceptor import RpcStats
 from ostraka_server.api.grpc.orca import LoadService
-from ostraka_server.api.grpc.server import listen, new_server
-from ostraka_server.api.grpc.services import add_services, service_names
+from ostraka_server.api.grpc.server import Server, listen, new_server
+from ostraka_server.api.grpc.services import FrontEnd, add_services, service_names
 from ostraka_server.api.http.pages import pages
 from ostraka_server.api.http.server import HttpServer
 from ostraka_server.api.http.status_page import status_page
+from ostraka_server.config import Address
 from ostraka_server.logging_setup import fields
 from ostraka_server.metrics.registry import Metrics
 from ostraka_server.node import metric_definitions
@@ -28,23 +29,19 @@ log = logging.getLogger("ostraka.node")
 
 
 class MachinePorts:
-    """Implements `node.Ports` with real sockets. To serve another protocol, add its server here."""
+    """Implements `node.Ports` with real sockets."""
 
     def __init__(self, node: Node, certificates: Certificates | None = None) -> None:
         """Without `certificates`, no port uses TLS."""
-        clock = node.surroundings.clock
+        config, clock = node.config, node.surroundings.clock
         self._node = node
-        self._health = Health(service_names(node.services), node.status.is_healthy)
-        rpcs = RpcStats()
-        load = OrcaLoad(node.load, clock, rpcs.unary_rpcs)
-        add = partial(
-            add_services,
-            front_end=node.services,
-            health=self._health,
-            load=LoadService(load, clock),
-            reflection=node.config.reflection,
-        )
-        self._servers = [new_server(node.config.limits, add, rpcs, load)]
+        self._front_ends: dict[str, tuple[FrontEnd, Address]] = {"client": (node.services, config.listen_client)}
+        """The protocol front ends. Each has its own gRPC server, on the address in the setting `listen_<key>`."""
+        names = [name for front_end, _ in self._front_ends.values() for name in service_names(front_end)]
+        self._health = Health(names, node.status.is_healthy)
+        self._rpcs = RpcStats()
+        self._load = OrcaLoad(node.load, clock, self._rpcs.unary_rpcs)
+        self._servers: dict[str, Server] = {}
         self._metrics = Metrics()
         metric_definitions.show_node(
             self._metrics,
@@ -53,36 +50,41 @@ class MachinePorts:
             exchange=node.services.exchange,
             forwarder=node.forwarder,
             peers=node.peers,
-            methods=rpcs,
+            methods=self._rpcs,
         )
         self._certificates = certificates
         if certificates is not None:
             metric_definitions.show_certificates(self._metrics, certificates)
         self._overview = Overview(node.status, node.surroundings.clients, clock)
         handlers = pages(node.gateway, self._metrics.exposition, node.links.problems)
-        if node.config.status_page:
+        if config.status_page:
             handlers |= status_page(self._overview.document)
         self._http = HttpServer(handlers, clock, certificates.http if certificates else None)
 
     async def open(self) -> None:
-        config, (main,) = self._node.config, self._servers
-        client = listen(main, config.listen_client, certificates=self._certificates)
+        config, load = self._node.config, LoadService(self._load, self._node.surroundings.clock)
+        bound: dict[str, Address] = {}
+        for name, (front_end, address) in self._front_ends.items():
+            add = partial(
+                add_services, front_end=front_end, health=self._health, load=load, reflection=config.reflection
+            )
+            self._servers[name] = new_server(config.limits, add, self._rpcs, self._load)
+            bound[name] = listen(self._servers[name], address, f"listen_{name}", self._certificates)
         try:
-            replica = await self._node.peers.listen(config.listen_replica)
+            bound["replica"] = await self._node.peers.listen(config.listen_replica)
         except OSError as error:
             raise PortTaken(
                 f"cannot listen for replicas on {config.listen_replica} ({error.strerror}): stop what uses it, or set "
                 f"listen_replica"
             ) from error
-        http = await self._http.listen(config.listen_http)
-        channelz = None
+        bound["http"] = await self._http.listen(config.listen_http)
         if config.listen_channelz is not None:
-            server, channelz = channelz_server(config.limits, config.listen_channelz, reflection=config.reflection)
-            self._servers.append(server)
-        for server in self._servers:
+            self._servers["channelz"], bound["channelz"] = channelz_server(
+                config.limits, config.listen_channelz, reflection=config.reflection
+            )
+        for server in self._servers.values():
             await server.start()
-        addresses = {"client": client, "replica": replica, "http": http, "channelz": channelz}
-        log.info("listening", extra=fields(**{port: str(bound) for port, bound in addresses.items() if bound}))
+        log.info("listening", extra=fields(**{name: str(address) for name, address in bound.items()}))
 
     def serve(self, serving: Serving) -> None:
         metric_definitions.show_serving(self._metrics, serving)
@@ -93,7 +95,7 @@ class MachinePorts:
         self._health.retire()
 
     async def close(self) -> None:
-        for server in self._servers:
+        for server in self._servers.values():
             await server.stop(grace=1.0)
         self._http.close()
         await self._overview.close()

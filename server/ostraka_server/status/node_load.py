@@ -29,14 +29,11 @@ class _Rate:
 
     def __init__(self, total: float = 0.0) -> None:
         self.per_s = 0.0
-        self.latest = 0.0
-        """The rate between the last two measurements, without smoothing."""
         self._seen = total
 
     def measure(self, total: float, seconds: float) -> float:
         kept: float = DECAY ** (seconds / MEASURE_INTERVAL_S)
-        self.latest = (total - self._seen) / seconds
-        self.per_s = kept * self.per_s + (1 - kept) * self.latest
+        self.per_s = kept * self.per_s + (1 - kept) * (total - self._seen) / seconds
         self._seen = total
         return self.per_s
 
@@ -58,10 +55,6 @@ class NodeLoad:
         self._cpu = _Rate(cpu_seconds())
         self._requests, self._errors, self._syncing, self._syncs = (_Rate() for _ in range(4))
         self._report = b""
-
-    def cpu(self) -> float:
-        """Return the fraction of a core that the node used between the last two reports."""
-        return self._cpu.latest
 
     def report(self) -> bytes:
         """Return a serialized `LoadReport`."""

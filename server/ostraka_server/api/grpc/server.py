@@ -16,6 +16,8 @@ from ostraka_server.api.grpc.orca import Load
 from ostraka_server.config import Address, Limits
 from ostraka_server.tls.certificates import Certificates
 
+Server = grpc.aio.Server
+
 AHEAD_BYTES_MAX = 32 << 10
 """The flow-control window of a stream: how much a client may send beyond the message that is being read."""
 
@@ -34,8 +36,8 @@ DEAD_AFTER_IDLE_MS, DEAD_UNANSWERED_MS = 10_000, 5000
 
 
 def new_server(
-    limits: Limits, add: Callable[[grpc.aio.Server], object], stats: RpcStats | None = None, load: Load | None = None
-) -> grpc.aio.Server:
+    limits: Limits, add: Callable[[Server], object], stats: RpcStats | None = None, load: Load | None = None
+) -> Server:
     """Return a server, without ports, for the services that `add` registers.
 
     Its RPCs are counted in `stats`, and reports from `load` go into the trailers of unary RPCs.
@@ -98,7 +100,7 @@ def _credentials(certificates: Certificates) -> grpc.ServerCredentials:
 
 
 def listen(
-    server: grpc.aio.Server,
+    server: Server,
     address: Address,
     setting: str = "listen_client",
     certificates: Certificates | None = None,
