@@ -103,7 +103,9 @@ class AdminClient:
         """
         deadline = self._clock.now() + self._seconds(timeout)
         check_revision("revision", revision)
-        shards = [(0, SMALLEST_KEY, revision)] if isinstance(revision, int) else await self._shards_of(revision, deadline)
+        shards = (
+            [(0, SMALLEST_KEY, revision)] if isinstance(revision, int) else await self._shards_of(revision, deadline)
+        )
 
         async def compact_shard(target: tuple[int, bytes, int]) -> Compacted | None:
             command = Command()
@@ -114,8 +116,10 @@ class AdminClient:
                 return error
             return None
 
-        change = "some shards were compacted (it is safe to repeat the call)"
-        skipped = await scatter(compact_shard, lambda: shards, lambda done: None if all(done) else change, in_order=True)
+        change = "some shards are compacted (it is safe to repeat the call)"
+        skipped = await scatter(
+            compact_shard, lambda: shards, lambda done: None if all(done) else change, in_order=True
+        )
         if skipped[0] and all(skipped):
             raise skipped[0]
 

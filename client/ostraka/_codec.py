@@ -39,7 +39,7 @@ SORT_TARGETS: Final[Mapping[SortBy, kv_pb2.SortTarget.ValueType]] = {
     "value": kv_pb2.BY_VALUE,
 }
 
-_STALENESS_MS_MOST = 2**32 - 1
+_STALENESS_MS_MAX = 2**32 - 1
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _CLOCK_SLACK_MS: Final = 60_000
 """The margin by which another machine's clock may be ahead of this one's."""
@@ -172,16 +172,16 @@ def key_or_range(key: bytes | str | None, end: bytes | str | None, prefix: bytes
 
 def routing_key(request: TxnRequest) -> bytes:
     """Return a transaction's lowest key, whose shard coordinates it, or b"" if it has no keys."""
-    return min(_named(request), default=b"")
+    return min(_keys_of(request), default=b"")
 
 
-def _named(request: TxnRequest) -> Iterator[bytes]:
+def _keys_of(request: TxnRequest) -> Iterator[bytes]:
     for compare in request.compares:
         yield compare.key
     for operation in (*request.then, *request.otherwise):
         kind = operation.WhichOneof("request")
         if kind == "txn":
-            yield from _named(operation.txn)
+            yield from _keys_of(operation.txn)
         elif kind is not None:
             yield (operation.leased_put.put if kind == "leased_put" else getattr(operation, kind)).key
 
@@ -227,7 +227,7 @@ class ReadOptions:
             request.strength = SERIALIZABLE
         if self.max_staleness is not None:
             request.strength = BOUNDED
-            request.max_staleness_ms = min(int(self.max_staleness * 1000), _STALENESS_MS_MOST)
+            request.max_staleness_ms = min(int(self.max_staleness * 1000), _STALENESS_MS_MAX)
         if isinstance(self.revision, Position) and isinstance(request, RangeRequest):
             request.position.CopyFrom(self.revision.wire)
         elif self.revision is not None:
@@ -313,8 +313,8 @@ def key_values(kvs: Iterable[WireKeyValue]) -> list[KeyValue]:
 
 def by_key(page: kv_pb2.RangeResponse) -> dict[bytes, KeyValue]:
     """Index the keys that a batch of gets returned, whether they arrived as rows or as columns."""
-    found, told = {kv.key: kv for kv in key_values(page.kvs)}, page.columns
-    columns = told.keys[:], told.values[:], told.create_revisions[:], told.mod_revisions[:], told.versions[:]
+    found, wire = {kv.key: kv for kv in key_values(page.kvs)}, page.columns
+    columns = wire.keys[:], wire.values[:], wire.create_revisions[:], wire.mod_revisions[:], wire.versions[:]
     if len({len(each) for each in columns}) > 1:
         error = to_wire(Status.INTERNAL, "the columns of the node's response differ in length")
         raise from_wire(error, write=False, origin=page.header.node)

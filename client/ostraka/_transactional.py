@@ -6,7 +6,7 @@ import functools
 import inspect
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 _OWNER_NAMES: Final = frozenset(("self", "cls"))
 _TRANSACTION_NAMES: Final = frozenset(("tx", "txn", "transaction"))

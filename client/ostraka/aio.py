@@ -46,8 +46,8 @@ from ostraka._routing.endpoints import (
     DEFAULT_HOST,
     DEFAULT_PORT,
     DEFAULT_TIMEOUT_S,
+    ClientFactories,
     File,
-    Named,
     endpoints_of,
     tls_of,
 )
@@ -75,7 +75,7 @@ Parameters = ParamSpec("Parameters")
 Owner = TypeVar("Owner")
 
 
-class Client(AdminClient, Named):
+class Client(AdminClient, ClientFactories):
     """A client of one cluster. One endpoint is enough, because the client discovers the other nodes.
 
     Every call ends within its `timeout`, even if no node responds. Until then it is retried. A retried write is
@@ -138,7 +138,7 @@ class Client(AdminClient, Named):
         self._name = ", ".join(seeds)
         named, by_address = with_weights(balancer, weights)
         rng = random.Random() if _random is None else _random
-        nodes = Nodes(seeds, policy(named, rng, zone), rng, weights=by_address, zone=zone, stays_in_zone=stay_in_zone)
+        nodes = Nodes(seeds, policy(named, rng, zone), rng, weights=by_address, zone=zone, stay_in_zone=stay_in_zone)
         clock = BootClock() if _clock is None else _clock
         transport = _grpc(tls_of(endpoints, ca, cert, key)) if _transport is None else _transport
         caller = Caller(Router(nodes, rng), transport, clock, hedge=hedge)
@@ -337,7 +337,9 @@ class Client(AdminClient, Named):
         command = fenced(fence, delete=request)
         named: bytes = request.key
         key = lowest(named, command)
-        is_small = not (prev or request.range_end) and self._caller.router.shard_of(key) == self._caller.router.shard_of(named)
+        is_small = not (prev or request.range_end) and self._caller.router.shard_of(
+            key
+        ) == self._caller.router.shard_of(named)
         return delete_result((await (self._batcher if is_small else self._writer).write(command, key, seconds)).delete)
 
     def range(
@@ -526,8 +528,8 @@ class Client(AdminClient, Named):
         self, function: Callable[Concatenate[Owner, Transaction, Parameters], Awaitable[Done]]
     ) -> Callable[Concatenate[Owner, Parameters], Coroutine[Any, Any, Done]]: ...
 
-    def transactional(  # type: ignore[misc]
-        self, function: Callable[Concatenate[Transaction, Parameters], Awaitable[Done]]
+    def transactional(
+        self, function: Callable[Concatenate[Transaction, Parameters], Awaitable[Done]] | Callable[..., Awaitable[Done]]
     ) -> Callable[Parameters, Coroutine[Any, Any, Done]]:
         """Decorate a function or method so that each call runs it with `transact`.
 

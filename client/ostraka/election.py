@@ -96,7 +96,7 @@ class Election:
         return info.holder.value if info.HasField("holder") else None
 
     async def observe(self) -> AsyncIterator[bytes | None]:
-        """Follow the leader. The iteration never ends by itself, and continues after an outage.
+        """Follow the leader. The iteration is endless, and continues after an outage.
 
         Yields:
             The leader's current value, and then the new value whenever the leader or its value changes. The value is

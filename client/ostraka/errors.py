@@ -1,4 +1,4 @@
-"""The exceptions of the SDK. The base class of each one tells the caller what to do.
+"""The exceptions of the SDK. The base class of each one determines how to handle it.
 
 - `Retryable`: the call had no effect. The SDK has retried it until its deadline, and it is safe to try again later.
 - `Permanent`: the call had no effect, and it will fail again unless something changes.

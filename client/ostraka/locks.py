@@ -22,7 +22,7 @@ from typing import Final, Self
 from ostraka._codec import as_bytes, ms_of, ttl_of
 from ostraka._leases.call_site import CallSite
 from ostraka._leases.lease import DEFAULT_TTL_S, RETRY_PAUSE_S, WAIT_S, Hold, Leasing, Lost, describe, logging_failure
-from ostraka._leases.validity import Held
+from ostraka._leases.validity import HeldLease
 from ostraka._sync.loop_thread import caller
 from ostraka.errors import LockError, LockNotOwnedError, OstrakaError, OutcomeUnknown, Permanent, Retryable
 from ostraka.v1.exchange_pb2 import Command
@@ -98,7 +98,7 @@ class Lock:
     def __bool__(self) -> bool:
         """Return whether the caller holds the lock, as far as the client knows. This sends no request."""
         hold = self._find()
-        return hold is not None and self._is_believed(hold)
+        return hold is not None and self._is_valid(hold)
 
     @property
     def name(self) -> str:
@@ -132,7 +132,7 @@ class Lock:
             LockNotOwnedError: The lock was lost.
         """
         hold = self._hold()
-        if not self._is_believed(hold):
+        if not self._is_valid(hold):
             raise self._error("was lost", LockNotOwnedError)
         return self._name, hold.token
 
@@ -184,7 +184,7 @@ class Lock:
             LockNotOwnedError: The lock was lost before this call.
             Retryable, OutcomeUnknown: The cluster was unavailable. The lock is no longer renewed, and expires.
         """
-        await self._give_back(self._find())
+        await self._release_hold(self._find())
 
     async def extend(self, additional_time: float, replace_ttl: bool = False) -> bool:
         """Extend the time that remains until the lock expires.
@@ -202,7 +202,7 @@ class Lock:
         """
         if not additional_time >= 0:
             raise ValueError(f"additional_time must be 0 or more seconds; got {additional_time}")
-        return await self._prolong(ms_of(additional_time), add=not replace_ttl)
+        return await self._extend(ms_of(additional_time), add=not replace_ttl)
 
     async def reacquire(self) -> bool:
         """Reset the time that remains until the lock expires to the lock's `timeout`.
@@ -214,7 +214,7 @@ class Lock:
             LockError: The caller has not acquired the lock.
             LockNotOwnedError: The lock was lost.
         """
-        return await self._prolong(ms_of(self._ttl), add=False)
+        return await self._extend(ms_of(self._ttl), add=False)
 
     async def locked(self) -> bool:
         """Ask the cluster whether anyone holds the lock.
@@ -302,8 +302,8 @@ class Lock:
             raise self._error("is not held by this thread or task: acquire it first")
         return hold
 
-    def _is_believed(self, hold: Hold) -> bool:
-        return not self._leasing.is_closed and hold.held.is_believed(self._leasing.clock.now())
+    def _is_valid(self, hold: Hold) -> bool:
+        return not self._leasing.is_closed and hold.held.is_valid(self._leasing.clock.now())
 
     def _error(self, problem: str, kind: type[LockError] = LockError) -> LockError:
         return kind(f"lock {self.name!r} {problem}", lock_name=self.name)
@@ -311,8 +311,8 @@ class Lock:
     def _check_not_own(self, site: CallSite, *, has_limit: bool) -> None:
         """Raise LockError if the caller would wait for a hold that nobody else is going to release."""
         own = self._holds.get(self._me())
-        hold = own if own is not None and self._is_believed(own) else self._leasing.holds.get(self._name)
-        if hold is None or hold.is_released or not self._is_believed(hold) or not hold.is_in_use():
+        hold = own if own is not None and self._is_valid(own) else self._leasing.holds.get(self._name)
+        if hold is None or hold.is_released or not self._is_valid(hold) or not hold.is_in_use():
             return
         if hold.actor is not _actor():
             return
@@ -343,7 +343,7 @@ class Lock:
             raise ValueError("blocking_timeout must be a number of seconds; got nan")
         if blocking:
             self._check_not_own(site, has_limit=limit < math.inf)
-        elif (own := self._holds.get(self._me())) is not None and self._is_believed(own):
+        elif (own := self._holds.get(self._me())) is not None and self._is_valid(own):
             return False
         label = self._label if token is None else as_bytes(token).decode(errors="backslashreplace")
         acquisition = _Acquisition(self, label, limit if blocking else 0.0, queues=blocking)
@@ -357,17 +357,17 @@ class Lock:
             raise
         return True
 
-    def _begin(self, site: CallSite, held: Held, token: int) -> None:
+    def _begin(self, site: CallSite, held: HeldLease, token: int) -> None:
         """Record a grant, and start to renew it."""
         leasing, me = self._leasing, self._me()
         hold = Hold(me, _actor(), held, token, site)
-        held.in_use = site.is_open or _life_of(me, self)
+        held.in_use = site.is_open or _can_release(me, self)
         held.on_lost = leasing.reporter(self._on_lost, self, f"lock {self.name!r}", is_renewed=self._renew)
         self._holds[me] = hold
         if site.is_block:
             self._blocks = [*(each for each in self._blocks if each.is_in_use()), hold]
         if isinstance(me, asyncio.Task):
-            _inherited.set((*(each for each in _inherited.get() if each.held.is_believed(held.renewed_at)), hold))
+            _inherited.set((*(each for each in _inherited.get() if each.held.is_valid(held.renewed_at)), hold))
         if self._renew:
             leasing.holds[self._name] = held.holder = hold
             leasing.keeper.keep(held)
@@ -395,9 +395,9 @@ class Lock:
         self._blocks = [each for each in self._blocks if each is not hold]
         if hold is not None and hold.is_released:  # The block released the lock, and may have acquired it again.
             hold = own if own is not None and not own.site.is_block else None
-        await self._give_back(hold)
+        await self._release_hold(hold)
 
-    async def _give_back(self, hold: Hold | None) -> None:
+    async def _release_hold(self, hold: Hold | None) -> None:
         if hold is None:
             raise self._error("cannot be released, because it is not held by this thread or task")
         try:
@@ -427,7 +427,7 @@ class Lock:
         command.release.force = not owner
         return (await self._leasing.write(command, self._name, timeout)).release.released
 
-    async def _prolong(self, ttl_ms: int, *, add: bool) -> bool:
+    async def _extend(self, ttl_ms: int, *, add: bool) -> bool:
         hold = self._hold()
         held = hold.held  # A lock that was reported lost stays lost, even if the cluster still has it.
         if held.is_lost or not await self._leasing.call().renew(held, ttl_ms, add=add) or held.is_lost:
@@ -455,7 +455,7 @@ class _Acquisition:
         self._owner = 0
         """The id that the cluster may know, or 0."""
 
-    async def run(self) -> tuple[Held, int] | None:
+    async def run(self) -> tuple[HeldLease, int] | None:
         """Return the lease and the token of a grant, or None if the lock was not free in time."""
         failure: OstrakaError | None = None
         while True:
@@ -487,7 +487,7 @@ class _Acquisition:
     def _request_s(self) -> float:
         return min(self._leasing.timeout, max(self._deadline - self._clock.now(), self._request_s_min))
 
-    async def _attempt(self) -> tuple[Held, int] | None:
+    async def _attempt(self) -> tuple[HeldLease, int] | None:
         owner = self._owner = self._leasing.draw()
         sent_at = self._clock.now()
         self._leasing.waiting[owner] = self._lock._release
@@ -502,7 +502,7 @@ class _Acquisition:
         finally:
             del self._leasing.waiting[owner]
         self._leasing.check_open()
-        if held is not None and held.is_believed(self._clock.now()):
+        if held is not None and held.is_valid(self._clock.now()):
             return held, response.token
         if not response.token and not response.position:
             self._owner = 0
@@ -532,13 +532,13 @@ class _Acquisition:
             return None
         return reply.acquire
 
-    async def _confirm(self, sent_at: float, left: float) -> Held:
+    async def _confirm(self, sent_at: float, left: float) -> HeldLease:
         """Return the lease of a grant, after renewing it if the response proves too little remaining time.
 
         A response counts only the wait at the latest leader, and the margin for clock drift grows with the wait."""
-        held = Held(self._owner, self._lock._name, self._ttl)
+        held = HeldLease(self._owner, self._lock._name, self._ttl)
         held.renewed(sent_at, left)
-        if not held.is_believed(self._clock.now() + self._ttl * CONFIRMED_BELOW):
+        if not held.is_valid(self._clock.now() + self._ttl * CONFIRMED_BELOW):
             with suppress(OutcomeUnknown, Retryable):  # The time that the response proves is still valid.
                 await self._leasing.call(min(self._ttl, self._request_s())).renew(held)
         return held
@@ -552,8 +552,8 @@ def _actor() -> object:
         return None
 
 
-def _life_of(owner: object, lock: Lock) -> Callable[[], bool]:
-    """Return a function that tells whether the owner's hold can still be released."""
+def _can_release(owner: object, lock: Lock) -> Callable[[], bool]:
+    """Return a function that checks whether the owner's hold can still be released."""
     if isinstance(owner, asyncio.Task):
         its_lock = weakref.ref(lock)
         return lambda: not owner.done() or its_lock() is not None

@@ -111,8 +111,8 @@ class Position:
             raise ValueError(
                 f"the position does not cover the keys from {own_end!r} on: use a position of the whole range"
             )
-        is_divided = any(start < part.start and (not end or part.start < end) for part in self._wire.parts)
-        return None if is_divided else revision
+        is_sharded = any(start < part.start and (not end or part.start < end) for part in self._wire.parts)
+        return None if is_sharded else revision
 
 
 def _check(data: bytes) -> bytes:

@@ -12,22 +12,26 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, cast, overload
 
 from ostraka import aio
 from ostraka._calls.scan import Scan
-from ostraka._codec import Fence
+from ostraka._routing.endpoints import ClientFactories
 from ostraka._sync.blocking import Wrapper, blocking_method, documented_like
 from ostraka._sync.loop_thread import Portal
-from ostraka._routing.endpoints import Named
 from ostraka._transactional import decorate
 from ostraka.balancing import Balancing
 from ostraka.position import Position
 from ostraka.sync_locks import Election, Lease, Lock, in_a_thread
 from ostraka.sync_transactions import Transaction, transact
 from ostraka.values import KeyValue
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from ostraka._codec import Fence
 
 Parameters = ParamSpec("Parameters")
 Owner = TypeVar("Owner")
@@ -116,7 +120,7 @@ def _making(
     return call
 
 
-class Client(Wrapper[aio.Client], Named):
+class Client(Wrapper[aio.Client], ClientFactories):
     """A client of one cluster. One endpoint is enough, because the client discovers the other nodes.
 
     Every call ends within its `timeout`, even if no node responds. Until then it is retried. A retried write is
@@ -184,8 +188,8 @@ class Client(Wrapper[aio.Client], Named):
     ) -> Callable[Concatenate[Owner, Parameters], Result]: ...
 
     @documented_like(aio.Client.transactional)
-    def transactional(  # type: ignore[misc]
-        self, function: Callable[Concatenate[Transaction, Parameters], Result]
+    def transactional(
+        self, function: Callable[Concatenate[Transaction, Parameters], Result] | Callable[..., Result]
     ) -> Callable[Parameters, Result]:
         return decorate(function, Transaction, self.transact)
 

@@ -12,20 +12,19 @@ import asyncio
 import functools
 import inspect
 import logging
-import re
 import threading
 import weakref
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from ostraka import election, locks
 from ostraka._leases import lease
 from ostraka._leases.call_site import CallSite
 from ostraka._leases.lease import await_callback, logging_failure
 from ostraka._sync.blocking import Wrapper, blocking_method, documented_like
-from ostraka._sync.loop_thread import Portal, called_here, is_exiting
+from ostraka._sync.loop_thread import called_here, is_exiting
 
 Result = TypeVar("Result")
 Inner = TypeVar("Inner")

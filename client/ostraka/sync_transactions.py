@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from types import TracebackType
-from typing import TYPE_CHECKING, Self, TypeVar
+from typing import Self, TypeVar
 
 from ostraka import transactions
 from ostraka._codec import Leased
@@ -13,7 +13,6 @@ from ostraka._sync.blocking import Wrapper, blocking_method, documented_like
 from ostraka._sync.loop_thread import Portal
 from ostraka._transactional import check_not_generator
 from ostraka.txn import Compare
-from ostraka.values import KeyValue
 
 Bytes = bytes | str
 Result = TypeVar("Result")

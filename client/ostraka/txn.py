@@ -21,7 +21,6 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Any, Final, Generic, NoReturn, TypeVar
 
 from ostraka._codec import (
-    END_OF_KEYS,
     Fence,
     Leased,
     ReadOptions,

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from graphlib import TopologicalSorter
 
+import grimp
 import pytest
 
 import ostraka
@@ -42,3 +44,12 @@ def test_an_import_loads_no_more_than_it_needs(statement: str, absent: list[str]
     program = f"{statement}; import sys; print([name for name in {absent} if name in sys.modules])"
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert result.stdout.strip() == "[]"
+
+
+def test_there_is_no_import_cycle_even_for_type_checking_or_inside_functions() -> None:
+    graph = grimp.build_graph("ostraka", cache_dir=None)
+    # The package itself exports its modules' names lazily. The command line has its own contracts.
+    modules = {each for each in graph.modules if each != "ostraka" and not each.startswith("ostraka.cli")}
+    imports = {each: graph.find_modules_directly_imported_by(each) & modules for each in modules}
+    order = list(TopologicalSorter(imports).static_order())  # This raises CycleError, which lists the cycle.
+    assert order.index("ostraka.values") < order.index("ostraka.txn") < order.index("ostraka.aio")

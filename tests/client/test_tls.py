@@ -88,7 +88,7 @@ def test_tls_is_asked_for_by_a_file_or_a_scheme() -> None:
 def test_urls_and_variables_name_the_files(certs: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files = f"ca={certs}/ca.crt&cert={certs}/shop.crt&key={certs}/shop.key"
     assert aio.Client.from_url(f"ostrakas://db1,db2:7402/?timeout=2&{files}")
-    with pytest.raises(ValueError, match=r"unknown option, 'ca'.*ostrakas:// has those of TLS"):
+    with pytest.raises(ValueError, match=r"unknown option, 'ca'.*TLS options need ostrakas://"):
         aio.Client.from_url(f"ostraka://db1/?{files}")
     with pytest.raises(ValueError, match="cannot read"):
         aio.Client.from_url("ostrakas://db1/?ca=gone.crt")

@@ -1,7 +1,8 @@
-"""Writes that were cancelled or stayed in doubt, by their keys: a copy of one may yet turn up.
+"""Remembers the writes that were cancelled or stayed in doubt, because a copy of such a write may still arrive.
 
-The servers refuse it once a later write of its session has told them that its number is over. That is not told while a
-lower number is under way, nor by a write in another session, as after a split. So the next write of the key looks here.
+The nodes reject that copy once a later write of the same session has reported that its sequence number has ended. No
+write reports this while a lower number is still in flight, and neither does a write in another session, for example
+after a split. The next write to the same key therefore looks here first.
 """
 
 from __future__ import annotations
@@ -9,45 +10,47 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final, Generic, NamedTuple, TypeVar
 
-KEYS_KEPT: Final = 10_000
-"""The latest. Later writes have all but surely told of the others."""
+KEYS_MAX: Final = 10_000
+"""Only the most recent keys are kept. For older ones, later writes have almost certainly made the report."""
 
 S = TypeVar("S")
 
 
-class Numbered(NamedTuple, Generic[S]):
-    """A write, by one of its keys."""
+class AbandonedWrite(NamedTuple, Generic[S]):
+    """One key of an abandoned write, and the write's identity."""
 
     key: bytes
     session: S
     sequence: int
 
 
-class GivenUp(Generic[S]):
-    """One client's."""
+class AbandonedWrites(Generic[S]):
+    """The abandoned writes of one client, indexed by key."""
 
     def __init__(self) -> None:
         self._by_key: dict[bytes, dict[S, int]] = {}
-        """Of each session the highest number."""
+        """For each key and session, the highest abandoned sequence number."""
 
     def add(self, keys: Iterable[bytes], session: S, sequence: int) -> None:
-        """Nobody waits for this write any more."""
+        """Record a write for whose result nobody is waiting any more."""
         for key in filter(None, keys):
-            numbers = self._by_key[key] = self._by_key.pop(key, {})
-            numbers[session] = max(sequence, numbers.get(session, 0))
-        while len(self._by_key) > KEYS_KEPT:
+            sequences = self._by_key[key] = self._by_key.pop(key, {})
+            sequences[session] = max(sequence, sequences.get(session, 0))
+        while len(self._by_key) > KEYS_MAX:
             del self._by_key[next(iter(self._by_key))]
 
-    def of(self, keys: Iterable[bytes]) -> Sequence[Numbered[S]]:
-        """Those of these keys."""
+    def of(self, keys: Iterable[bytes]) -> Sequence[AbandonedWrite[S]]:
+        """Return the abandoned writes to any of these keys."""
         known = self._by_key
-        return [Numbered(key, *each) for key in keys if key in known for each in known[key].items()] if known else ()
+        return (
+            [AbandonedWrite(key, *each) for key in keys if key in known for each in known[key].items()] if known else ()
+        )
 
-    def forget(self, writes: Iterable[Numbered[S]]) -> None:
-        """The servers know that these are over."""
+    def forget(self, writes: Iterable[AbandonedWrite[S]]) -> None:
+        """Remove writes that the nodes are now certain to reject."""
         for key, session, sequence in writes:
-            numbers = self._by_key.get(key, {})
-            if numbers.get(session) == sequence:
-                del numbers[session]
-                if not numbers:
+            sequences = self._by_key.get(key, {})
+            if sequences.get(session) == sequence:
+                del sequences[session]
+                if not sequences:
                     del self._by_key[key]

@@ -215,7 +215,7 @@ class _Queue(Generic[Request, Result]):
         loop, lane = self._caller.check_loop(), (self._caller.router.shard_of(key), timeout)
         batch = self._filling.get(lane)
         if batch is None or len(batch.calls) == CALLS_MAX:
-            start = partial(self._start, after=self._in_flight.get(lane) if self._caller.router.is_divided else None)
+            start = partial(self._start, after=self._in_flight.get(lane) if self._caller.router.is_sharded else None)
             batch = self._filling[lane] = _Batch(lane, self._clock.now() + timeout, start)
         call: _Call[Request, Result] = _Call(request, loop.create_future(), batch)
         batch.calls.append(call)

@@ -1,8 +1,8 @@
-"""Calls with retries: sent again, to this node or another, until done, refused, in doubt or out of time.
+"""Sends calls to nodes, and retries them until they succeed, are rejected, are in doubt or time out.
 
-The router decides, this module does: it keeps the connections, waits between tries, and asks the cluster for members
-and layout when the router finds its own outdated. A write of keys that may have taken effect is never sent again from
-here: only the writer knows how to do that safely. `_calls/failover.py` ends attempts that wait at the wrong node.
+The router makes the decisions, and this module executes them. It owns the connections, waits between attempts, and
+refreshes the members and the layout when the router finds them stale. It never resends a key write that may have been
+applied, because only the writer can do that safely. `failover.py` ends attempts that wait at the wrong node.
 """
 
 from __future__ import annotations
@@ -10,14 +10,14 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
 
 from ostraka._calls.discovery import REFRESH_TIMEOUT_S, Discovery
 from ostraka._calls.failover import Failover
-from ostraka._calls.hedging import SecondTries
+from ostraka._calls.hedging import HedgedReads
 from ostraka._routing.retries import BACKOFF_MAX_S
 from ostraka._routing.router import Router
 from ostraka.balancing import Balancing, Endpoint
@@ -42,9 +42,9 @@ from ostraka.v1.common_pb2 import DEADLINE, NO_LEADER, REASON_UNSPECIFIED
 from ostraka.v1.exchange_pb2 import Error, Reply
 
 REFRESH_POLL_S: Final = 0.01
-"""Who waits for a refresh looks this often whether it is done."""
-PATIENCE_S: Final = 1.0
-"""A call that has reached no node for so long has it logged, and goes on trying."""
+"""The interval at which a call that waits for a refresh checks whether it has finished."""
+UNREACHABLE_WARNING_S: Final = 1.0
+"""A call that has reached no node for this time logs a warning, and keeps trying."""
 
 _logger: Final = logging.getLogger("ostraka")
 
@@ -53,20 +53,23 @@ Response = TypeVar("Response", bound=Message)
 
 
 class _Failure(NamedTuple):
-    """The latest try of a call."""
+    """The latest failed attempt of a call."""
 
     address: str
     error: Error
     attempt: int = 1
-    obstacle: Error | None = None
-    """What ended the try before."""
+    previous: Error | None = None
+    """The error of the attempt before it, unless that was a redirect."""
 
 
 class Caller:
-    """The calls of one client, on one event loop."""
+    """Executes the calls of one client on one event loop.
+
+    Each method that takes a `timeout` ends within that many seconds, and raises OstrakaError if it fails.
+    """
 
     def __init__(self, router: Router, transport: Transport, clock: Clock, *, hedge: bool = False) -> None:
-        """`hedge`: whether reads get their second tries early (`_calls/hedging.py`)."""
+        """If `hedge` is true, reads are hedged at the p95 latency instead of after a second (`hedging.py`)."""
         self.router = router
         self._nodes = router.nodes
         self._any_cluster = transport
@@ -74,18 +77,17 @@ class Caller:
         self._clock = clock
         self._connections = ConnectionPool(transport, clock, self._nodes.reported, _log_connection_failure)
         self._discovery = Discovery(router, self._connections, transport, clock)
-        self._second_tries = SecondTries(
+        self._hedged_reads = HedgedReads(
             self._nodes, self._connections, clock, early=hedge, probe=self._discovery.probe
         )
         self._failover = Failover(router, self._connections, transport, clock)
-        self._loop: asyncio.AbstractEventLoop | None = None  # that of the first call, and of all others
+        self._loop: asyncio.AbstractEventLoop | None = None  # The first call determines the loop.
         self._pauses: set[asyncio.Future[None]] = set()
         self._closed = False
-        self._told = False  # that no node can be reached; once until one is
+        self._has_warned = False  # The warning is not repeated until a node has been reached.
 
     async def call(self, command: bytes, key: bytes, *, write: bool, timeout: float) -> Reply:
-        """The reply, never an error, to a serialised Command about `key`, which is the leader's business.
-        Raises OstrakaError, within `timeout` seconds."""
+        """Send a serialized Command to the leader of the key's shard, and return its successful reply."""
 
         began = self._clock.now()
         address = self._pick(key, began)
@@ -97,9 +99,10 @@ class Caller:
         return await self._retry(send, key, failure, write=write, timeout=timeout, began=began)
 
     async def read(self, command: bytes, key: bytes, *, timeout: float, is_small: bool = True) -> Reply:
-        """The reply, never an error, to a serialised Command that reads from `key` on, which any replica can answer.
-        `is_small`: it takes hardly any time, so that one that takes long seems to hang.
-        Raises OstrakaError, within `timeout` seconds."""
+        """Send a serialized read that starts at `key` to any replica, and return its successful reply.
+
+        `is_small` means that the read needs almost no work, so a slow response suggests that the node is frozen.
+        """
 
         async def send(address: str, remaining: float) -> Reply:
             return await self._read(self._nodes.at(address), command, key, remaining, is_small=is_small)
@@ -114,7 +117,7 @@ class Caller:
         return await self._retry(send, None, failure, write=False, timeout=timeout, began=began, reads=key)
 
     async def call_any(self, method: Method[Response], request: Message, *, write: bool, timeout: float) -> Response:
-        """A unary call that any node can serve. Raises OstrakaError, within `timeout` seconds."""
+        """Make a unary call that any node can serve."""
         is_repeatable = not write or _is_idempotent(request)
         is_in_doubt = False
 
@@ -147,7 +150,7 @@ class Caller:
             raise
 
     async def call_node(self, address: str, method: Method[Response], request: Message, *, timeout: float) -> Response:
-        """A unary read of this node, whatever its cluster: tried once. Raises OstrakaError within `timeout` seconds."""
+        """Make one attempt of a read-only unary call to a specific node, which may belong to any cluster."""
         self._check_usable()
         try:
             return await method.call(self._any_cluster, address, request, timeout)
@@ -158,33 +161,36 @@ class Caller:
 
     @property
     def balancing(self) -> Balancing:
-        """For people to look at."""
+        """A read-only view of the balancer, for users."""
         return Balancing(lambda: self._nodes.snapshot(self._clock.now()))
 
     def key_in(self, shard: int) -> bytes | None:
-        """As `Router.key_in`; where the shard is not known, the layout is asked for."""
+        """Return the first key of a shard. If the shard is unknown, start a refresh and return None."""
         key = self.router.key_in(shard)
         if key is None:
             self.router.stale = True
-            self._discovery.go_on()
+            self._discovery.poll()
         return key
 
     async def refresh(self, until: float, *, if_stale: bool = False) -> bool:
-        """Learn the layout anew; whether that was done by then. `if_stale`: only where an answer has not fitted it."""
+        """Refresh the layout, and return whether that has succeeded by the time `until`.
+
+        With `if_stale`, refresh it only if a response has contradicted it.
+        """
         self.router.stale |= not if_stale
         while self.router.stale and self._clock.now() < until and not self._closed:
-            self._discovery.go_on()
+            self._discovery.poll()
             await self.pause(min(until, self._clock.now() + REFRESH_POLL_S))
         return not self.router.stale
 
-    async def meet_cluster(self, until: float) -> None:
-        """Return once the nodes have been asked for the layout for the first time, whatever came of it, or by then."""
+    async def wait_for_first_refresh(self, until: float) -> None:
+        """Wait until the first request for the layout has succeeded or failed, but no longer than `until`."""
         self._check_usable()
-        if not (asking := self._discovery.first_asking()).done():
-            await self.pause(until, asking)
+        if not (refreshing := self._discovery.first_refresh()).done():
+            await self.pause(until, refreshing)
 
     async def pause(self, until: float, task: asyncio.Future[Any] | None = None) -> None:
-        """Wait between two tries, or for another's task; no longer once the client is closed."""
+        """Wait until the time `until`, until `task` has ended, or until the client is closed."""
         if self._closed:
             return
         pause = asyncio.get_running_loop().create_future()
@@ -205,26 +211,28 @@ class Caller:
         for pause in self._pauses:
             _end(pause)
         await self._discovery.close()
-        await self._second_tries.close()
+        await self._hedged_reads.close()
         await self._failover.close()
         await self._connections.close()
         await self._transport.close()
 
     def check_loop(self) -> asyncio.AbstractEventLoop:
-        """The event loop of this client. Raises RuntimeError on another one: connections belong to the loop on which
-        they were made, elsewhere they fail at random, or hang."""
+        """Return the client's event loop. Raises RuntimeError if another loop is running.
+
+        Connections belong to the loop on which they were created. On any other loop, they fail at random or hang.
+        """
         running = asyncio.get_running_loop()
         if self._loop is None:
             process.check_threads()
             self._loop = running
         elif self._loop is not running:
-            raise RuntimeError("this client was first used on another event loop: make one for each loop")
+            raise RuntimeError("this client was first used on another event loop: create one client per loop")
         return running
 
-    # -- tries
+    # -- attempts
 
     async def _call(self, command: bytes, key: bytes, address: str, timeout: float) -> Reply:
-        """One attempt of a call that needs the leader. Raises TransportError."""
+        """Make one attempt of a call that needs the leader. Raises TransportError."""
         connection, began = self._connections.to(address), self._clock.now()
         pending = connection.send(command, began + timeout, elsewhere=self._nodes.has_alternative(address))
         attempt = self._failover.watch(address, key, began, functools.partial(connection.abandon, pending), command)
@@ -246,7 +254,8 @@ class Caller:
     async def _call_unary(
         self, method: Method[Response], request: Message, address: str, timeout: float
     ) -> Response | Error:
-        """One attempt of a unary call: its response, or the reason why it was abandoned. Raises TransportError."""
+        """Make one attempt of a unary call. Return its response, or the reason for abandoning it. Raises
+        TransportError."""
         task, reasons = asyncio.current_task(), list[Error]()
         assert task is not None
 
@@ -266,17 +275,17 @@ class Caller:
             self._failover.forget(attempt)
 
     def _key_of(self, request: Message) -> bytes | None:
-        """A key of the shard to whose leader a node passes this administrative request, if there is one."""
+        """Return a key of the shard to whose leader a node forwards this administrative request, if there is one."""
         if isinstance(request, TransferLeaderRequest):
             return self.router.key_in(request.shard)
         return request.key if isinstance(request, SplitRequest) else None
 
     async def _read(self, node: Endpoint, command: bytes, key: bytes, timeout: float, *, is_small: bool) -> Reply:
-        """One try of a read. Raises TransportError."""
+        """Make one attempt of a read. Raises TransportError."""
         connection, began = self._connections.to(node.address), self._clock.now()
         pending = connection.send(command, began + timeout, elsewhere=True)
         node.asked(began)
-        self._second_tries.begin(pending, node, connection, began, is_small=is_small)
+        self._hedged_reads.begin(pending, node, connection, began, is_small=is_small)
         abandon = functools.partial(connection.abandon, pending)
         attempt = self._failover.watch(node.address, key, began, abandon, is_hedged=True)
         try:
@@ -288,14 +297,14 @@ class Caller:
         finally:
             self._failover.forget(attempt)
             now = self._clock.now()
-            is_own = self._second_tries.end(pending, now - began)
+            is_own = self._hedged_reads.end(pending, now - began)
         result = reply.WhichOneof("result")
         if result is None or result == "error":
             if reply.error.detail.reason == DEADLINE:
-                self._nodes.was_silent(node, now)
-            if reply.error.detail.reason == NO_LEADER:  # which has taken its time, and is no silence
+                self._nodes.eject_if_silent(node, now)
+            if reply.error.detail.reason == NO_LEADER:  # The node has responded, although slowly.
                 node.answered(now, now - began)
-                self.router.has_no_leader(node, key, now)
+                self.router.lacks_leader(node, key, now)
             else:
                 node.failed()
             raise TransportError(reply.error)
@@ -316,7 +325,10 @@ class Caller:
         began: float,
         reads: bytes | None = None,
     ) -> Result:
-        """Go on after a first try that failed. `reads`: the key, of a read that any replica can answer."""
+        """Retry a call whose first attempt has failed.
+
+        For a call that needs a leader, `key` selects the shard. For a read that any replica can serve, `reads` does.
+        """
         deadline = began + timeout
         while True:
             now = self._clock.now()
@@ -329,43 +341,43 @@ class Caller:
             try:
                 return await send(address, deadline - now)
             except TransportError as failed:
-                obstacle = None if failure.error.detail.leader_address else failure.error  # A redirect is no obstacle.
-                failure = _Failure(address, failed.error, failure.attempt + 1, obstacle)
+                previous = None if failure.error.detail.leader_address else failure.error
+                failure = _Failure(address, failed.error, failure.attempt + 1, previous)
 
     def _pause_after(
         self, failure: _Failure, key: bytes | None, now: float, *, write: bool, timeout: float, deadline: float
     ) -> float:
-        """Seconds to wait before the next try. Raises OstrakaError where there is none."""
+        """Return the number of seconds to wait before the next attempt. Raises OstrakaError if there is none."""
         error, address, attempt = failure.error, failure.address, failure.attempt
         step = self.router.after_failure(error, address, key, write=write, attempt=attempt, now=now)
         if key is None and error.detail.reason == NO_LEADER and not self._nodes.is_ejected(address):
             self._discovery.probe(address)
-        self._discovery.go_on()
+        self._discovery.poll()
         if self._closed and isinstance(step, float | Retryable):
             raise ClientClosed("close() was called during the call")
-        if isinstance(step, DeadlineExceeded) and failure.obstacle is not None:
-            raise self._out_of_time(failure.obstacle, address, attempt, timeout)  # it says more than "time ran out"
+        if isinstance(step, DeadlineExceeded) and failure.previous is not None:
+            raise self._out_of_time(failure.previous, address, attempt, timeout)  # The previous error names the cause.
         if isinstance(step, OstrakaError):
             try:
                 raise step
             finally:
-                del step  # else it and this frame, which its traceback holds, would keep each other alive
+                del step  # The exception would otherwise form a reference cycle with this frame.
         if now + step >= deadline and deadline - now > BACKOFF_MAX_S:
-            step = (deadline - now) / 2  # there is time for another try
+            step = (deadline - now) / 2  # Leave time for one more attempt.
         if now + step >= deadline:
             raise self._out_of_time(error, address, attempt, timeout)
-        if now - (deadline - timeout) >= PATIENCE_S and not self._told:
-            self._tell_unreachable(deadline - now)
+        if now - (deadline - timeout) >= UNREACHABLE_WARNING_S and not self._has_warned:
+            self._warn_unreachable(deadline - now)
         return step
 
-    def _tell_unreachable(self, left: float) -> None:
+    def _warn_unreachable(self, left: float) -> None:
         if reasons := self._nodes.unreachable:
-            self._told = True
+            self._has_warned = True
             text = "%s; trying for %.3g s more. `ostraka dev` starts a cluster on this machine"
             _logger.warning(text, _no_node(reasons), left)
 
     def _out_of_time(self, error: Error, address: str, attempts: int, timeout: float) -> OstrakaError:
-        """What stood in the way last. Only what surely had no effect, or a read, is tried to the end."""
+        """Describe a timeout by its last error. Only reads and writes that were definitely not applied get this far."""
         tried, reasons = Error(), self._nodes.unreachable
         tried.CopyFrom(error)
         if len(reasons) > 1 and error.detail.reason == REASON_UNSPECIFIED:
@@ -385,16 +397,19 @@ class Caller:
             raise ClientClosed("close() was called")
 
     def _reached(self, address: str) -> None:
-        """The node at `address` has answered."""
+        """Record that the node at `address` has responded."""
         self.router.budget.earn()
-        if not self.router.is_settled:
+        if not self.router.is_up_to_date:
             self._nodes.reached(address)
-            self._discovery.go_on()
-            self._told = False
+            self._discovery.poll()
+            self._has_warned = False
 
     async def _seconds_to_reach(self, address: str, timeout: float) -> float:
-        """Make sure, before a write, that the node answers: of a unary call that fails nobody can tell whether it was
-        sent. Raises TransportError, and then it was not."""
+        """Check that a node responds before sending it a unary write, and return the time that the check took.
+
+        If a unary call fails, it is unknown whether it was sent. If this check raises TransportError instead, the write
+        was definitely not sent.
+        """
         began = self._clock.now()
         try:
             await MEMBERS.call(self._transport, address, MembersRequest(), min(REFRESH_TIMEOUT_S, timeout / 2))

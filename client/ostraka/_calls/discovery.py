@@ -1,5 +1,8 @@
-"""Asking the cluster about itself, beside the calls: its members and layout when an answer did not fit what is known,
-and whether ejected nodes are of use again. Nothing is asked while there are no calls."""
+"""Keeps the router up to date in the background.
+
+It requests the members and the shard layout when a response has contradicted them, and probes ejected nodes to find out
+whether they have recovered. An idle client sends nothing.
+"""
 
 from __future__ import annotations
 
@@ -22,15 +25,15 @@ from ostraka.v1.kv_pb2 import GetRequest
 
 REFRESH_TIMEOUT_S: Final = 1.0
 REFRESH_PAUSE_S: Final = 0.2
-"""Between two refreshes of the layout, however much goes wrong."""
+"""The minimum time between two refreshes of the layout, however many calls fail."""
 PROBE_TIMEOUT_S: Final = 1.0
-PROBED_SHARDS: Final = 8
+PROBED_SHARDS_MAX: Final = 8
 
 _logger: Final = logging.getLogger("ostraka")
 
 
 class Discovery:
-    """One client's."""
+    """Sends one client's refresh requests and probes."""
 
     def __init__(self, router: Router, connections: ConnectionPool, transport: OneCluster, clock: Clock) -> None:
         self._router = router
@@ -39,47 +42,50 @@ class Discovery:
         self._transport = transport
         self._clock = clock
         self._refresh: asyncio.Task[None] | None = None
-        self._asked: asyncio.Future[None] | None = None
+        self._first_refresh: asyncio.Future[None] | None = None
         self._background = Background()
-        self._looked_for: set[str] = set()
+        self._identifying: set[str] = set()
         self._probed: set[str] = set()
         self._closed = False
 
-    def go_on(self) -> None:
-        """Ask what there is to ask now."""
+    def poll(self) -> None:
+        """Start the refresh and the probes that are due."""
         if self._closed:
             return
         if self._router.stale and (self._refresh is None or self._refresh.done()):
             self._refresh = self._background.start(self._refresh_router())
-        if not self._nodes.all_are_well:
-            while (address := self._nodes.to_probe(self._clock.now())) is not None:
+        if not self._nodes.all_healthy:
+            while (address := self._nodes.next_probe(self._clock.now())) is not None:
                 self._background.start(self._probe(address))
 
-    def first_asking(self) -> asyncio.Future[None]:
-        """Done once the nodes have been asked for members and layout; that is begun now, if it never was."""
-        if self._asked is None:
-            self._asked = asyncio.get_running_loop().create_future()
-            self.go_on()
-        return self._asked
+    def first_refresh(self) -> asyncio.Future[None]:
+        """Return a future that completes when the first refresh has ended. Start that refresh if necessary."""
+        if self._first_refresh is None:
+            self._first_refresh = asyncio.get_running_loop().create_future()
+            self.poll()
+        return self._first_refresh
 
     async def close(self) -> None:
-        """Ask nothing more."""
+        """Cancel all requests, and start no new ones."""
         self._closed = True
         await self._background.cancel()
 
     async def _refresh_router(self) -> None:
-        """Ask one node after the other for members and layout, until one answers."""
-        asked = self.first_asking()
+        """Request the members and the layout from one node after another, until one responds."""
+        first = self.first_refresh()
         if (replacement := await self._ask_for_layout()) is not None:
             await self._move_to(replacement)
             await self._ask_for_layout()
-        if not asked.done():
-            asked.set_result(None)
+        if not first.done():
+            first.set_result(None)
         await self._clock.sleep(REFRESH_PAUSE_S)
 
     async def _ask_for_layout(self) -> int | None:
-        """Update the router from the first node that responds. Returns the id of another cluster if that has replaced
-        this client's: no node of the own cluster responds, and most configured addresses belong to the other one."""
+        """Update the router from the first node that responds.
+
+        Return the id of another cluster if it has replaced the client's cluster. That is the case if no node of the
+        client's cluster responds, and most configured addresses belong to the other cluster.
+        """
         others, is_alive = Counter[int](), False
         for address in self._nodes.each():
             try:
@@ -105,28 +111,28 @@ class Discovery:
         await self._connections.close()
 
     def _find_weighted(self) -> None:
-        """Learn which nodes are at the addresses that were given weights, where members advertise others."""
-        for address in set(self._nodes.unnamed) - self._looked_for:
-            self._looked_for.add(address)
-            self._background.start(self._name(address))
+        """Identify the nodes behind weighted addresses that differ from the addresses that the members advertise."""
+        for address in set(self._nodes.unidentified) - self._identifying:
+            self._identifying.add(address)
+            self._background.start(self._identify(address))
 
-    async def _name(self, address: str) -> None:
+    async def _identify(self, address: str) -> None:
         try:
             members = await MEMBERS.call(self._transport, address, MembersRequest(), REFRESH_TIMEOUT_S)
-            self._nodes.named(address, members.header.node)
+            self._nodes.identify(address, members.header.node)
         except TransportError:
-            self._looked_for.discard(address)  # until the next refresh
+            self._identifying.discard(address)  # The next refresh tries again.
 
     def probe(self, address: str) -> None:
-        """See whether a node that is silent, or lacks a leader, is of any use: it is ejected if not."""
+        """Check a node that is silent or knows no leader, and eject it if it cannot serve reads."""
         if address not in self._probed and not self._closed:
             self._probed.add(address)
             task = self._background.start(self._probe(address))
             task.add_done_callback(lambda _: self._probed.discard(address))
 
     async def _probe(self, address: str) -> None:
-        """Have a node read something, as any replica can. One shard is enough: others may have no leader anywhere."""
-        keys = self._router.keys_of_some(PROBED_SHARDS)
+        """Read from several shards at one node. One success is enough, because a shard may have no leader at all."""
+        keys = self._router.sample_keys(PROBED_SHARDS_MAX)
         found = await asyncio.gather(*(self._read(address, key or SMALLEST_KEY) for key in keys))
         errors = [error for error in found if error is not None]
         if len(errors) == len(keys):

@@ -157,12 +157,12 @@ class Failover:
             if attempt.address == source:
                 attempt.node_lacks_leader = attempt.key is not None and not leader
             if attempt.command and attempt.key is not None and leader and attempt.address == source == attempt.leader:
-                self._router.led_by(attempt.key, leader)
+                self._router.record_leader(attempt.key, leader)
                 attempt.leader = leader
             attempt.leader = attempt.leader or leader
             is_bypassed = attempt.node_lacks_leader and leader != attempt.address
             if attempt.key is not None and leader and (leader != attempt.leader or is_bypassed):
-                self._router.led_by(attempt.key, leader)
+                self._router.record_leader(attempt.key, leader)
                 error = to_wire(Status.UNAVAILABLE, f"no response, and {leader} leads the shard", reason=NOT_LEADER)
                 error.detail.leader_address = leader
                 self._abandon(attempt, error)

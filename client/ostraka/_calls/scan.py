@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any, Final, Self
 
-from ostraka._codec import END_OF_KEYS, key_values, next_key, position_range
+from ostraka._codec import key_values, next_key, position_range
 from ostraka.clock import next_turn
 from ostraka.errors import ServerFault, TooLarge
 from ostraka.position import Position

@@ -1,24 +1,25 @@
-"""Writes that take effect once at most, however often they have to be sent.
+"""Applies each write at most once, however often it has to be sent.
 
-A client registers a session in each shard that it writes to. Each write gets a number of that session, and is sent in
-the very same bytes until an answer tells what became of it or its time is up: the servers know it again by its number.
+A client registers a session in each shard that it writes to. Each write gets a sequence number in that session, by
+which the nodes recognize duplicates. It is resent with identical bytes until its outcome is known or its deadline has
+passed.
 
-Of sessions:
-1. An id is registered once. Where it is unknown whether that was done, another id is drawn: a copy that came late could
-   otherwise bring back a session that the servers had evicted, and with it writes that they had answered.
-2. A number belongs to one write, and is never used again, whatever became of that.
-3. With each write goes the lowest number that is still unanswered. What lies below was answered or abandoned: the
-   servers drop its answers, and refuse a copy of it that comes late.
-4. Numbers in use span less than `SPAN_MAX`. Beyond that another session takes over.
+Rules for sessions:
+1. A client id is registered only once. If the outcome of a registration is unknown, a new id is generated. A delayed
+   copy of the request could otherwise revive an evicted session, and allow its writes to be applied a second time.
+2. A sequence number belongs to one write and is never reused, regardless of that write's outcome.
+3. Each write carries the lowest sequence number that is still in use. All lower numbers have been completed or
+   abandoned, so the nodes discard their stored responses and reject delayed copies.
+4. The numbers in use span less than `SPAN_MAX`. Beyond that, a new session takes over.
 
-Of a write, by what its tries so far have told:
-5. None of them can have had an effect: an error says so of the whole write. If the servers do not know the session, the
-   write begins anew under another one.
-6. Some try may have had an effect, it is in doubt: only its answer, or that it is lost (`AnswerLost`), ends the doubt.
-   Whatever else later tries are told, is said of them and not of that one: OutcomeUnknown.
-7. A write that was given up, cancelled or in doubt, never takes effect after one made later of the same key. Its number
-   is over, and the later write tells the servers so, or has that told first (`abandoned.py`). Only where a cancelled
-   write is part of a batch does its command go on: later writes that may be in its shard wait.
+Rules for writes:
+5. If no attempt can have been applied, an error is true for the whole write. If the nodes do not know the session, the
+   write starts again in a new session.
+6. If an attempt may have been applied, the write is in doubt. Only its response or `AnswerLost` ends the doubt. Any
+   other error describes only the later attempt that received it, so the write raises OutcomeUnknown.
+7. A write that was cancelled or stayed in doubt is never applied after a later write to the same key. The later write
+   reports that the abandoned sequence number has ended, or first sends a no-op that does (`abandoned.py`). If a
+   cancelled write is part of a batch that continues, later writes that may touch its shard wait for that batch.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ import random
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from ostraka._calls.abandoned import GivenUp, Numbered
+from ostraka._calls.abandoned import AbandonedWrite, AbandonedWrites
 from ostraka._calls.caller import Caller
 from ostraka._routing.retries import backoff
 from ostraka.clock import Clock
@@ -47,100 +48,103 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import Compare
 
 SPAN_MAX: Final = 10_000
-"""Below what the servers take (`machine/sessions.py`)."""
+"""This must be below the span that the nodes accept (`machine/sessions.py` in the server)."""
 LAYOUT_SHARE: Final = 0.2
-"""Of its timeout, a first write waits for the layout. Without that it registers in all shards, and needs them all."""
+"""The fraction of its timeout for which a first write waits for the shard layout. Without the layout, it registers in
+every shard, and therefore depends on all of them."""
 REGISTER_PAUSE_S: Final = 0.05
-"""Before another id is tried."""
-REGISTER_AGAIN_S: Final = 0.2
-"""More than what a call's tries may leave unused of its time."""
-REGISTER_ENDS_WITHIN_S: Final = 0.05
-"""Of its deadline, on a busy machine."""
-GIVEN_UP_POLL_S: Final = 0.01
-"""Between two looks whether the numbers below that of a write that was given up are over."""
+"""The pause before a registration is attempted with a new id."""
+REGISTER_RETRY_MIN_S: Final = 0.2
+"""The time that a write must have left to register again. It exceeds the time that a failed call can leave unused."""
+REGISTER_GRACE_S: Final = 0.05
+"""The time by which a registration may overrun its deadline on a busy machine."""
+ABANDONED_POLL_S: Final = 0.01
+"""The interval at which a write checks whether all numbers below that of an abandoned write have ended."""
 CLOSE_TIMEOUT_S: Final = 0.5
-"""Closing a session is a courtesy: the servers evict an idle one in time."""
+"""The time limit for closing a session. Closing is optional, because the nodes eventually evict idle sessions."""
 
-_BEHIND: Final = "a write that was given up before is still under way"
+_BLOCKED: Final = "an earlier write that was cancelled or timed out is still in flight"
 
 
 class Writer:
-    """The writes of one client, on one event loop."""
+    """Numbers and retries the writes of one client."""
 
     def __init__(self, caller: Caller, clock: Clock, rng: random.Random) -> None:
         self._caller = caller
         self._clock = clock
         self._rng = rng
         self._sessions = Sessions(caller, clock, rng)
-        self._abandoned: dict[asyncio.Task[None], list[bytes]] = {}
-        """With the keys of the calls that were cancelled."""
-        self._given_up = GivenUp[Session]()
+        self._orphaned: dict[asyncio.Task[None], list[bytes]] = {}
+        """The tasks of batches that continue although some of their calls were cancelled, with those calls' keys."""
+        self._abandoned = AbandonedWrites[Session]()
 
     async def write(self, command: Command, key: bytes, timeout: float, keys: Sequence[bytes] = ()) -> Reply:
-        """The reply, never an error, to a write about `key`, which is given its number here. `keys`: all of a batch.
-        Raises OstrakaError, within `timeout` seconds."""
+        """Add a sequence number to a write, execute it, and return its successful reply.
+
+        `key` selects the shard. For a batch, `keys` lists all its keys. Raises OstrakaError within `timeout` seconds.
+        """
         sessions, deadline, keys = self._sessions, self._clock.now() + timeout, keys or (key,)
-        if self._abandoned:
-            await self._until_abandoned_end(command, keys, deadline)
-        was_evicted, before = False, self._given_up.of(keys)
+        if self._orphaned:
+            await self._wait_for_orphaned(command, keys, deadline)
+        was_evicted, earlier = False, self._abandoned.of(keys)
         while True:
             session = sessions.current(key) or await sessions.registered(key, deadline - self._clock.now())
-            if before:
-                await self._leave_behind(before, session, deadline)
+            if earlier:
+                await self._fence_off(earlier, session, deadline)
             sequence = session.number(command)
             try:
                 reply = await self._send(command.SerializeToString(), key, deadline)
             except SessionExpired:
                 sessions.discard(session)
-                if was_evicted:  # the shard that it was registered with has the key no more
+                if was_evicted:  # The key has probably moved to another shard.
                     await self._caller.refresh(deadline)
                 was_evicted = True
             except (asyncio.CancelledError, OutcomeUnknown):
-                self._given_up.add(keys, session, sequence)
+                self._abandoned.add(keys, session, sequence)
                 raise
             else:
-                self._given_up.forget(before)
+                self._abandoned.forget(earlier)
                 return reply
             finally:
                 session.end(sequence)
             if self._clock.now() >= deadline:
-                raise DeadlineExceeded(f"the servers evicted this client's session again and again for {timeout:g} s")
+                raise DeadlineExceeded(f"the cluster repeatedly evicted this client's session for {timeout:g} s")
 
     def abandon(self, task: asyncio.Task[None], key: bytes) -> None:
-        """A caller was cancelled whose write about `key` this task goes on with (rule 7)."""
-        if task not in self._abandoned:
-            task.add_done_callback(self._abandoned.pop)
-        self._abandoned.setdefault(task, []).append(key)
+        """Record that `task` continues to send a write to `key` whose caller was cancelled (rule 7)."""
+        if task not in self._orphaned:
+            task.add_done_callback(self._orphaned.pop)
+        self._orphaned.setdefault(task, []).append(key)
 
     async def close(self) -> None:
-        """Close the sessions, in bounded time. Never fails. Writes that are under way go on."""
+        """Close the sessions in bounded time. This never fails, and writes in flight continue."""
         await self._sessions.close()
 
-    async def _until_abandoned_end(self, command: Command, keys: Sequence[bytes], deadline: float) -> None:
+    async def _wait_for_orphaned(self, command: Command, keys: Sequence[bytes], deadline: float) -> None:
         shard_of = self._caller.router.shard_of
-        shards, is_anywhere = set(map(shard_of, keys)), _may_be_spread(command)
-        for task, own in list(self._abandoned.items()):
-            if is_anywhere or not shards.isdisjoint(map(shard_of, own)):
+        shards, may_cross_shards = set(map(shard_of, keys)), _may_cross_shards(command)
+        for task, own in list(self._orphaned.items()):
+            if may_cross_shards or not shards.isdisjoint(map(shard_of, own)):
                 await self._caller.pause(deadline, task)
         if self._clock.now() >= deadline:
-            raise DeadlineExceeded(_BEHIND)
+            raise DeadlineExceeded(_BLOCKED)
 
-    async def _leave_behind(self, writes: Sequence[Numbered[Session]], present: Session, deadline: float) -> None:
-        """Return once a write of the `present` session comes after all that these may yet do (rule 7)."""
+    async def _fence_off(self, writes: Sequence[AbandonedWrite[Session]], current: Session, deadline: float) -> None:
+        """Wait until `writes` can no longer be applied after the next write of the `current` session (rule 7)."""
         while not all(session.has_passed(sequence) for _, session, sequence in writes):
-            if self._clock.now() + GIVEN_UP_POLL_S >= deadline:
-                raise DeadlineExceeded(_BEHIND)
-            await self._clock.sleep(GIVEN_UP_POLL_S)
-        for session, key in {session: key for key, session, _ in writes if session is not present}.items():
-            command = _doing_nothing(key)
+            if self._clock.now() + ABANDONED_POLL_S >= deadline:
+                raise DeadlineExceeded(_BLOCKED)
+            await self._clock.sleep(ABANDONED_POLL_S)
+        for session, key in {session: key for key, session, _ in writes if session is not current}.items():
+            command = _no_op(key)
             sequence = session.number(command)
             try:
                 await self._send(command.SerializeToString(), key, deadline)
-            except SessionExpired:  # then so are its writes
+            except SessionExpired:  # The nodes reject all writes of an expired session.
                 pass
-            except OutcomeUnknown as doubt:  # of this one: the caller's was not sent
+            except OutcomeUnknown as doubt:  # Only the no-op is in doubt. The caller's write was not sent.
                 if doubt.detail.reason != EXPIRED:
-                    raise DeadlineExceeded(f"{_BEHIND}: {doubt.why}") from None
+                    raise DeadlineExceeded(f"{_BLOCKED}: {doubt.why}") from None
             finally:
                 session.end(sequence)
 
@@ -151,8 +155,8 @@ class Writer:
             return await self._repeat(data, key, doubt, deadline)
 
     async def _repeat(self, data: bytes, key: bytes, doubt: OutcomeUnknown, deadline: float) -> Reply:
-        """Send a write that is in doubt until that ends."""
-        attempt, why, detail = 1, doubt.why, doubt.detail  # of the error of the latest try
+        """Resend a write that is in doubt until its outcome is known (rule 6)."""
+        attempt, why, detail = 1, doubt.why, doubt.detail  # These describe the latest attempt.
         while True:
             now = self._clock.now()
             until = now + (detail.retry_after_ms / 1000 or backoff(self._rng, attempt))
@@ -168,13 +172,13 @@ class Writer:
                 if error.detail.never_done:
                     raise
                 why, detail = f"{doubt.why}; then {error.what}: {error.why}", error.detail
-                may_pass = isinstance(error, OutcomeUnknown | Retryable) or detail.retry_after_ms
-                if not may_pass or isinstance(error, SessionExpired):
+                is_transient = isinstance(error, OutcomeUnknown | Retryable) or detail.retry_after_ms
+                if not is_transient or isinstance(error, SessionExpired):
                     raise OutcomeUnknown(why, detail=detail) from None
 
 
 class Session:
-    """A registered client id, and the numbers of its writes. `key` is one of its shard's."""
+    """A registered client id, and the sequence numbers of its writes. `key` is any key in its shard."""
 
     __slots__ = ("_ended", "_lowest", "_next", "client", "key", "shard")
 
@@ -183,24 +187,24 @@ class Session:
         self.shard = shard
         self.key = key
         self._next = self._lowest = 1
-        self._ended: set[int] = set()  # above the lowest, which is not
+        self._ended: set[int] = set()  # The ended numbers above `_lowest`, which is still in use.
 
     @property
     def is_full(self) -> bool:
-        """Whether numbers span as much as they may."""
+        """Whether the numbers in use have reached their maximum span."""
         return self._next - self._lowest >= SPAN_MAX
 
     @property
     def is_idle(self) -> bool:
-        """Whether no number is in use."""
+        """Whether no sequence number is in use."""
         return self._next == self._lowest
 
     def has_passed(self, sequence: int) -> bool:
-        """Whether the next write tells the servers that this number is over."""
+        """Return whether the session's next write will report that this sequence number has ended."""
         return sequence < self._lowest
 
     def number(self, command: Command) -> int:
-        """Give a write its number, to be ended when nobody wants its answer any more."""
+        """Assign the next sequence number to a write. Call `end` with it when its response is no longer needed."""
         sequence, self._next = self._next, self._next + 1
         command.client = self.client
         command.sequence = sequence
@@ -208,7 +212,7 @@ class Session:
         return sequence
 
     def end(self, sequence: int) -> None:
-        """The write was answered, or abandoned."""
+        """Record that a write has been completed or abandoned."""
         if sequence != self._lowest:
             self._ended.add(sequence)
             return
@@ -220,46 +224,52 @@ class Session:
 
 
 class _Registration(NamedTuple):
-    """A session that is being registered, for all writes that wait for it; by the deadline of the first of them."""
+    """A registration that all writes to a shard share. It has the deadline of the first of those writes."""
 
     task: asyncio.Task[OstrakaError | None]
     deadline: float
 
     @property
     def error(self) -> OstrakaError | None:
-        """What went wrong, as far as it has ended."""
+        """The error with which the registration failed, or None if it has not failed."""
         return self.task.result() if self.task.done() and not self.task.cancelled() else None
 
     def ends_by(self, deadline: float) -> float:
-        """Until when a write with this deadline waits for it: a little longer where both end at the same moment, since
-        the registration knows what stood in the way."""
-        return deadline + REGISTER_ENDS_WITHIN_S if self.deadline == deadline else deadline
+        """Return the time until which a write with this deadline waits for the registration.
 
-    def was_short_for(self, deadline: float) -> bool:
-        """Whether a write with this deadline has time for another registration."""
-        return deadline > self.deadline + REGISTER_AGAIN_S
+        If both have the same deadline, the write waits slightly longer, because the registration's error names the
+        cause.
+        """
+        return deadline + REGISTER_GRACE_S if self.deadline == deadline else deadline
+
+    def leaves_time_for(self, deadline: float) -> bool:
+        """Return whether a write with this deadline has time for another registration after this one."""
+        return deadline > self.deadline + REGISTER_RETRY_MIN_S
 
 
 class Sessions:
-    """The sessions of one client: by shard, the one that takes its writes."""
+    """Registers and tracks one client's current session in each shard."""
 
     def __init__(self, caller: Caller, clock: Clock, rng: random.Random) -> None:
         self._caller = caller
         self._clock = clock
         self._rng = rng
-        self._current: dict[int, Session] = {}  # by shard
-        self._registrations: dict[int, _Registration] = {}  # by shard, the latest
+        self._current: dict[int, Session] = {}  # The keys are shard numbers.
+        self._registrations: dict[int, _Registration] = {}  # The latest registration in each shard.
         self._closed = False
 
     def current(self, key: bytes) -> Session | None:
-        """The session of the key's shard, if there is one that can take another write."""
+        """Return the session of the key's shard, or None if there is none that can take another write."""
         session = self._current.get(self._caller.router.shard_of(key))
         return None if session is None or session.is_full else session
 
     async def registered(self, key: bytes, timeout: float) -> Session:
-        """As `current`, once there is a session. Raises OstrakaError, within `timeout` seconds: nothing was sent."""
+        """Return a usable session of the key's shard, registering one if necessary.
+
+        Raises OstrakaError within `timeout` seconds. The write has not been sent in that case.
+        """
         deadline = self._clock.now() + timeout
-        await self._caller.meet_cluster(self._clock.now() + LAYOUT_SHARE * timeout)
+        await self._caller.wait_for_first_refresh(self._clock.now() + LAYOUT_SHARE * timeout)
         while (session := self.current(key)) is None:
             if self._closed:
                 raise ClientClosed("close() was called")
@@ -268,12 +278,12 @@ class Sessions:
             error = registration.error
             if not registration.task.done():
                 error = DeadlineExceeded(f"the client could not be registered with the key's shard in {timeout:g} s")
-            if error is not None and not (isinstance(error, Retryable) and registration.was_short_for(deadline)):
+            if error is not None and not (isinstance(error, Retryable) and registration.leaves_time_for(deadline)):
                 raise error.again()
         return session
 
     def _registration(self, key: bytes, deadline: float) -> _Registration:
-        """The registration that is under way, begun now if there is none."""
+        """Return the shard's registration that is in flight, or start one."""
         shard = self._caller.router.shard_of(key)
         registration = self._registrations.get(shard)
         if registration is None or registration.task.done():
@@ -282,11 +292,11 @@ class Sessions:
         return registration
 
     def discard(self, session: Session) -> None:
-        """The servers do not know this session any more."""
+        """Forget a session that the nodes have evicted."""
         self._current = {shard: each for shard, each in self._current.items() if each is not session}
 
     async def close(self) -> None:
-        """Close every session that has no write under way, as far as servers can be reached. Never fails."""
+        """Try to close every session that has no write in flight. This never fails."""
         self._closed = True
         for registration in self._registrations.values():
             registration.task.cancel()
@@ -295,16 +305,16 @@ class Sessions:
         await asyncio.gather(*map(self._close, idle.values()))
 
     async def _register(self, shard: int, key: bytes, deadline: float) -> OstrakaError | None:
-        """Register, under as many ids as it takes. Returns what went wrong if there is no session."""
+        """Register a session, with a new id for each attempt. Return the error if this does not succeed."""
         why = ""
         while (left := deadline - self._clock.now()) > 0:
-            client = self._rng.getrandbits(64) or 1  # 0 stands for none
+            client = self._rng.getrandbits(64) or 1  # On the wire, 0 means no client.
             command = Command()
             command.register.shard = shard
             command.register.client = client
             try:
                 reply = await self._caller.call(command.SerializeToString(), key, write=True, timeout=left)
-            except OutcomeUnknown as unknown:  # rule 1
+            except OutcomeUnknown as unknown:  # See rule 1.
                 why = unknown.why
                 again_at = self._clock.now() + REGISTER_PAUSE_S
                 if again_at >= deadline:
@@ -312,7 +322,7 @@ class Sessions:
                 await self._caller.pause(again_at)
             except OstrakaError as error:
                 if why and isinstance(error, DeadlineExceeded):
-                    break  # the last try had hardly any time: what stood in the way before tells more
+                    break  # The last attempt had almost no time, so the previous error is more useful.
                 return error.with_traceback(None)
             else:
                 session = Session(client, shard, key)
@@ -328,13 +338,13 @@ class Sessions:
             await self._caller.call(command.SerializeToString(), session.key, write=True, timeout=CLOSE_TIMEOUT_S)
 
 
-def _may_be_spread(command: Command) -> bool:
-    """Whether it may change keys of other shards than that of its own key."""
+def _may_cross_shards(command: Command) -> bool:
+    """Return whether a write can change keys outside the shard to which it is routed."""
     return command.WhichOneof("request") in ("txn", "fenced") or bool(command.delete.range_end)
 
 
-def _doing_nothing(key: bytes) -> Command:
-    """A write in the shard of this key: no version is below 0."""
+def _no_op(key: bytes) -> Command:
+    """Build a write in the key's shard that changes nothing, because no version is below 0."""
     command = Command()
     command.txn.compares.add(key=key, operator=Compare.LESS, version=0)
     command.txn.then.add().delete.key = key

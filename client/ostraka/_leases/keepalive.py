@@ -1,18 +1,21 @@
-"""Renews the leases that a client holds, all that are due in one command, and knows when one is lost.
+"""Renews a client's leases in the background, many in one command, and detects when one is lost.
 
-Rule 1. A lease is lost once it is not believed any more (`validity.py`), or a shard that had it does not know it.
-Rule 2. A renewal without an answer has not happened, as far as this side knows. It is tried again until rule 1 ends it.
-Only one attempt is in flight, with all the time that is left. Extra attempts on a timer would multiply the load on a
-leader that is already slow. If the leader hangs, `failover.py` ends the attempt, and the next one goes elsewhere.
-Rule 3. A lease that the program can no longer release is not renewed, and is reported lost.
-Rule 4. A lease that has keys in several shards is renewed in each of them, and lost with any.
-Rule 5. Leases that were renewed together may be in several shards by now. That one is unknown counts only where its own
-shard has answered; that it lives, only once the shards that the answer names are known.
-Rule 6. After a run of splits each copy names the next only, and to follow them one by one would outlast the lease. So
-the shards that came out of a newly named one are guessed to have copies, and asked at once. No guess loses a lease.
-Rule 7. An answer does not tell for which of its leases it names a shard. Where there are several, that shard is a guess
-for each, and they stay due: they are asked for in ever smaller groups, until the guess is confirmed or they are alone.
-The first smaller groups wait `AGAIN_S`, so that the guess is usually confirmed before they have to be divided again.
+1. A lease is lost when it is no longer valid (`validity.py`), or when a shard that had a copy no longer knows it.
+2. A renewal without a response counts as not applied, and is retried until rule 1 ends the lease. Only one attempt is
+   in flight, with all the remaining time. Extra attempts on a timer would multiply the load on a leader that is already
+   slow. If the leader is frozen, `_calls/failover.py` ends the attempt, and the next one goes elsewhere.
+3. A lease that the program can no longer release is not renewed, and is reported lost.
+4. A lease with keys in several shards is renewed in each of them. It is lost if any copy is lost.
+5. Leases that are renewed together may have been separated by a split. A response that does not know a lease counts
+   only if it comes from that lease's own shard. A response that renews a lease counts only once the layout contains all
+   shards that the response names.
+6. After a series of splits, each copy names only the next one, and following that chain would take longer than the TTL.
+   All descendants of a newly named shard are therefore guessed to have copies, and are renewed immediately. A wrong
+   guess never loses a lease.
+7. A response does not say for which of its leases it names a shard. If it covers several leases, the shard is a guess
+   for each of them, and they stay due. They are renewed in ever smaller groups until the guess is confirmed or a lease
+   is alone. The first smaller groups wait for `RETRY_PAUSE_S`, so that the guess is usually confirmed before they have
+   to be divided again.
 """
 
 from __future__ import annotations
@@ -27,147 +30,150 @@ from typing import Final
 
 from ostraka._calls.caller import Caller
 from ostraka._codec import SMALLEST_KEY
-from ostraka._leases.validity import RENEWED_AT, Held, Name
+from ostraka._leases.validity import RENEW_AFTER_SHARE, HeldLease, Name
 from ostraka.background import Background
 from ostraka.clock import Clock, Timer
 from ostraka.errors import ClientClosed, OstrakaError
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.lease_pb2 import RenewResponse, RevokeResponse
 
-TOGETHER: Final = 0.5
-"""Leases are renewed with others when so much of their `RENEWED_AT` is over, unless there are `MANY` of these."""
-MANY: Final = 100
-GROUPS: Final = 10
-"""Into so many a group is cut by rule 7."""
-AGAIN_S: Final = 0.05
-"""Between two tries to renew."""
+EARLY_SHARE: Final = 0.5
+"""A lease joins another lease's renewal early if this fraction of its own renewal interval has passed."""
+EARLY_GROUP_MAX: Final = 100
+"""No lease joins early if this number of leases is already being renewed."""
+SPLIT_FACTOR: Final = 10
+"""The number of groups into which rule 7 divides a group."""
+RETRY_PAUSE_S: Final = 0.05
+"""The minimum time between two attempts to renew a lease."""
 RENEWED_TOGETHER_MAX: Final = 1000
-"""More in one command would hold up the nodes for too long."""
+"""The maximum number of leases in one command. A larger command would block the nodes for too long."""
 STALE_MAX: Final = 1000
+"""The heap is rebuilt when its size exceeds twice the number of leases by this number."""
 
 
 class LeaseKeeper:
-    """One client's, on its event loop."""
+    """Renews or watches the leases of one client, on its event loop."""
 
     def __init__(self, caller: Caller, clock: Clock) -> None:
         self._caller = caller
         self._router = caller.router
         self._clock = clock
-        self._held: dict[Name, Held] = {}
-        self._order: list[tuple[float, Name]] = []
-        """A heap of when leases are due, and their names. Some are of leases that were dropped, or renewed since."""
-        self._watched: dict[Held, Timer] = {}
+        self._held: dict[Name, HeldLease] = {}
+        self._heap: list[tuple[float, Name]] = []
+        """The due times and names of the copies. An entry is stale if its copy was dropped or renewed since."""
+        self._watched: dict[HeldLease, Timer] = {}
         """Leases that are not renewed, with the timers that report their expiry."""
         self._task: asyncio.Task[None] | None = None
         self._background = Background()
-        self._news = asyncio.Event()
+        self._wake = asyncio.Event()
         self._wakes_at = inf
-        self.bringing: dict[tuple[Held | int, int, int], asyncio.Future[bool]] = {}
-        """By lease, shard and changes of the layout: whether the call that is bringing it there succeeds."""
+        self.copying: dict[tuple[HeldLease | int, int, int], asyncio.Future[bool]] = {}
+        """The copy operations in flight (rule 6 of `copies.py`), by lease, shard and `Router.layout_changes`. Each
+        future's result is whether the operation succeeded."""
 
     @property
-    def held(self) -> list[Held]:
-        """The leases that it renews."""
-        return [held for held in self._held.values() if held.whole is None]
+    def held(self) -> list[HeldLease]:
+        """The primary copies of the leases that are being renewed."""
+        return [held for held in self._held.values() if held.primary is None]
 
-    def keep(self, held: Held) -> None:
-        """Renew a lease from now on."""
+    def keep(self, held: HeldLease) -> None:
+        """Start renewing a lease."""
         for each in held.copies():
             self._held[each.name] = each
-            self._queue(each)
+            self._enqueue(each)
             if each.due_at < self._wakes_at:
-                self._news.set()
+                self._wake.set()
         if self._task is None or self._task.done():
             self._task = self._background.start(self._run())
 
-    def watch(self, held: Held) -> None:
+    def watch(self, held: HeldLease) -> None:
         """Report the loss of a lease when it expires, without renewing it."""
         self._unwatch(held)
-        if held.is_believed(self._clock.now()):
-            expiry = min(each.believed_until for each in held.copies())
+        if held.is_valid(self._clock.now()):
+            expiry = min(each.valid_until for each in held.copies())
             self._watched[held] = self._clock.call_at(expiry, lambda: self.watch(held))
         else:
             self.lose(held)
 
-    def _unwatch(self, held: Held) -> None:
+    def _unwatch(self, held: HeldLease) -> None:
         if (timer := self._watched.pop(held, None)) is not None:
             timer.cancel()
 
     @contextmanager
-    def rescheduling(self, held: Held) -> Iterator[None]:
-        """Around what may change when a lease is due."""
+    def rescheduling(self, held: HeldLease) -> Iterator[None]:
+        """Update the schedule after a block that may change when a copy is due or expires."""
         due_at = held.due_at
         yield
         if held.due_at != due_at and self._is_kept(held):
             self.keep(held)
-        elif (whole := held.whole or held) in self._watched:
-            self.watch(whole)
+        elif (primary := held.primary or held) in self._watched:
+            self.watch(primary)
 
-    def drop(self, held: Held) -> None:
-        """It is given back, or is not to be renewed any more."""
-        for each in (held, *held.parts, *held.guesses):
+    def drop(self, held: HeldLease) -> None:
+        """Stop renewing or watching a lease, without reporting a loss."""
+        for each in (held, *held.secondaries, *held.guesses):
             if self._is_kept(each):
                 del self._held[each.name]
         held.guesses.clear()
         self._unwatch(held)
 
-    def forget(self, part: Held) -> None:
-        """Its shard was only thought to have something of the lease."""
-        if part.whole is not None and part in part.whole.parts:
-            part.whole.parts.remove(part)
-            part.whole.shards = None
-            self.drop(part)
+    def forget(self, copy: HeldLease) -> None:
+        """Remove a secondary copy that has turned out not to exist."""
+        if copy.primary is not None and copy in copy.primary.secondaries:
+            copy.primary.secondaries.remove(copy)
+            copy.primary.shards = None
+            self.drop(copy)
 
-    def _shards_of(self, held: Held) -> frozenset[int]:
+    def _shards_of(self, held: HeldLease) -> frozenset[int]:
         changes = self._router.layout_changes
         if held.shards is None or held.shards[0] != changes:
             held.shards = changes, frozenset([self._router.shard_of(each.key) for each in held.copies()])
         return held.shards[1]
 
-    def knows_shards(self, answer: RenewResponse | RevokeResponse) -> bool:
-        """Whether the layout has the shards that an answer tells of; else it is asked for."""
-        named = (answer.header.shard, *answer.shards) if answer.shards else ()
+    def knows_shards(self, response: RenewResponse | RevokeResponse) -> bool:
+        """Return whether the layout contains all shards that a response names. If not, start a refresh."""
+        named = (response.header.shard, *response.shards) if response.shards else ()
         return all(self._caller.key_in(shard) is not None for shard in named)
 
-    def extend(self, held: Held, keys: Iterable[bytes]) -> None:
-        """The shards of these keys, one of each, may have something of the lease: for as long as `held` is believed."""
+    def extend(self, held: HeldLease, keys: Iterable[bytes]) -> None:
+        """Record that the shards of these keys may have copies. The copies start with the validity of `held`."""
         for key in keys:
             self._add(held, key)
 
-    def name_shards(self, held: Held, shards: Sequence[int]) -> Sequence[int]:
-        """The same of shards that the layout has, by their numbers. Gives those that were neither known nor guessed."""
+    def name_shards(self, held: HeldLease, shards: Sequence[int]) -> Sequence[int]:
+        """Like `extend`, for the numbers of known shards. Return those that had neither a copy nor a guess."""
         return [shard for shard in shards if self._add(held, self._caller.key_in(shard) or SMALLEST_KEY)]
 
-    def _add(self, held: Held, key: bytes) -> bool:
-        """Have the shard of this key among the parts; whether nothing was known or guessed of it."""
-        whole, shard = held.whole or held, self._router.shard_of(key)
-        if shard in (known := self._shards_of(whole)):
+    def _add(self, held: HeldLease, key: bytes) -> bool:
+        """Add a secondary copy in the key's shard. Return whether that shard had neither a copy nor a guess."""
+        primary, shard = held.primary or held, self._router.shard_of(key)
+        if shard in (known := self._shards_of(primary)):
             return False
-        whole.shards = self._router.layout_changes, known | {shard}
-        if (guess := self._held.get((whole.id, key))) is not None and guess in whole.guesses:
-            del whole.guesses[guess]
-            whole.parts.append(guess)
+        primary.shards = self._router.layout_changes, known | {shard}
+        if (guess := self._held.get((primary.id, key))) is not None and guess in primary.guesses:
+            del primary.guesses[guess]
+            primary.secondaries.append(guess)
             return False
-        whole.parts.append(part := self._part(held, key))
-        if self._is_kept(whole):
-            self.keep(part)
+        primary.secondaries.append(copy := self._secondary(held, key))
+        if self._is_kept(primary):
+            self.keep(copy)
         return True
 
-    def _guess(self, held: Held, keys: Iterable[bytes]) -> None:
-        whole = held.whole or held
-        for key in keys if self._is_kept(whole) else ():
-            if self._router.shard_of(key) not in self._shards_of(whole) and (whole.id, key) not in self._held:
-                guess = self._part(held, key)
-                whole.guesses[guess] = None
+    def _guess(self, held: HeldLease, keys: Iterable[bytes]) -> None:
+        primary = held.primary or held
+        for key in keys if self._is_kept(primary) else ():
+            if self._router.shard_of(key) not in self._shards_of(primary) and (primary.id, key) not in self._held:
+                guess = self._secondary(held, key)
+                primary.guesses[guess] = None
                 self.keep(guess)
 
-    def _part(self, held: Held, key: bytes) -> Held:
-        """One that is due now, and believed for as long as `held`."""
-        whole = held.whole or held
-        now, until = self._clock.now(), held.believed_until
-        return Held(whole.id, key, whole.ttl, whole, is_sure=False, believed_until=until, due_at=now)
+    def _secondary(self, held: HeldLease, key: bytes) -> HeldLease:
+        """Create a secondary copy that is due now, and is valid for as long as `held`."""
+        primary = held.primary or held
+        now, until = self._clock.now(), held.valid_until
+        return HeldLease(primary.id, key, primary.ttl, primary, is_confirmed=False, valid_until=until, due_at=now)
 
-    def _is_kept(self, held: Held) -> bool:
+    def _is_kept(self, held: HeldLease) -> bool:
         return self._held.get(held.name) is held
 
     async def close(self) -> None:
@@ -183,85 +189,86 @@ class LeaseKeeper:
         while self._held:
             first, now = self._first(), self._clock.now()
             if first is None or first.due_at > now:
-                await self._until(inf if first is None else first.due_at)
+                await self._sleep_until(inf if first is None else first.due_at)
                 continue
-            for due in self._by_shards(self._take_due(now)):  # no shard's wait for another's
-                self._background.start(self._renew_in_turn(due, now))
+            for due in self._groups(self._take_due(now)):  # No shard waits for another.
+                self._background.start(self._renew_and_requeue(due, now))
 
-    async def _renew_in_turn(self, due: list[Held], now: float) -> None:
-        """Renew leases that are due, and put them in order again."""
+    async def _renew_and_requeue(self, due: list[HeldLease], now: float) -> None:
+        """Renew copies that are due, and then schedule each one again or report its loss."""
         if not await self._renew(due, now):
-            await self._caller.pause(now + AGAIN_S)
+            await self._caller.pause(now + RETRY_PAUSE_S)
         now = self._clock.now()
         for held in due:
             if not self._is_kept(held):
                 continue
-            if held.is_believed(now) and not held.is_guess:
-                self._queue(held)
+            if held.is_valid(now) and not held.is_guess:
+                self._enqueue(held)
             else:
                 self.lose(held)
-        self._news.set()
+        self._wake.set()
 
-    async def _until(self, due_at: float) -> None:
-        """Wait for it, or for another lease."""
-        self._news.clear()
+    async def _sleep_until(self, due_at: float) -> None:
+        """Wait until `due_at`, or until the schedule changes."""
+        self._wake.clear()
         self._wakes_at = due_at
-        alarm = None if due_at == inf else self._clock.call_at(due_at, self._news.set)
+        alarm = None if due_at == inf else self._clock.call_at(due_at, self._wake.set)
         try:
-            await self._news.wait()
+            await self._wake.wait()
         finally:
             self._wakes_at = inf
             if alarm is not None:
                 alarm.cancel()
 
-    def _queue(self, held: Held) -> None:
-        if len(self._order) > 2 * len(self._held) + STALE_MAX:
-            self._order = [(each.due_at, each.name) for each in self._held.values()]
-            heapify(self._order)
-        heappush(self._order, (held.due_at, held.name))
+    def _enqueue(self, held: HeldLease) -> None:
+        if len(self._heap) > 2 * len(self._held) + STALE_MAX:
+            self._heap = [(each.due_at, each.name) for each in self._held.values()]
+            heapify(self._heap)
+        heappush(self._heap, (held.due_at, held.name))
 
-    def _first(self) -> Held | None:
-        """The next lease that is due."""
-        while self._order:
-            due_at, name = self._order[0]
+    def _first(self) -> HeldLease | None:
+        """Return the copy that is due next, and discard the stale entries before it."""
+        while self._heap:
+            due_at, name = self._heap[0]
             held = self._held.get(name)
             if held is not None and held.due_at == due_at:
                 return held
-            heappop(self._order)
+            heappop(self._heap)
         return None
 
-    def _take_due(self, now: float) -> list[Held]:
-        """Leases to be renewed now: those that are due, and others that soon are."""
-        due: list[Held] = []
+    def _take_due(self, now: float) -> list[HeldLease]:
+        """Remove and return the copies to renew now: those that are due, and some that will be due soon."""
+        due: list[HeldLease] = []
         while (held := self._first()) is not None:
-            early = 1 - TOGETHER if len(due) < MANY else 0.0
-            if now < held.due_at - held.ttl * RENEWED_AT * early:
+            early = 1 - EARLY_SHARE if len(due) < EARLY_GROUP_MAX else 0.0
+            if now < held.due_at - held.ttl * RENEW_AFTER_SHARE * early:
                 break
-            heappop(self._order)
-            if due and held is due[-1]:  # it was put in order twice
+            heappop(self._heap)
+            if due and held is due[-1]:  # The heap had two entries for it.
                 continue
-            if held.is_believed(now) and held.in_use():
+            if held.is_valid(now) and held.in_use():
                 due.append(held)
             else:
                 self.lose(held)
         return due
 
-    def _by_shards(self, due: Iterable[Held]) -> Iterable[list[Held]]:
-        """Those of one shard that have the same other shards, in groups that are renewed with one command."""
-        together: defaultdict[tuple[int, frozenset[int], int], list[Held]] = defaultdict(list)
+    def _groups(self, due: Iterable[HeldLease]) -> Iterable[list[HeldLease]]:
+        """Group copies into commands. A group's copies are in one shard, and their leases span the same shards."""
+        groups: defaultdict[tuple[int, frozenset[int], int], list[HeldLease]] = defaultdict(list)
         for held in due:
             size = held.group_size or RENEWED_TOGETHER_MAX
-            together[self._router.shard_of(held.key), self._shards_of(held.whole or held), size].append(held)
-        return [each[at : at + size] for (*_, size), each in together.items() for at in range(0, len(each), size)]
+            groups[self._router.shard_of(held.key), self._shards_of(held.primary or held), size].append(held)
+        return [each[at : at + size] for (*_, size), each in groups.items() for at in range(0, len(each), size)]
 
-    async def _renew(self, due: list[Held], now: float) -> bool:
-        """Renew leases with one command. Those that the response does not settle stay due (rule 5).
+    async def _renew(self, due: list[HeldLease], now: float) -> bool:
+        """Renew copies with one command. Those that the response does not settle stay due (rule 5).
 
-        Returns whether they may be sent again immediately."""
+        Return whether they may be sent again immediately.
+        """
         command, key = Command(), max(held.key for held in due)
         command.renew.key = key
         command.renew.leases.extend([held.id for held in due])
-        timeout = max(AGAIN_S, min(held.believed_until for held in due) - now)
+        timeout = max(RETRY_PAUSE_S, min(held.valid_until for held in due) - now)
         sent_at = self._clock.now()
         try:
             reply = await self._caller.call(command.SerializeToString(), key, write=True, timeout=timeout)
@@ -273,53 +280,59 @@ class LeaseKeeper:
         if not self.knows_shards(reply.renew):
             return False
         shard, others = self._router.shard_of(key), list(reply.renew.shards)
-        living = sum(map(bool, reply.renew.remaining_ms))
+        alive = sum(map(bool, reply.renew.remaining_ms))
         awaits_guess = False
         for held, left_ms in zip(due, reply.renew.remaining_ms, strict=False):
             if left_ms and self._router.shard_of(held.key) == shard:
-                held.is_sure = True
+                held.is_confirmed = True
                 if held.is_guess:
                     self._add(held, held.key)
-                if self._follow(held, others, is_alone=living == 1):
+                if self._follow(held, others, is_alone=alive == 1):
                     held.group_size = 0
                     held.renewed(sent_at, left_ms / 1000)
                 else:
                     awaits_guess |= not held.group_size
-                    held.group_size = ceil(len(due) / GROUPS)
-            elif self._is_answered_for(held, key, reply.renew) and self._is_kept(held):  # else it was given back
+                    held.group_size = ceil(len(due) / SPLIT_FACTOR)
+            elif self._is_answered_for(held, key, reply.renew) and self._is_kept(held):  # A released lease is not lost.
                 self._end(held)
         return bool(reply.renew.remaining_ms) and not awaits_guess
 
-    def _follow(self, held: Held, shards: Sequence[int], *, is_alone: bool) -> bool:
-        """Go on in the shards that an answer names (rules 6 and 7); whether all of its own are among its parts."""
+    def _follow(self, held: HeldLease, shards: Sequence[int], *, is_alone: bool) -> bool:
+        """Add copies or guesses for the shards that a response names (rules 6 and 7).
+
+        Return whether all shards of this lease are now known.
+        """
         if is_alone:
             for new in self.name_shards(held, shards):
-                self._guess(held, self._router.split_off(new))
+                self._guess(held, self._router.descendants(new))
             return True
-        unknown = [shard for shard in shards if shard not in self._shards_of(held.whole or held)]
+        unknown = [shard for shard in shards if shard not in self._shards_of(held.primary or held)]
         for new in unknown:
-            self._guess(held, [self._caller.key_in(new) or SMALLEST_KEY, *self._router.split_off(new)])
+            self._guess(held, [self._caller.key_in(new) or SMALLEST_KEY, *self._router.descendants(new)])
         return not unknown
 
-    def _is_answered_for(self, held: Held, highest: bytes, answer: RenewResponse) -> bool:
-        """Whether its own shard has answered a renewal that went by the `highest` key. A split never moves the start of
-        a shard: one that has that key has all from its start up to it, however old the layout is here."""
-        return held.key == highest or self._router.shard_of(held.key) == answer.header.shard
+    def _is_answered_for(self, held: HeldLease, highest: bytes, response: RenewResponse) -> bool:
+        """Return whether the response to a renewal that was routed by the `highest` key came from the copy's own shard.
 
-    def _end(self, held: Held) -> None:
-        """A shard does not know it. Where it was only thought to, nothing is lost."""
-        if held.is_sure:
+        A split never moves the start of a shard. The shard that has the highest key therefore has all keys from its
+        start up to that key, however old the client's layout is.
+        """
+        return held.key == highest or self._router.shard_of(held.key) == response.header.shard
+
+    def _end(self, held: HeldLease) -> None:
+        """Handle a copy that its shard does not know. The lease is lost only if that copy was confirmed to exist."""
+        if held.is_confirmed:
             self.lose(held)
         else:
             self.forget(held)
 
-    def lose(self, held: Held) -> None:
+    def lose(self, held: HeldLease) -> None:
         """Stop renewing a lease, and report its loss once."""
-        whole = held.whole or held
+        primary = held.primary or held
         if held.is_guess:
-            del whole.guesses[held]
+            del primary.guesses[held]
             return self.drop(held)
-        self.drop(whole)
-        if not whole.is_lost:
-            whole.is_lost = True
-            whole.on_lost()
+        self.drop(primary)
+        if not primary.is_lost:
+            primary.is_lost = True
+            primary.on_lost()

@@ -22,7 +22,7 @@ from ostraka._codec import ms_of, ttl_of
 from ostraka._leases.call_site import CallSite
 from ostraka._leases.copies import LeaseCall
 from ostraka._leases.keepalive import LeaseKeeper
-from ostraka._leases.validity import Held
+from ostraka._leases.validity import HeldLease
 from ostraka.clock import Clock
 from ostraka.errors import ClientClosed, DeadlineExceeded, OstrakaError
 from ostraka.v1.exchange_pb2 import Command, Reply
@@ -49,7 +49,7 @@ class Hold:
     """The thread or task that can release the lock, or None if any can."""
     actor: object
     """The thread or task that acquired the lock."""
-    held: Held
+    held: HeldLease
     token: int
     site: CallSite
     is_released: bool = False
@@ -90,15 +90,15 @@ class Leasing:
         return LockClient(host=self.by.host, pid=self.by.pid, label=label)
 
     async def write(self, command: Command, key: bytes, timeout: float | None = None) -> Reply:
-        """As `Batcher.write`."""
+        """Execute a small write through the batcher. The default timeout is the client's."""
         return await self._batcher.write(command, key, self.timeout if timeout is None else timeout)
 
     def check_open(self) -> None:
-        """Raises ClientClosed after `close`."""
+        """Raise ClientClosed if the client has been closed."""
         if self.is_closed:
             raise ClientClosed("close() was called")
 
-    async def to_its_end(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
+    async def run_shielded(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
         """Return the result of a coroutine, which continues to run if the caller is cancelled."""
         return await asyncio.shield(self.begin(coroutine))
 
@@ -184,7 +184,7 @@ def logging_failure(*, unless: bool) -> Iterator[None]:
         _logger.warning("the release at the end of a `with` block failed: %s", failure)
 
 
-def _held_or_id(lease: Any) -> Held | int:
+def _held_or_id(lease: Any) -> HeldLease | int:
     lease = getattr(lease, "_inner", lease)  # Unwrap a synchronous client's lease.
     if isinstance(lease, Lease) and not lease._is_foreign:
         return lease._held
@@ -211,7 +211,7 @@ class Lease:
         """Whether the lease was granted elsewhere, and this client has not yet found its shards."""
         self._ttl = ttl_of(ttl)
         self._on_lost = on_lost
-        self._held = Held(lease or leasing.draw(), near, self._ttl)
+        self._held = HeldLease(lease or leasing.draw(), near, self._ttl)
         self._site: CallSite | None = None
         """The call that granted the lease, until the lease is revoked."""
 
@@ -231,7 +231,7 @@ class Lease:
     @property
     def lost(self) -> bool:
         """Whether the lease has ended other than by this object's `revoke`, as far as the client knows."""
-        return bool(self._held.renewed_at) and not self._held.is_believed(self._leasing.clock.now())
+        return bool(self._held.renewed_at) and not self._held.is_valid(self._leasing.clock.now())
 
     async def __aenter__(self) -> Self:
         await self.grant()
@@ -285,7 +285,7 @@ class Lease:
         was_granted, self._site, self._held.holder = self._site is not None, None, None
         self._leasing.keeper.drop(self._held)
         call = self._leasing.call()
-        revoked = await self._is_found(call) and await self._leasing.to_its_end(call.revoke(self._held))
+        revoked = await self._is_found(call) and await self._leasing.run_shielded(call.revoke(self._held))
         if was_granted and not revoked:
             self._leasing.keeper.lose(self._held)
         if not self.lost:
@@ -297,7 +297,7 @@ class Lease:
         call = leasing.call(timeout)
         held = await call.find(self.id) if self._is_foreign or before.renewed_at else None
         if held is None or not await call.renew(held, ms_of(self._ttl)):
-            held = Held(self.id, before.key, self._ttl)
+            held = HeldLease(self.id, before.key, self._ttl)
             await call.grant(held)
         leasing.keeper.drop(before)
         held.on_lost = leasing.reporter(self._on_lost, self, f"lease {self.id}", is_renewed=renew)

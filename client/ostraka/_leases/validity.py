@@ -1,10 +1,11 @@
-"""What a holder knows of a lease: until when it is believed, and when it is due. Nothing here awaits or reads a clock.
+"""Computes until when a holder may rely on a lease, and when its renewal is due. This module does no I/O.
 
-Rule 1. A lease is believed until its last successful renewal was *sent* plus its time to live, less a margin for clocks
-that run apart. So it is reported lost before the servers can give to another what hung on it.
-Rule 2. A new time to live may be shorter, and may take effect at any moment from when it is sent. So no more than that
-is believed, of any renewal, until its call is answered; or, where that was given up, a later write about the lease.
-Rule 3. The answer to a renewal that was sent before that moment tells nothing, unless the lease has ended.
+1. A lease is valid until the time at which its last successful renewal was *sent*, plus its TTL, minus a margin for
+   clock drift. It is therefore reported lost before the cluster can give its lock to another client.
+2. A new TTL may be shorter than the old one, and can take effect at any time after it was sent. It limits the validity
+   of every renewal until it is settled: until its own response arrives or, if it was abandoned, that of a later write
+   to the lease.
+3. The response to a renewal that was sent before a TTL was settled is ignored, unless it says that the lease has ended.
 """
 
 from __future__ import annotations
@@ -14,33 +15,37 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final
 
-RENEWED_AT: Final = 1 / 3
-"""Of a lease's time to live: two more tries fit in before it runs out."""
+RENEW_AFTER_SHARE: Final = 1 / 3
+"""The fraction of its TTL after which a lease is renewed. This leaves time for two more attempts."""
 DRIFT: Final = 0.01
-"""Of the time to live: so much faster than this process's clock may a node's run."""
+"""The fraction by which a node's clock may run faster than this process's clock."""
 
 
 @dataclass(slots=True, eq=False)
-class NewTtl:
-    """A time to live that was asked for, and may yet take effect."""
+class PendingTtl:
+    """A TTL that has been requested and may still take effect."""
 
     seconds: float
-    is_given_up: bool = False
+    is_abandoned: bool = False
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class Held:
-    """A lease as its holder knows it."""
+class HeldLease:
+    """The holder's knowledge of one copy of a lease.
+
+    A lease has a copy in each shard that contains its keys. The primary copy represents the whole lease, and lists the
+    secondary copies.
+    """
 
     id: int
     key: bytes
     """A key in the shard that has this copy."""
     ttl: float
-    whole: Held | None = None
+    primary: HeldLease | None = None
     """The primary copy, or None if this is the primary."""
-    parts: list[Held] = field(default_factory=list)
+    secondaries: list[HeldLease] = field(default_factory=list)
     """For a primary: the copies in other shards."""
-    guesses: dict[Held, None] = field(default_factory=dict)
+    guesses: dict[HeldLease, None] = field(default_factory=dict)
     """For a primary that is being renewed: the copies that may exist (rule 6 of `keepalive.py`)."""
     shards: tuple[int, frozenset[int]] | None = None
     """For a primary: a value of `Router.layout_changes`, and the shards of all copies in that layout."""
@@ -52,61 +57,65 @@ class Held:
     holder: object = None
     """The record of the acquisition, which must stay alive while the lease is renewed."""
     is_lost: bool = False
-    is_sure: bool = True
+    is_confirmed: bool = True
     """False for a secondary copy until its shard has confirmed that it exists."""
     renewed_at: float = 0.0
-    believed_until: float = 0.0
+    valid_until: float = 0.0
     due_at: float = 0.0
     """The time of the next renewal."""
-    new_ttls: tuple[NewTtl, ...] = ()
+    pending_ttls: tuple[PendingTtl, ...] = ()
     settled_at: float = -inf
     """The last time at which a pending TTL was known to be settled."""
 
-    def copies(self) -> tuple[Held, ...]:
+    def copies(self) -> tuple[HeldLease, ...]:
         """Return this copy and its secondary copies."""
-        return self, *self.parts
+        return self, *self.secondaries
 
     @property
     def name(self) -> Name:
-        """What it is known by here."""
+        """The identity of this copy within the client."""
         return self.id, self.key
 
     @property
     def is_guess(self) -> bool:
-        """Whether it is one of the guesses of its whole."""
-        return self.whole is not None and self in self.whole.guesses
+        """Whether this copy is only one of its primary's guesses."""
+        return self.primary is not None and self in self.primary.guesses
 
-    def is_believed(self, now: float) -> bool:
-        """Whether it lives, as far as this side can tell."""
-        if self.parts and min(part.believed_until for part in self.parts) <= now:
+    def is_valid(self, now: float) -> bool:
+        """Return whether this copy and all its secondary copies are certain to be alive at the time `now`."""
+        if self.secondaries and min(part.valid_until for part in self.secondaries) <= now:
             return False
-        return not self.is_lost and self.believed_until > now
+        return not self.is_lost and self.valid_until > now
 
     def renewed(self, sent_at: float, left: float, *, added: bool = False) -> None:
-        """The servers said, to what was sent then, that so many seconds were left. Time that was `added` may be
-        little, so it does not put off the next renewal."""
+        """Record that a request which was sent at `sent_at` found `left` seconds remaining.
+
+        If the request only `added` time, which may be very little, the next renewal is not postponed.
+        """
         if left and sent_at < self.settled_at:
             return
-        for new in self.new_ttls:
+        for new in self.pending_ttls:
             left = min(left, new.seconds)
-        self.is_sure, self.renewed_at = True, sent_at
-        self.believed_until = sent_at + left * (1 - DRIFT)
-        due_at = sent_at + min(self.ttl, left) * RENEWED_AT
+        self.is_confirmed, self.renewed_at = True, sent_at
+        self.valid_until = sent_at + left * (1 - DRIFT)
+        due_at = sent_at + min(self.ttl, left) * RENEW_AFTER_SHARE
         self.due_at = min(self.due_at, due_at) if added else due_at
 
-    def expect(self, new: NewTtl, now: float) -> None:
-        """A new time to live is about to be sent (rule 2)."""
-        self.new_ttls += (new,)
-        self.believed_until = min(self.believed_until, now + new.seconds * (1 - DRIFT))
-        self.due_at = min(self.due_at, now + new.seconds * RENEWED_AT)
+    def expect(self, new: PendingTtl, now: float) -> None:
+        """Record that a new TTL is about to be sent (rule 2)."""
+        self.pending_ttls += (new,)
+        self.valid_until = min(self.valid_until, now + new.seconds * (1 - DRIFT))
+        self.due_at = min(self.due_at, now + new.seconds * RENEW_AFTER_SHARE)
 
-    def answered(self, sent_at: float, left: float, over: Collection[NewTtl], now: float, *, added: bool) -> None:
-        """As `renewed`, of a write after which those that are `over` cannot take effect any more."""
-        self.new_ttls = tuple(new for new in self.new_ttls if new not in over)
+    def answered(
+        self, sent_at: float, left: float, settled: Collection[PendingTtl], now: float, *, added: bool
+    ) -> None:
+        """Like `renewed`, for a write after which the TTLs in `settled` can no longer take effect."""
+        self.pending_ttls = tuple(new for new in self.pending_ttls if new not in settled)
         self.renewed(sent_at, left, added=added)
-        if over:
+        if settled:
             self.settled_at = now
 
 
 Name = tuple[int, bytes]
-"""A lease, and the key that says in which shard."""
+"""A lease id, and a key in the shard of the copy."""

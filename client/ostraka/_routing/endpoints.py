@@ -1,5 +1,7 @@
-"""Where a client finds its cluster, as users write it: "host:port", with IPv6 addresses in brackets, as a URL, or in
-the environment."""
+"""Parses the location of a cluster from a client's arguments, from a URL, or from the environment.
+
+An endpoint is written as "host:port", with an IPv6 address in brackets.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +21,12 @@ DEFAULT_HOST: Final = "127.0.0.1"
 DEFAULT_PORT: Final = 7401
 """The client port of the first node of a development cluster."""
 LOCAL_ENDPOINTS: Final = tuple(f"{DEFAULT_HOST}:{DEFAULT_PORT + node}" for node in range(3))
-"""Of the cluster that `ostraka dev` starts."""
+"""The endpoints of the cluster that `ostraka dev` starts."""
 
 DEFAULT_TIMEOUT_S: Final = 5.0
 
-FILES: Final = ("ca", "cert", "key")
-"""Options of a client that name the files of its TLS; variables and URLs have them too."""
+TLS_FILES: Final = ("ca", "cert", "key")
+"""The client options that name TLS files. URLs and environment variables use the same names."""
 
 _SECURE: Final = re.compile("(ostrakas|https|grpcs)://", re.IGNORECASE)
 _URL: Final = re.compile(r"(?P<scheme>ostrakas?)://(?P<endpoints>[^/?#]*)/?(?:\?(?P<options>[^#]*))?", re.IGNORECASE)
@@ -32,116 +34,133 @@ _URL: Final = re.compile(r"(?P<scheme>ostrakas?)://(?P<endpoints>[^/?#]*)/?(?:\?
 File: TypeAlias = str | os.PathLike[str]
 
 
-class Place(NamedTuple):
-    """A cluster, as a variable or URL names it."""
+class Settings(NamedTuple):
+    """The arguments for a client, as read from a URL or from the environment."""
 
     endpoints: list[str]
     options: dict[str, Any]
-    """Of a client of it."""
+    """The keyword arguments."""
 
 
-class Named:
-    """A client's constructors from what names its cluster."""
+class ClientFactories:
+    """The alternative constructors that both clients have."""
 
     @classmethod
     def from_env(cls, *, timeout: float | None = None, **options: Any) -> Self:
-        """A client of the cluster that the environment names, as for the command `ostraka`: OSTRAKA_ENDPOINTS, by
-        default the nodes that `ostraka dev` starts on this machine, OSTRAKA_TIMEOUT, and for TLS OSTRAKA_CA,
-        OSTRAKA_CERT and OSTRAKA_KEY. `timeout` and `options`, which are those of a client, override them. Raises
-        ValueError where they make no sense."""
-        return cls._at(place_in_environment(timeout), options)
+        """Create a client from the same environment variables that the `ostraka` command reads.
+
+        OSTRAKA_ENDPOINTS lists the endpoints, and defaults to the local cluster of `ostraka dev`. OSTRAKA_TIMEOUT sets
+        the timeout. OSTRAKA_CA, OSTRAKA_CERT and OSTRAKA_KEY name the TLS files.
+
+        Args:
+            timeout: The default time limit of a call, in seconds. It overrides OSTRAKA_TIMEOUT.
+            options: Other arguments of `Client`. They override the environment.
+
+        Raises:
+            ValueError: A variable or an argument is invalid.
+        """
+        return cls._from_settings(_settings_from_env(timeout), options)
 
     @classmethod
     def from_url(cls, url: str, *, timeout: float | None = None, **options: Any) -> Self:
-        """A client of the cluster that a URL names: "ostraka://db1:7401,db2:7401/?timeout=2", or with TLS
-        "ostrakas://db1:7401/?ca=ca.crt&cert=me.crt&key=me.key". `timeout` and `options`, which are those of a client,
-        override the URL's. Raises ValueError for what is no such URL."""
-        return cls._at(place_of_url(url, timeout), options)
+        """Create a client from a URL.
+
+        Args:
+            url: For example, "ostraka://db1:7401,db2:7401/?timeout=2", or with TLS
+                "ostrakas://db1:7401/?ca=ca.crt&cert=me.crt&key=me.key".
+            timeout: The default time limit of a call, in seconds. It overrides the URL's timeout.
+            options: Other arguments of `Client`. They override the URL's options.
+
+        Raises:
+            ValueError: The URL or an argument is invalid.
+        """
+        return cls._from_settings(_settings_from_url(url, timeout), options)
 
     @classmethod
-    def _at(cls, place: Place, options: dict[str, Any]) -> Self:
+    def _from_settings(cls, settings: Settings, options: dict[str, Any]) -> Self:
         make: Callable[..., Self] = cls
-        return make(place.endpoints, **place.options | options)
+        return make(settings.endpoints, **settings.options | options)
 
 
 def checked(endpoint: str) -> str:
-    """The endpoint as host:port, without what a URL has beside them; the port may be left out. ValueError where it is
-    none."""
+    """Normalize an endpoint to host:port, removing any scheme and adding the default port. Raises ValueError."""
     try:
         host, port = host_and_port(_SECURE.sub("", endpoint.strip(), count=1), DEFAULT_PORT)
     except ValueError as error:
         raise ValueError(f"endpoint {error}") from None
     if port == 0:
-        raise ValueError(f"endpoint {endpoint!r} is not of the form host:port: ports count from 1")
+        raise ValueError(f"endpoint {endpoint!r} is not of the form host:port: the port must be 1 or higher")
     return written(host, port)
 
 
 def endpoints_of(endpoints: str | Iterable[str] | None, host: str | None, port: int | None) -> list[str]:
-    """The endpoints that a client is made with: given as such, or as host and port, or neither for the defaults.
-    ValueError for both, for none at all, and for what is no endpoint."""
+    """Return a client's endpoints from `endpoints`, from `host` and `port`, or else from the defaults.
+
+    Raises ValueError if both forms are used, if the list is empty, or if an endpoint is invalid.
+    """
     if endpoints is None:
         name, number = DEFAULT_HOST if host is None else host, DEFAULT_PORT if port is None else port
         return [checked(written(name, number))]
     if host is not None or port is not None:
-        raise ValueError("give either endpoints or host= and port=, not both")
+        raise ValueError("pass either endpoints or host= and port=, not both")
     texts = [endpoints] if isinstance(endpoints, str) else list(endpoints)
     given = [endpoint for text in texts for endpoint in several(text)]
     if not given:
-        raise ValueError("no endpoints given; one is enough")
+        raise ValueError("no endpoints given: pass at least one")
     return [checked(endpoint) for endpoint in given]
 
 
 def asks_for_tls(endpoints: Iterable[str]) -> bool:
-    """Whether one has a scheme that says so."""
+    """Return whether any endpoint has a scheme that implies TLS."""
     return any(_SECURE.match(endpoint.strip()) for endpoint in endpoints)
 
 
 def tls_of(endpoints: str | Iterable[str] | None, ca: File | None, cert: File | None, key: File | None) -> Tls | None:
-    """What the client needs of TLS: it is asked for by a file, or by the scheme of an endpoint, "ostrakas://db1:7401".
-    ValueError for half a pair."""
+    """Return the TLS settings, or None unless a TLS file or a scheme such as "ostrakas://" enables TLS.
+
+    Raises ValueError if only one of `cert` and `key` is given.
+    """
     texts = [endpoints] if isinstance(endpoints, str) else list(endpoints or ())
     if not (ca or cert or key or asks_for_tls(texts)):
         return None
     return Tls(*(Path(file) if file else None for file in (ca, cert, key)))
 
 
-def place_in_environment(timeout: float | None) -> Place:
-    """What OSTRAKA_ENDPOINTS, OSTRAKA_TIMEOUT and those for TLS say, as the command line reads them; a `timeout` that
-    is given goes before its variable. ValueError where they make no sense."""
+def _settings_from_env(timeout: float | None) -> Settings:
+    """Implement `from_env`. The message of a ValueError names the invalid variable."""
     variable = "OSTRAKA_ENDPOINTS"
     try:
         written = os.environ.get(variable) or ",".join(LOCAL_ENDPOINTS)
         endpoints = with_scheme(endpoints_of(written, None, None), asks_for_tls(several(written)))
         variable = "OSTRAKA_TIMEOUT"
         options: dict[str, Any] = {"timeout": _timeout(timeout, os.environ.get(variable) or None)}
-        for name in FILES:
+        for name in TLS_FILES:
             variable = f"OSTRAKA_{name.upper()}"
             options |= _file(name, os.environ.get(variable))
-        return Place(endpoints, options)
+        return Settings(endpoints, options)
     except ValueError as error:
         raise ValueError(f"{variable}: {error}") from None
 
 
-def place_of_url(url: str, timeout: float | None) -> Place:
-    """What "ostraka://a:7401,b:7401/?timeout=2" says, or with TLS "ostrakas://a:7401/?ca=ca.crt"; a `timeout` that is
-    given goes before the URL's. ValueError for what is no such URL."""
+def _settings_from_url(url: str, timeout: float | None) -> Settings:
+    """Implement `from_url`. Raises ValueError if the URL is invalid."""
     match = _URL.fullmatch(url.strip())
-    if match is None or "@" in match["endpoints"]:  # not repeated: it may hold a password
+    if match is None or "@" in match["endpoints"]:  # The message omits the URL, which may contain a password.
         raise ValueError("the URL is not of the form ostraka://host:port,host:port/?timeout=SECONDS")
     options = dict(parse_qsl(match["options"] or "", keep_blank_values=True))
     is_secure = match["scheme"].lower() == "ostrakas"
-    known = ("timeout", *FILES) if is_secure else ("timeout",)
+    known = ("timeout", *TLS_FILES) if is_secure else ("timeout",)
     if unknown := options.keys() - known:
-        also = "" if is_secure else "; ostrakas:// has those of TLS"
-        raise ValueError(f"the URL has an unknown option, {min(unknown)!r}; there is only {', '.join(known)}{also}")
+        also = "" if is_secure else ". The TLS options need ostrakas://"
+        raise ValueError(f"the URL has an unknown option, {min(unknown)!r}; the options are: {', '.join(known)}{also}")
     read: dict[str, Any] = {"timeout": _timeout(timeout, options.get("timeout"))}
-    for name in FILES:
+    for name in TLS_FILES:
         read |= _file(name, options.get(name))
-    return Place(with_scheme(endpoints_of(match["endpoints"], None, None), is_secure), read)
+    return Settings(with_scheme(endpoints_of(match["endpoints"], None, None), is_secure), read)
 
 
 def with_scheme(endpoints: list[str], is_secure: bool) -> list[str]:
-    """The endpoints as a client takes them that is to use TLS, or not."""
+    """Add the scheme that enables TLS to each endpoint, if `is_secure` is true."""
     return [f"ostrakas://{endpoint}" for endpoint in endpoints] if is_secure else endpoints
 
 

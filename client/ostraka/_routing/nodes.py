@@ -1,14 +1,15 @@
-"""The nodes of a cluster as one client sees them: which there are, how they do, and which are worth asking.
+"""Tracks the nodes of a cluster, their health, and which of them may receive calls.
 
-Nothing here awaits or reads a clock. `now` is always the client clock's, in seconds.
+This module does no I/O. `now` is always the time on the client's clock, in seconds.
 
-1. Members are asked by the addresses that they advertise, once these are known. The addresses that the user gave are
-   asked before, and whenever no member can be reached: they may be a proxy's, or a name that stands for several nodes.
-2. An endpoint that cannot be reached is ejected, and so is one that hears of no shard's leader: it may be cut off from
-   the others. It gets no calls until it has answered a probe. Probes come at ever longer intervals, each client's at
-   other times, and only while there are calls.
-3. Where every endpoint is ejected, those are asked that answer at least; where none does, all.
-4. One that is silent for `SILENT_S` while others answer is ejected too, but never so that half of the members are.
+1. Members are contacted at the addresses that they advertise. The configured addresses, called seeds, are used until
+   those are known, and whenever no member can be reached. A seed may be a proxy, or a name for several nodes.
+2. An endpoint is ejected if it is unreachable, or if it knows no leader for any shard, which suggests that it is cut
+   off. It receives no calls until it has passed a probe. Probes use exponential backoff with jitter, and are sent only
+   while the client is making calls.
+3. If every endpoint is ejected, those that still respond are used. If none responds, all are used.
+4. An endpoint is also ejected if it is silent for `SILENT_S` while others respond, but only as long as fewer than half
+   of the members are then ejected.
 """
 
 from __future__ import annotations
@@ -26,24 +27,24 @@ from ostraka.v1.load_pb2 import LoadReport
 EJECTION_MIN_S: Final = 0.5
 EJECTION_MAX_S: Final = 10.0
 SILENT_S: Final = 1.0
-SPREAD: Final = 0.75, 1.25
-"""A probe comes after a share of the ejection between these, so that clients do not all come back at once."""
+JITTER: Final = 0.75, 1.25
+"""The range of the random factor on the length of an ejection, so that clients do not all return together."""
 
 
 @dataclass(slots=True)
 class _Ejection:
-    """Kept until the endpoint has answered."""
+    """The state of an ejected endpoint, which is kept until the endpoint has recovered."""
 
     failures: int
     until: float
     why: str = ""
     is_reachable: bool = True
-    """Whether it answered, though it was of no use."""
+    """Whether the endpoint responds, although it cannot serve calls."""
     is_probed: bool = False
 
 
 class Nodes:
-    """One client's."""
+    """One client's list of endpoints, from which its balancing policy chooses."""
 
     def __init__(
         self,
@@ -53,30 +54,31 @@ class Nodes:
         *,
         weights: Mapping[str, float],
         zone: str = "",
-        stays_in_zone: bool = False,
+        stay_in_zone: bool = False,
     ) -> None:
-        """`seeds`: addresses given by the user, at least one. `weights`: by address. `stays_in_zone`: ask nodes of
-        `zone` only, while one of them can be asked."""
-        if stays_in_zone and not zone:
-            raise ValueError("stay_in_zone needs the zone that this client is in")
+        """`seeds` has at least one address, and `weights` is indexed by address.
+
+        With `stay_in_zone`, only nodes in `zone` are used as long as one of them is usable.
+        """
+        if stay_in_zone and not zone:
+            raise ValueError("stay_in_zone needs the client's zone: also pass zone=")
         self._policy = policy
         self._rng = rng
         self._weights = dict(weights)
         self._node_weights: dict[str, float] = {}
-        """Of nodes that advertise another address than the one that was given a weight."""
-        self._found: set[str] = set()
-        """Such addresses whose node is known."""
-        self._zone = zone if stays_in_zone else ""
-        self._all = {address: self._made(address) for address in seeds}
+        """The weights, by node name, of nodes that advertise another address than the weighted one."""
+        self._identified: set[str] = set()
+        """The weighted addresses whose node is known."""
+        self._zone = zone if stay_in_zone else ""
+        self._all = {address: self._new_endpoint(address) for address in seeds}
         self._seeds = tuple(self._all)
         self._members: tuple[str, ...] = ()
         self._ejections: dict[str, _Ejection] = {}
-        self._ejected: dict[str, int] = {}
-        """How often, by address."""
-        self._fit: tuple[Endpoint, ...] = ()
-        self._sort_out()
+        self._ejection_counts: dict[str, int] = {}
+        self._candidates: tuple[Endpoint, ...] = ()
+        self._update_candidates()
 
-    # Which there are
+    # -- membership
 
     @property
     def seeds(self) -> Sequence[str]:
@@ -84,108 +86,108 @@ class Nodes:
         return self._seeds
 
     def learn(self, members: Iterable[Member]) -> None:
-        """What a node says of the cluster."""
+        """Adopt the list of members that a node has reported."""
         present = [member for member in members if member.client_address]
         for member in present:
             endpoint = self._all.get(member.client_address)
             if endpoint is None:
-                endpoint = self._all[member.client_address] = self._made(member.client_address)
+                endpoint = self._all[member.client_address] = self._new_endpoint(member.client_address)
             endpoint.node, endpoint.zone = member.node, member.zone
             if member.client_address not in self._weights:
                 endpoint.weight = self._node_weights.get(member.node, DEFAULT_WEIGHT)
         self._members = tuple(dict.fromkeys(member.client_address for member in present))
         self._all = {address: self._all[address] for address in (*self._members, *self._seeds)}
         self._ejections = {address: each for address, each in self._ejections.items() if address in self._all}
-        self._sort_out()
+        self._update_candidates()
 
     @property
-    def unnamed(self) -> list[str]:
-        """Addresses that were given a weight, and are no member's: it is not known yet whose weights these are."""
-        return [] if not self._members else [*self._weights.keys() - self._found - set(self._members)]
+    def unidentified(self) -> list[str]:
+        """The addresses that have a weight, but that no member advertises and whose node is not yet known."""
+        return [] if not self._members else [*self._weights.keys() - self._identified - set(self._members)]
 
-    def named(self, address: str, node: str) -> None:
-        """At this address is that node, which has its weight."""
-        self._found.add(address)
+    def identify(self, address: str, node: str) -> None:
+        """Record that `node` responds at a weighted address, and give it that address's weight."""
+        self._identified.add(address)
         self._node_weights[node] = self._weights[address]
         for member in self._members:
             if self._all[member].node == node and member not in self._weights:
                 self._all[member].weight = self._weights[address]
 
     def at(self, address: str) -> Endpoint:
-        """The endpoint with this address, be it one that is not known."""
+        """Return the endpoint with this address, or a temporary one if the address is unknown."""
         return self._all.get(address) or Endpoint(address)
 
-    # Which to ask
+    # -- selection
 
     def pick(self, now: float) -> Endpoint:
-        """One that is worth asking. TypeError where a policy of the user's returns something else."""
-        picked = self._policy.pick(self._fit, now)
+        """Return the endpoint that the policy chooses. Raises TypeError if a user's policy returns anything else."""
+        picked = self._policy.pick(self._candidates, now)
         if not isinstance(picked, Endpoint):
-            raise TypeError(f"{self._policy!r}.pick returned {picked!r:.100}; it has to return one of the endpoints")
+            raise TypeError(f"{self._policy!r}.pick returned {picked!r:.100}; it must return one of the endpoints")
         return picked
 
     def another(self, tried: Collection[Endpoint]) -> Endpoint | None:
-        """One that is worth asking beside these, in the zone if there is one."""
-        for endpoints in (self._fit, [self._all[address] for address in self._members]):
-            fit = [each for each in endpoints if each not in tried and each.address not in self._ejections]
-            if fit:
-                return self._rng.choice(fit)
+        """Return a usable endpoint that is not in `tried`, if there is one. The client's zone is preferred."""
+        for endpoints in (self._candidates, [self._all[address] for address in self._members]):
+            usable = [each for each in endpoints if each not in tried and each.address not in self._ejections]
+            if usable:
+                return self._rng.choice(usable)
         return None
 
     def has_alternative(self, address: str) -> bool:
-        """Whether a call could be sent to another endpoint than this one."""
-        return len(self._fit) > 1 or self._fit[0].address != address or bool(self._zone)
+        """Return whether a call could be sent to another endpoint than this one."""
+        return len(self._candidates) > 1 or self._candidates[0].address != address or bool(self._zone)
 
     def each(self) -> Iterator[str]:
-        """Every address, in the order in which to try them: those worth asking first."""
-        fit = [each.address for each in self._fit]
-        rest = [address for address in self._all if address not in fit]
-        for addresses in (fit, rest):
+        """Yield every address, with the usable ones first and otherwise in random order."""
+        usable = [each.address for each in self._candidates]
+        rest = [address for address in self._all if address not in usable]
+        for addresses in (usable, rest):
             yield from self._rng.sample(addresses, len(addresses))
 
     def is_ejected(self, address: str) -> bool:
-        """Whether it gets no calls now."""
+        """Return whether the endpoint is currently excluded from calls."""
         return address in self._ejections
 
-    # What became of it
+    # -- health
 
     @property
-    def all_are_well(self) -> bool:
-        """Whether `reached` has nothing to do."""
+    def all_healthy(self) -> bool:
+        """Whether no endpoint is ejected."""
         return not self._ejections
 
     def reached(self, address: str) -> None:
-        """The endpoint answered, and is of use."""
+        """Record that an endpoint is able to serve calls, which ends its ejection."""
         if self._ejections.pop(address, None) is not None:
             self.at(address).forget()
-            self._sort_out()
+            self._update_candidates()
 
     def eject(self, address: str, now: float, why: str, *, reachable: bool) -> None:
-        """It is of no use for a while. `reachable`: it answered all the same."""
+        """Exclude an endpoint from calls until it passes a probe. `reachable` means that it still responds."""
         ejection = self._ejections.get(address)
         if ejection is None:
             ejection = self._ejections[address] = _Ejection(0, now)
-            self._ejected[address] = self._ejected.get(address, 0) + 1
-            self._sort_out()
+            self._ejection_counts[address] = self._ejection_counts.get(address, 0) + 1
+            self._update_candidates()
         if (ejection.why, ejection.is_reachable) != (why, reachable):
             ejection.why, ejection.is_reachable = why, reachable
-            self._sort_out()
-        if ejection.until <= now:  # else the many calls that fail together count as one failure
+            self._update_candidates()
+        if ejection.until <= now:  # Many calls that fail together count as one failure.
             length = min(EJECTION_MAX_S, EJECTION_MIN_S * 2.0 ** min(ejection.failures, 100))
-            ejection.until = now + length * self._rng.uniform(*SPREAD)
+            ejection.until = now + length * self._rng.uniform(*JITTER)
             ejection.failures += 1
             ejection.is_probed = False
 
-    def was_silent(self, endpoint: Endpoint, now: float) -> None:
-        """It has not answered, while another did or a call's time was up (rule 4)."""
+    def eject_if_silent(self, endpoint: Endpoint, now: float) -> None:
+        """Apply rule 4 to an endpoint whose read has timed out or was served by another node."""
         if endpoint.silence(now) < SILENT_S or endpoint.address in self._ejections:
             return
         ejected = sum(member in self._ejections for member in self._members)
         if 2 * (ejected + 1) < len(self._members):
-            self.eject(endpoint.address, now, "it does not answer", reachable=True)
+            self.eject(endpoint.address, now, "it does not respond", reachable=True)
 
-    def to_probe(self, now: float) -> str | None:
-        """An ejected endpoint whose probe is due: it is to be sent now, and told of by `reached` or `eject`."""
+    def next_probe(self, now: float) -> str | None:
+        """Return an ejected endpoint whose probe is due, if any. Report the result with `reached` or `eject`."""
         for address, ejection in self._ejections.items():
             if ejection.until <= now and not ejection.is_probed:
                 ejection.is_probed = True
@@ -194,36 +196,36 @@ class Nodes:
 
     @property
     def unreachable(self) -> dict[str, str]:
-        """By address, why no node can be reached. Empty while one may be: where an endpoint has not failed."""
+        """The reason for each address if no node can be reached. It is empty while any endpoint may be reachable."""
         reasons = {address: each.why for address, each in self._ejections.items() if not each.is_reachable}
         return reasons if reasons.keys() >= self._all.keys() else {}
 
     def reported(self, address: str, now: float, load: LoadReport) -> None:
-        """A node has told how busy it is."""
+        """Record a node's load report."""
         self.at(address).reported(now, load)
 
     def snapshot(self, now: float) -> list[EndpointState]:
-        """See `Balancing.snapshot`. Also from another thread: what is read here is replaced, not changed."""
+        """Implement `Balancing.snapshot`. Any thread may call it, because `_all` is copied in one step."""
         return [self._state(each, now) for each in tuple(self._all.values())]
 
-    # Inside
+    # -- internals
 
-    def _made(self, address: str) -> Endpoint:
+    def _new_endpoint(self, address: str) -> Endpoint:
         return Endpoint(address, self._weights.get(address, DEFAULT_WEIGHT))
 
-    def _sort_out(self) -> None:
-        """Which are worth asking, anew."""
+    def _update_candidates(self) -> None:
+        """Recompute the endpoints from which the policy chooses (rules 1 and 3)."""
         members = [self._all[address] for address in self._members]
         near = [each for each in members if each.zone == self._zone] if self._zone else []
         seeds = [self._all[address] for address in self._seeds]
         for endpoints in (near, members, seeds):
-            if fit := [each for each in endpoints if each.address not in self._ejections]:
-                self._fit = tuple(fit)
+            if usable := [each for each in endpoints if each.address not in self._ejections]:
+                self._candidates = tuple(usable)
                 return
-        answering = [each for each in self._all.values() if self._answers(each)]
-        self._fit = tuple(answering or self._all.values())
+        responding = [each for each in self._all.values() if self._responds(each)]
+        self._candidates = tuple(responding or self._all.values())
 
-    def _answers(self, endpoint: Endpoint) -> bool:
+    def _responds(self, endpoint: Endpoint) -> bool:
         ejection = self._ejections.get(endpoint.address)
         return ejection is None or ejection.is_reachable
 
@@ -241,5 +243,5 @@ class Nodes:
             weight=self._policy.weight(endpoint) if isinstance(self._policy, SmoothWeighted) else None,
             latency=endpoint.latency(now),
             utilization=endpoint.utilization(now),
-            ejections=self._ejected.get(endpoint.address, 0),
+            ejections=self._ejection_counts.get(endpoint.address, 0),
         )

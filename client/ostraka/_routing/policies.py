@@ -1,7 +1,7 @@
-"""The policies that share reads among nodes.
+"""The built-in policies that distribute reads over the nodes.
 
-Nothing here awaits or reads a clock, and the source of randomness comes in. Whoever asks offers the endpoints worth
-asking, without those ejected, and a policy picks one.
+A policy receives the endpoints that are not ejected, and picks one. It does no I/O, and takes the time and its random
+source as arguments.
 """
 
 from __future__ import annotations
@@ -17,26 +17,26 @@ from ostraka.balancing import Endpoint, Policy
 
 Name: TypeAlias = Literal["round_robin", "random", "weighted", "least_loaded"]
 Balancer: TypeAlias = Name | Mapping[str, float] | Policy
-"""What a user says: the name of a policy, a weight per endpoint ("host:port"), or a policy."""
+"""The `balancer` argument of a client: a policy's name, a weight for each endpoint ("host:port"), or a policy."""
 
 DEFAULT_WEIGHT: Final = 1.0
-"""Of an endpoint that has been given none, such as one learned from the cluster."""
+"""The weight of an endpoint that has no configured weight, such as one that was discovered."""
 UPDATE_S: Final = 0.2
-"""Weights follow latency and load this often."""
+"""The interval at which weights are recomputed from latency and load."""
 SPEED_MIN: Final = 1 / 400
-"""Of the usual weight: what an endpoint keeps that is twenty times as slow as usual, or slower. So it is still
-tried."""
+"""The lowest latency factor, which is reached at 20 times the median latency. A slow endpoint still gets some reads, so
+that its recovery is noticed."""
 SPEED_MAX: Final = 2.0
 FREE_MIN: Final = 0.05
-"""What a full endpoint counts as having left."""
+"""The spare capacity that is assumed for a saturated endpoint."""
 SILENCE_MIN_S: Final = 0.1
-"""Silence says nothing before: the client itself may have been busy."""
-ALIKE: Final = 1.5
-"""Endpoints differ where one is to be waited for so many times as long."""
+"""Shorter silences are ignored, because the client itself may have been busy."""
+SIMILAR_RATIO: Final = 1.5
+"""Two endpoints count as equally fast if their expected waits differ by less than this factor."""
 
 
 class Uniform:
-    """Any of them, each as likely as its weight says."""
+    """Picks an endpoint at random, with a probability that is proportional to its weight."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
@@ -46,12 +46,12 @@ class Uniform:
 
 
 class SmoothWeighted:
-    """In turn, each as often as its weight says: smooth weighted round robin, as in nginx.
+    """Smooth weighted round robin, as in nginx. With equal weights, it is plain round robin.
 
-    At every pick each candidate is credited its weight; the one with the most credit is picked and pays what all were
-    credited. Shares are met within two picks at any time, and the picks of a heavy endpoint are spread out (a b a c a,
-    not a a a b c). One that is no candidate for a while neither gains nor pays, so that it is not flooded afterwards.
-    Equal weights make it plain round robin.
+    On each pick, every candidate's credit grows by its weight. The candidate with the most credit is picked, and pays
+    the sum of all weights. Each endpoint is always within two picks of its share, and the picks of a heavy endpoint are
+    interleaved with the others (a b a c a, not a a a b c). An endpoint gains no credit while it is not a candidate, so
+    it is not flooded when it returns.
     """
 
     def __init__(self, rng: random.Random) -> None:
@@ -63,7 +63,7 @@ class SmoothWeighted:
         picked, most = endpoints[0], -math.inf
         for endpoint in endpoints:
             weight, address = self.weight(endpoint), endpoint.address
-            if address not in credit:  # a start of its own, lest all clients begin with the same endpoint
+            if address not in credit:  # A random start keeps clients from all beginning with the same endpoint.
                 credit[address] = self._rng.uniform(0.0, weight)
             credit[address] = owned = credit[address] + weight
             paid += weight
@@ -73,17 +73,19 @@ class SmoothWeighted:
         return picked
 
     def weight(self, endpoint: Endpoint) -> float:
-        """What it is credited with every pick."""
+        """Return the credit that the endpoint gains on each pick."""
         return endpoint.weight
 
 
 class WeightedByLoad(SmoothWeighted):
-    """As `SmoothWeighted`, by weights that follow what is seen of the endpoints: the user's weight x what the node has
-    left of its capacity, as it reports x (usual latency / its latency) squared.
+    """Smooth weighted round robin with weights that adapt to each node's load and latency.
 
-    gRPC's own `weighted_round_robin` (gRFC A58) divides a node's rate by its utilisation instead. That supposes that
-    the node is busy with what it is sent by the balancer. A leader is busy with writes, too, which go nowhere else: its
-    share of the reads would fall without end, and stay low after the writes are over."""
+    The weight is the configured weight x the node's reported spare capacity x (median latency / its latency) squared.
+
+    gRPC's `weighted_round_robin` (gRFC A58) divides a node's request rate by its utilization instead. That assumes that
+    all of a node's load comes from the balancer. A leader also handles writes, which cannot go elsewhere, so its share
+    of the reads would keep falling, and would stay low after the writes have ended.
+    """
 
     def __init__(self, rng: random.Random) -> None:
         super().__init__(rng)
@@ -101,8 +103,10 @@ class WeightedByLoad(SmoothWeighted):
 
 
 class LeastLoaded:
-    """The better of two, drawn by chance: that which will answer sooner, by its latency and what it has to do before.
-    Of two that are alike, the one in the client's zone."""
+    """Draws two endpoints at random, and picks the one that should respond sooner, by its latency and reads in flight.
+
+    If they are about equally fast, it prefers the one in the client's zone.
+    """
 
     def __init__(self, rng: random.Random, zone: str) -> None:
         self._rng = rng
@@ -112,41 +116,43 @@ class LeastLoaded:
         if len(endpoints) == 1:
             return endpoints[0]
         one, other = self._rng.sample(endpoints, 2)
-        usual = _usual_latency((one, other), now)
-        wait, other_wait = ((each.in_flight + 1) * _latency(each, usual, now) / each.weight for each in (one, other))
-        if max(wait, other_wait) < ALIKE * min(wait, other_wait):
+        typical = _median_latency((one, other), now)
+        wait, other_wait = ((each.in_flight + 1) * _latency(each, typical, now) / each.weight for each in (one, other))
+        if max(wait, other_wait) < SIMILAR_RATIO * min(wait, other_wait):
             return other if other.zone == self._zone != one.zone else one
         return one if wait < other_wait else other
 
 
 def _live_weights(endpoints: Sequence[Endpoint], now: float) -> dict[str, float]:
-    usual = _usual_latency(endpoints, now)
-    told = [load for each in endpoints if (load := each.utilization(now)) is not None]
-    usual_load = median(told) if told else 0.0
+    typical = _median_latency(endpoints, now)
+    reported = [load for each in endpoints if (load := each.utilization(now)) is not None]
+    typical_load = median(reported) if reported else 0.0
     weights = {}
     for each in endpoints:
-        latency, load = _latency(each, usual, now), each.utilization(now)
-        if load is None or (load < usual_load and latency > ALIKE * usual):  # it is idle because it is avoided
-            load = usual_load
-        speed, free = (usual / latency) ** 2, max(FREE_MIN, 1.0 - load)
+        latency, load = _latency(each, typical, now), each.utilization(now)
+        if load is None or (
+            load < typical_load and latency > SIMILAR_RATIO * typical
+        ):  # It is idle only because it is avoided.
+            load = typical_load
+        speed, free = (typical / latency) ** 2, max(FREE_MIN, 1.0 - load)
         weights[each.address] = each.weight * free * min(SPEED_MAX, max(SPEED_MIN, speed))
     return weights
 
 
-def _usual_latency(endpoints: Sequence[Endpoint], now: float) -> float:
-    """What is usual among them; a second where nothing is known of any."""
+def _median_latency(endpoints: Sequence[Endpoint], now: float) -> float:
+    """Return the median latency of the endpoints, or 1 second if none has been measured."""
     known = [latency for each in endpoints if (latency := each.latency(now)) is not None]
     return max(1e-6, median(known)) if known else 1.0
 
 
-def _latency(endpoint: Endpoint, usual: float, now: float) -> float:
-    """What is to be expected of it. One that is silent is at least as slow as its silence is long."""
+def _latency(endpoint: Endpoint, typical: float, now: float) -> float:
+    """Return an endpoint's expected latency, which is at least the time for which it has been silent."""
     latency, silence = endpoint.latency(now), endpoint.silence(now)
-    return max(usual if latency is None else latency, silence if silence > SILENCE_MIN_S else 0.0, 1e-6)
+    return max(typical if latency is None else latency, silence if silence > SILENCE_MIN_S else 0.0, 1e-6)
 
 
 def checked_weights(weights: Mapping[str, float]) -> dict[str, float]:
-    """By address, as `checked` writes it. ValueError where one makes no sense."""
+    """Return the weights by normalized address. Raises ValueError if an address or a weight is invalid."""
     for address, weight in weights.items():
         if not _is_weight(weight):
             raise ValueError(f"the weight of {address} is {weight!r}; it must be positive and finite")
@@ -154,7 +160,7 @@ def checked_weights(weights: Mapping[str, float]) -> dict[str, float]:
 
 
 def with_weights(balancer: Balancer, weights: Mapping[str, float] | None) -> tuple[Name | Policy, dict[str, float]]:
-    """The policy, and the weights by address: a user may give them in its place. ValueError for both."""
+    """Return the policy and the weights. Raises ValueError if both `balancer` and `weights` contain weights."""
     if not isinstance(balancer, Mapping):
         return balancer, checked_weights(weights or {})
     if weights is not None:
@@ -167,7 +173,7 @@ def _is_weight(weight: object) -> bool:
 
 
 def policy(balancer: Name | Policy, rng: random.Random, zone: str = "") -> Policy:
-    """The policy that a user asked for. ValueError where there is none of that name."""
+    """Return the policy that the user selected. Raises ValueError if it is neither a known name nor a policy."""
     if balancer == "round_robin":
         return SmoothWeighted(rng)
     if balancer == "random":
@@ -178,7 +184,7 @@ def policy(balancer: Name | Policy, rng: random.Random, zone: str = "") -> Polic
         return LeastLoaded(rng, zone)
     if isinstance(balancer, str) or not callable(getattr(balancer, "pick", None)):
         raise ValueError(
-            f'balancer is {balancer!r}; it is "round_robin", "random", "weighted", "least_loaded", a weight for each '
-            f"endpoint, or an object with a method `pick` (see ostraka.balancing)"
+            f'balancer is {balancer!r}; it must be "round_robin", "random", "weighted", "least_loaded", a weight for '
+            f"each endpoint, or an object with a `pick` method (see ostraka.balancing)"
         )
     return balancer

@@ -1,7 +1,8 @@
-"""How long to wait before a call is tried again, and how often clients may.
+"""Exponential backoff with jitter, and the retry budget.
 
-A call is tried until its deadline: waits grow, but no call is given up early. Where more than a share of all calls are
-retries, something is wrong that more of them would make worse: then they wait longer."""
+A call is retried until its deadline. If retries exceed a fraction of all calls, more of them would probably make the
+problem worse, so the backoff gets longer. No call is abandoned early.
+"""
 
 from __future__ import annotations
 
@@ -10,35 +11,37 @@ from typing import Final
 
 BACKOFF_MIN_S: Final = 0.025
 BACKOFF_MAX_S: Final = 0.2
-BACKOFF_POOR_S: Final = 1.0
-"""The longest wait where the budget is spent."""
+BACKOFF_THROTTLED_S: Final = 1.0
+"""The maximum backoff while the retry budget is exhausted."""
 RETRIES_SHARE: Final = 0.1
-"""Of the calls that were answered: so many more tries are for free."""
-RETRIES_SAVED_MAX: Final = 100.0
-"""As many may come at once, such as when a leader has died."""
+"""The number of retries that each successful call adds to the budget."""
+BURST_MAX: Final = 100.0
+"""The maximum number of retries in a burst, for example after a leader has failed."""
 
 
-class Budget:
-    """Further tries that a client may make: each call that is answered earns a share of one."""
+class RetryBudget:
+    """A token bucket that limits retries to a fraction of the successful calls."""
 
-    def __init__(self, saved_max: float = RETRIES_SAVED_MAX) -> None:
-        """`saved_max`: so many may come at once."""
-        self._saved = self._saved_max = saved_max
+    def __init__(self, burst_max: float = BURST_MAX) -> None:
+        """`burst_max` is the capacity of the bucket, which starts full."""
+        self._tokens = self._burst_max = burst_max
 
     def earn(self) -> None:
-        """A call was answered."""
-        if self._saved < self._saved_max:
-            self._saved += RETRIES_SHARE
+        """Record a successful call."""
+        if self._tokens < self._burst_max:
+            self._tokens += RETRIES_SHARE
 
     def spend(self) -> bool:
-        """A call wants another try; whether there was one left."""
-        if self._saved < 1.0:
+        """Take one retry from the budget, and return whether one was available."""
+        if self._tokens < 1.0:
             return False
-        self._saved -= 1.0
+        self._tokens -= 1.0
         return True
 
 
-def backoff(rng: random.Random, attempt: int, *, most: float = BACKOFF_MAX_S) -> float:
-    """Seconds to wait after try number `attempt` (from 1): anything up to a bound that doubles, so that callers who
-    failed together do not come back together."""
-    return rng.uniform(0.0, min(most, BACKOFF_MIN_S * 2.0 ** min(attempt, 100)))  # the 1024th power is no float
+def backoff(rng: random.Random, attempt: int, *, limit: float = BACKOFF_MAX_S) -> float:
+    """Return a random number of seconds to wait after the given attempt, which counts from 1.
+
+    The upper bound doubles with each attempt, up to `limit`. The jitter separates callers that failed together.
+    """
+    return rng.uniform(0.0, min(limit, BACKOFF_MIN_S * 2.0 ** min(attempt, 100)))  # 2.0 ** 1024 would overflow.

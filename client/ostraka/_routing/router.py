@@ -1,14 +1,13 @@
-"""Which node to ask, and what to do about a failure. Nothing here awaits; clock readings and the source of randomness
-come in.
+"""Chooses the node for each request, and decides how to react to a failure. This module does no I/O.
 
-What is known is learned from answers, never by polling: the layout and the members when an answer did not fit them
-(`stale`), a leader from the header of each answer and from hints. All of it may be wrong at any moment; a wrong guess
-costs a forward or a retry, never correctness.
+The router learns from responses and never polls. It learns leaders from response headers and from redirects. When a
+response contradicts the layout or the members, it sets `stale`, which triggers a refresh. Any of this knowledge can be
+out of date, but a wrong guess only costs a forward or a retry, and never affects correctness.
 
-- What only a leader can do goes to the leader of its key's shard where that is known, unless it is ejected: others may
-  reach it, and forward.
-- Reads, and what any node can do, go to the node that the balancer picks (`_routing/nodes.py`).
-- What goes wrong in one of several shards tells nothing of the others at the same node.
+- A request that needs a leader goes to the known leader of its key's shard. If that node is ejected, it goes to another
+  node, which may be able to forward it.
+- Reads, and requests that any node can serve, go to the node that the balancer picks (`nodes.py`).
+- A failure in one shard says nothing about the other shards on the same node.
 """
 
 from __future__ import annotations
@@ -21,46 +20,47 @@ from math import ceil
 from typing import Final
 
 from ostraka._routing.nodes import Nodes
-from ostraka._routing.retries import BACKOFF_MAX_S, BACKOFF_POOR_S, Budget, backoff
+from ostraka._routing.retries import BACKOFF_MAX_S, BACKOFF_THROTTLED_S, RetryBudget, backoff
 from ostraka.balancing import Endpoint
 from ostraka.errors import DeadlineExceeded, OstrakaError, Retryable, SessionExpired, Status, from_wire
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.cluster_pb2 import Member, Shard
 from ostraka.v1.exchange_pb2 import Error
 
-HINTS_AT_ONCE: Final = 3
-"""So many tries of a call follow a hint without delay; then nodes that point at each other must wait like others."""
+IMMEDIATE_REDIRECTS_MAX: Final = 3
+"""The number of attempts that follow a redirect without backoff. Nodes may redirect to each other in a loop."""
 AVOIDED_S: Final = 5.0
-"""So long a shard is not read at the node that was last found without its leader."""
+"""The time for which a shard's reads avoid the node that last reported no leader for it."""
 SYSTEM_SHARD: Final = 0
-"""Holds no keys."""
+"""The number of the shard that holds no keys."""
 
 _LEADER_GONE: Final = frozenset((pb.NOT_LEADER, pb.NO_LEADER, pb.DEADLINE, pb.WRONG_SHARD))
-"""Reasons not to count on the node that gave them as leader of the shard."""
+"""The error reasons after which a node is no longer assumed to lead the shard."""
 _NODE_GONE: Final = frozenset((pb.SHUTTING_DOWN, pb.NOT_READY))
 
 
 class Router:
-    """What a client knows of its cluster. `now` is always the client clock's, in seconds."""
+    """A client's view of the shards and their leaders. `now` is always the time on the client's clock, in seconds."""
 
     def __init__(self, nodes: Nodes, rng: random.Random) -> None:
         self.nodes = nodes
-        self.budget = Budget()
+        self.budget = RetryBudget()
         self.stale = True
-        """Members and layout are to be asked for: some answer did not fit them."""
+        """Whether the members and the layout need a refresh."""
         self.layout_changes = 0
-        """How often keys have come to be in other shards."""
+        """The number of times that the list of shards has changed."""
         self._rng = rng
-        self._addresses: dict[str, str] = {}  # node -> client address
-        self._layout = 0  # its number, once it is known
-        self._starts: list[bytes] = [b""]  # of the shards, ascending; before the layout is known, one shard of all keys
-        self._shards: list[int] = [SYSTEM_SHARD]  # the shard that begins at each of them
-        self._leaders: dict[int, str] = {}  # shard -> address
+        self._addresses: dict[str, str] = {}  # The client address of each node, by name.
+        self._layout = 0  # The layout's number, or 0 until it is known.
+        self._starts: list[bytes] = [b""]  # Until the layout is known, one shard has all keys.
+        self._shards: list[int] = [SYSTEM_SHARD]  # The number of the shard at each of `_starts`.
+        self._leaders: dict[int, str] = {}  # The address of each shard's leader.
         self._last_leaders: dict[int, str] = {}  # The same, but failures do not remove entries.
-        self._avoided: dict[int, tuple[Endpoint, float]] = {}  # shard -> node, until when
+        self._avoided: dict[int, tuple[Endpoint, float]] = {}  # For each shard, a node to avoid and until when.
 
     def pick(self, key: bytes | None, now: float) -> str:
-        """The address to ask about `key`, which is its leader's business; for None, any node's."""
+        """Return the address for a request that needs the leader of the key's shard. If `key` is None, any node will
+        do."""
         if key is not None:
             leader = self._leaders.get(self.shard_of(key))
             if leader is not None and not self.nodes.is_ejected(leader):
@@ -68,16 +68,16 @@ class Router:
         return self.nodes.pick(now).address
 
     def last_leader(self, key: bytes) -> str | None:
-        """The address of the most recently reported leader of the key's shard, even if calls to it have failed."""
+        """Return the address of the last reported leader of the key's shard, even if calls to it have failed."""
         return self._last_leaders.get(self.shard_of(key))
 
-    def led_by(self, key: bytes, address: str) -> None:
+    def record_leader(self, key: bytes, address: str) -> None:
         """Record a report that the node at `address` leads the key's shard."""
         shard = self.shard_of(key)
         self._leaders[shard] = self._last_leaders[shard] = address
 
     def pick_to_read(self, key: bytes, now: float) -> Endpoint:
-        """The node to ask about `key`, which any replica can answer."""
+        """Return the node for a read of `key` that any replica can serve."""
         node = self.nodes.pick(now)
         if self._avoided and (avoided := self._avoided.get(shard := self.shard_of(key))) is not None:
             if avoided[1] <= now:
@@ -86,13 +86,13 @@ class Router:
                 return self.nodes.another((node,)) or node
         return node
 
-    def has_no_leader(self, node: Endpoint, key: bytes, now: float) -> None:
-        """So the node has answered a read. Where there are several shards, it may well serve the others."""
-        if self.is_divided:
+    def lacks_leader(self, node: Endpoint, key: bytes, now: float) -> None:
+        """Record that a node knows no leader for the key's shard. It may still be able to serve other shards."""
+        if self.is_sharded:
             self._avoided[self.shard_of(key)] = node, now + AVOIDED_S
 
     def shard_of(self, key: bytes) -> int:
-        """The number of the key's shard; `SYSTEM_SHARD` before the layout is known."""
+        """Return the number of the key's shard, or `SYSTEM_SHARD` if the layout is not yet known."""
         return self._shards[bisect_right(self._starts, key) - 1]
 
     @property
@@ -101,26 +101,28 @@ class Router:
         return self._starts
 
     @property
-    def is_divided(self) -> bool:
-        """Whether there are several shards, as far as is known."""
+    def is_sharded(self) -> bool:
+        """Whether the known layout has more than one shard."""
         return len(self._starts) > 1
 
     def key_in(self, shard: int) -> bytes | None:
-        """The first key of a shard, or any where it has the first of all; None where the shard is not known."""
+        """Return the first key of a shard, which is empty for the first shard. Return None if the shard is unknown."""
         return self._starts[self._shards.index(shard)] if shard in self._shards else None
 
-    def keys_of_some(self, most: int) -> Sequence[bytes]:
-        """The first keys of so many shards at most, from all over the layout."""
-        return self._starts[:: ceil(len(self._starts) / most)]
+    def sample_keys(self, limit: int) -> Sequence[bytes]:
+        """Return the first keys of at most `limit` shards, evenly distributed over the layout."""
+        return self._starts[:: ceil(len(self._starts) / limit)]
 
-    def split_off(self, shard: int) -> Sequence[bytes]:
-        """The first keys of the shards that came out of this one, or of those: they follow it, with higher numbers."""
+    def descendants(self, shard: int) -> Sequence[bytes]:
+        """Return the first keys of the shards that were split from this one, directly or indirectly.
+
+        They follow it in key order, and have higher numbers.
+        """
         after = self._shards.index(shard) + 1
         return self._starts[after : after + len(list(takewhile(shard.__lt__, self._shards[after:])))]
 
     def update(self, members: Iterable[Member], shards: Iterable[Shard], layout: int = 1) -> None:
-        """Take over what a node says of the cluster; `layout`: the number of the layout that it knows. An older one
-        than is known here counts for nothing."""
+        """Adopt the members and shards that a node reports. The shards are ignored if their `layout` is outdated."""
         members = list(members)
         self._addresses = {m.node: m.client_address for m in members if m.client_address}
         self.nodes.learn(members)
@@ -143,8 +145,7 @@ class Router:
             self.nodes.reached(address)
 
     def answered(self, key: bytes, shard: int, node: str) -> None:
-        """`node` answered for the leader of `shard`, in which `key` is; where it was not the one asked, the call had
-        been forwarded to it."""
+        """Record a response from the leader `node` of the key's shard, to which the call may have been forwarded."""
         address = self._addresses.get(node)
         if address is None or shard != self.shard_of(key):
             self.stale = True
@@ -153,20 +154,22 @@ class Router:
             self._leaders[shard] = self._last_leaders[shard] = address
 
     def read(self, key: bytes, shard: int) -> None:
-        """A replica of `shard` answered a read, and says that `key` is in it."""
+        """Record that a replica of `shard` has served a read of `key`."""
         if shard != self.shard_of(key):
             self.stale = True
 
     @property
-    def is_settled(self) -> bool:
-        """Whether members and layout are known, and all nodes are well."""
-        return not self.stale and self.nodes.all_are_well
+    def is_up_to_date(self) -> bool:
+        """Whether the members and the layout need no refresh, and no node is ejected."""
+        return not self.stale and self.nodes.all_healthy
 
     def after_failure(
         self, error: Error, address: str, key: bytes | None, *, write: bool, attempt: int, now: float
     ) -> float | OstrakaError:
-        """What to do about an error from `address` on try number `attempt` (from 1): seconds to wait before picking
-        anew, or the exception that ends the call."""
+        """Learn from an error that `address` returned for the given attempt, which counts from 1.
+
+        Return the number of seconds to wait before the next attempt, or the exception that ends the call.
+        """
         fault = from_wire(error, write=write, origin=address)
         self._learn(error, address, key, now)
         if not isinstance(fault, Retryable) or isinstance(fault, DeadlineExceeded | SessionExpired):
@@ -175,32 +178,31 @@ class Router:
         if detail.retry_after_ms:
             return detail.retry_after_ms / 1000 * self._rng.uniform(1.0, 1.5)
         hinted = detail.leader_address not in ("", address) and not self.nodes.is_ejected(detail.leader_address)
-        if hinted and attempt <= HINTS_AT_ONCE:
+        if hinted and attempt <= IMMEDIATE_REDIRECTS_MAX:
             return 0.0
-        return backoff(self._rng, attempt, most=BACKOFF_MAX_S if self.budget.spend() else BACKOFF_POOR_S)
+        return backoff(self._rng, attempt, limit=BACKOFF_MAX_S if self.budget.spend() else BACKOFF_THROTTLED_S)
 
     def _learn(self, error: Error, address: str, key: bytes | None, now: float) -> None:
         detail = error.detail
         unreachable = detail.reason == pb.REASON_UNSPECIFIED and error.code in (Status.UNAVAILABLE, Status.CANCELLED)
-        has_no_leader = key is None and detail.reason == pb.NO_LEADER  # of which shard, a probe of all has to tell
-        is_gone = detail.reason in _NODE_GONE or (has_no_leader and not self.is_divided)
+        lacks_leader = key is None and detail.reason == pb.NO_LEADER  # A probe finds out which shards are affected.
+        is_gone = detail.reason in _NODE_GONE or (lacks_leader and not self.is_sharded)
         if unreachable:
-            self.nodes.eject(address, now, _last_part(error.message), reachable=False)
+            self.nodes.eject(address, now, _root_cause(error.message), reachable=False)
         elif is_gone:
             self.nodes.eject(address, now, error.message, reachable=True)
-        elif not has_no_leader and detail.reason not in (pb.DEADLINE, pb.NOT_LEADER):  # The client also makes these.
+        elif not lacks_leader and detail.reason not in (pb.DEADLINE, pb.NOT_LEADER):  # The client creates these too.
             self.nodes.reached(address)
         if unreachable or is_gone or detail.reason in _LEADER_GONE:
-            if unreachable or is_gone or not self.is_divided:
+            if unreachable or is_gone or not self.is_sharded:
                 self._leaders = {shard: leader for shard, leader in self._leaders.items() if leader != address}
             elif key is not None and self._leaders.get(self.shard_of(key)) == address:
                 del self._leaders[self.shard_of(key)]
             self.stale = True
         if key is not None and detail.leader_address:
-            self.led_by(key, detail.leader_address)
+            self.record_leader(key, detail.leader_address)
 
 
-def _last_part(message: str) -> str:
-    """The cause at the end of what gRPC says: "failed to connect to all addresses; last error: ...: Connection refused
-    (111)"."""
+def _root_cause(message: str) -> str:
+    """Extract the end of a gRPC message such as "failed to connect; last error: ...: Connection refused (111)"."""
     return message.rpartition(": ")[2] or "no reason given"

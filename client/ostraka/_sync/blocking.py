@@ -45,5 +45,3 @@ def blocking_method(
         return self._portal.run(method(self._inner, *args, **kwargs))
 
     return call
-
-

@@ -1,19 +1,20 @@
-"""The event loop in the background that runs the calls of all synchronous clients of a process.
+"""The background event loop that runs the calls of all synchronous clients in a process.
 
-Each client has a `Portal` into it. Rules for callers:
-1. Any number of threads may call at once. What they submit in the same turn of the loop is sent in one frame.
-2. Every call ends, and so does the wait for it, as the asyncio client promises; nothing here adds a time of its own.
-3. A call that is waited for no longer (KeyboardInterrupt) is cancelled, and so withdrawn from its node.
-4. After `close`, and in a process forked after the first call of any client, calls raise ClientClosed; on the loop
-   thread, where they would wait for themselves, and where gevent has replaced threads, RuntimeError.
+Each client submits its calls through a `Portal`.
 
-One loop for all clients, not one each: grpc.aio has a single poller per process, and it wakes every loop that it ever
-met for every event. With several loops each event costs a turn of as many threads, all but one of which log a
-BlockingIOError (grpc/grpc#25364), and a loop that has ended stays referenced until the last one has.
+1. Any number of threads can call concurrently. Calls that are submitted in the same iteration share one frame.
+2. Every call ends within the asyncio client's deadline. This module adds no timeout of its own.
+3. If a thread stops waiting, for example on KeyboardInterrupt, its call is cancelled and withdrawn from the node.
+4. Calls raise ClientClosed after `close`, and in a process that was forked after any client's first call. They raise
+   RuntimeError on the loop thread, where they would deadlock, and if gevent has replaced threads.
 
-The thread runs from the first call of the first client until the last client has closed. It is a daemon, and clients
-that were not closed are closed by an exit handler: the interpreter waits for other threads *before* it runs those, so
-that such a client would keep the program from ending.
+All clients share one loop, because grpc.aio has one poller per process, which wakes every loop that it has ever seen on
+every event. With several loops, each event wakes that many threads, all but one of which log a BlockingIOError
+(grpc/grpc#25364). A loop that has ended also stays referenced until the last one ends.
+
+The thread runs from the first call of the first client until the last client has closed. It is a daemon thread, and an
+exit handler closes the remaining clients. The interpreter waits for other threads *before* it runs exit handlers, so an
+unclosed client would otherwise keep the program from exiting.
 """
 
 from __future__ import annotations
@@ -35,16 +36,17 @@ from ostraka.transport import process
 Result = TypeVar("Result")
 
 THREAD_NAME: Final = "ostraka-client"
-REST_SECONDS_MAX: Final = 1.0
+DRAIN_S_MAX: Final = 1.0
+"""The maximum time for which the loop waits for its remaining tasks before it ends."""
 
 caller: Final = contextvars.ContextVar[threading.Thread | None]("ostraka_caller", default=None)
-"""The thread for which a task of the loop thread runs: the owner of the locks that it acquires. Asyncio code in other
-threads has none."""
+"""The thread on whose behalf a task of the loop thread runs, which owns the locks that the task acquires. It is None
+for asyncio code in other threads."""
 
 
 @contextmanager
 def called_here() -> Iterator[None]:
-    """Read what depends on the caller without a call: it is this thread, unless the loop thread runs this for one."""
+    """Treat this thread as the caller, in order to read its state without a call. An existing caller is kept."""
     before = caller.set(caller.get() or threading.current_thread())
     try:
         yield
@@ -68,18 +70,18 @@ class _Link:
     """The state of a portal. The loop thread references it from the first call until the client is closed."""
 
     def __init__(self, close_client: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """`close_client` ends every call of the client; it is run on the loop, once, unless there never was a call."""
+        """`close_client` ends all calls of the client. It runs once on the loop, unless no call was ever made."""
         self._close_client = close_client
-        self._lock = threading.RLock()  # a finalizer or signal handler may come upon its own thread within
+        self._lock = threading.RLock()  # A finalizer or signal handler can re-enter on the same thread.
         self._thread: LoopThread | None = None
         self._closed = False
 
     def run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
-        """Run a coroutine on the loop, wait for it, and give or raise what comes of it."""
+        """Run a coroutine on the loop, wait for it, and return its result or raise its exception."""
         call, thread = Call(coroutine), None
         try:
-            process.check_fork()  # first of all: the lock may be lost as well
-            with self._lock:  # so that nothing is submitted after the close
+            process.check_fork()  # This comes first, because a fork may have left the lock held.
+            with self._lock:  # Nothing may be submitted after the close.
                 thread = self._entered()
                 thread.submit(call)
             call.wait()
@@ -100,7 +102,7 @@ class _Link:
         coroutine.close()
 
     def close(self) -> None:
-        """Close the client and leave the thread, which ends with its last client. Harmless when repeated."""
+        """Close the client, and stop the thread if this was its last client. A repeated call has no effect."""
         closing, thread = self.start_closing(), self._thread
         if closing is not None and thread is not None and not thread.current:
             closing.wait()
@@ -108,7 +110,7 @@ class _Link:
             closing.result()
 
     def start_closing(self) -> Call[None] | None:
-        """Begin to close without waiting, as a finalizer must not wait. None if there is nothing to close."""
+        """Start closing without waiting, as a finalizer must. Return None if there is nothing to close."""
         if process.is_lost():
             return None
         with self._lock:
@@ -121,7 +123,7 @@ class _Link:
             return closing
 
     def _entered(self) -> LoopThread:
-        """The thread to which a call may be submitted. Raises by rule 4."""
+        """Return the thread to which a call can be submitted. Raises the exceptions of rule 4."""
         if self._closed:
             raise ClientClosed("close() was called")
         if self._thread is None:
@@ -145,29 +147,29 @@ class Call(Generic[Result]):
         self._coroutine = coroutine
         self._caller = threading.current_thread()
         self._task: asyncio.Task[Result] | None = None
-        self._running = threading.Lock()  # held until the end: a Future would cost half of the way there and back again
+        self._running = threading.Lock()  # Held until the call ends. A Future would be much slower.
         self._running.acquire()
 
     def wait(self) -> None:
-        """Return once it has ended. To be called once."""
+        """Block until the coroutine has ended. Call this only once."""
         self._running.acquire()
 
     def result(self) -> Result:
-        """What came of it, given or raised. To be called once, after the end."""
+        """Return the coroutine's result or raise its exception. Call this only once, after it has ended."""
         assert self._task is not None
         try:
             return self._task.result()
         finally:
-            self._task = None  # else the exception, its traceback and the frame of this call keep each other alive
+            self._task = None  # An exception would otherwise form a reference cycle with this frame.
 
     def begin(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Run. On the loop, in a context of its own."""
+        """Start the coroutine. This runs on the loop, in a context of its own."""
         caller.set(self._caller)
         self._task = loop.create_task(self._coroutine)
         self._task.add_done_callback(self._end)
 
     def cancel(self) -> None:
-        """Nobody waits any longer: end soon, or do not begin. On the loop."""
+        """Cancel the coroutine, even if it has not started. This runs on the loop."""
         if self._task is None:
             self._coroutine.close()
         else:
@@ -175,12 +177,12 @@ class Call(Generic[Result]):
 
     def _end(self, task: asyncio.Task[Result]) -> None:
         if not task.cancelled():
-            task.exception()  # has been seen, also where nobody waits any longer
+            task.exception()  # Mark it as retrieved, even if the thread has stopped waiting.
         self._running.release()
 
 
 class LoopThread:
-    """A thread that runs an event loop, from when it is made until the last portal has left."""
+    """A thread that runs an event loop from its creation until the last portal has left."""
 
     def __init__(self) -> None:
         self.portals: set[_Link] = set()
@@ -189,26 +191,26 @@ class LoopThread:
         self._thread = threading.Thread(target=self._main, name=THREAD_NAME, daemon=True)
         try:
             self._thread.start()
-        except RuntimeError:  # too many threads, or the interpreter ends
+        except RuntimeError:  # There are too many threads, or the interpreter is exiting.
             self._loop.close()
             raise
 
     @property
     def current(self) -> bool:
-        """Whether this very code runs in it."""
+        """Whether the calling code is running in this thread."""
         return threading.current_thread() is self._thread
 
     def submit(self, call: Call[Any]) -> None:
-        """Run a call. From any thread, also within a finalizer or signal handler."""
+        """Schedule a call. This is safe from any thread, and in a finalizer or signal handler."""
         self._loop.call_soon_threadsafe(call.begin, self._loop)
 
     def withdraw(self, call: Call[Any]) -> None:
-        """Cancel a call whose thread waits no longer. It may have ended, and the loop with it."""
+        """Cancel a call whose thread has stopped waiting. The call, and even the loop, may already have ended."""
         with suppress(RuntimeError):
             self._loop.call_soon_threadsafe(call.cancel)
 
     def leave(self, portal: _Link) -> None:
-        """End the thread if this was the last portal. On the loop."""
+        """Remove a portal, and stop the thread if it was the last one. This runs on the loop."""
         global _shared
         with _lock:
             self.portals.discard(portal)
@@ -218,35 +220,39 @@ class LoopThread:
                     _shared = None
 
     def join(self) -> None:
-        """Wait for the end, if the last portal has left."""
+        """Wait for the thread to end, if the last portal has left."""
         if not self.portals:
             self._thread.join()
 
     def _main(self) -> None:
         with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
-            runner.run(self._until_left())
+            runner.run(self._serve())
 
-    async def _until_left(self) -> None:
-        """Then let what is left come to its end: calls that have their answer but not had their turn, and tasks of
-        gRPC, which would otherwise hand their last events to a closed loop, and log that."""
+    async def _serve(self) -> None:
+        """Wait until the last portal has left, and then let the remaining tasks finish.
+
+        These are calls whose responses have just arrived, and gRPC's tasks, which would otherwise deliver their last
+        events to a closed loop and log an error.
+        """
         await self._stop.wait()
         rest = asyncio.gather(*(asyncio.all_tasks() - {asyncio.current_task()}), return_exceptions=True)
         clock = BootClock()
-        enough = clock.call_at(clock.now() + REST_SECONDS_MAX, rest.cancel)
+        timer = clock.call_at(clock.now() + DRAIN_S_MAX, rest.cancel)
         with suppress(asyncio.CancelledError):
             await rest
-        enough.cancel()
+        timer.cancel()
 
 
-_lock = threading.RLock()  # a finalizer or signal handler may come upon its own thread within
+_lock = threading.RLock()  # A finalizer or signal handler can re-enter on the same thread.
 _is_exiting = False
 _shared: LoopThread | None = None
-_lost: LoopThread | None = None
-"""That of the parent of a forked process. Kept: what it holds of gRPC would crash on its way to the garbage."""
+_inherited: LoopThread | None = None
+"""In a forked process, the parent's loop thread. It stays referenced, because finalizing its gRPC objects would crash.
+"""
 
 
 def _enter(portal: _Link) -> LoopThread:
-    """The thread that runs until this portal, and all others, have left."""
+    """Register a portal, and return the thread, which runs until all portals have left."""
     global _shared
     process.mark_used()
     with _lock:
@@ -269,9 +275,9 @@ def _close_all() -> None:
 
 
 def _after_fork_in_child() -> None:
-    global _lock, _shared, _lost
+    global _lock, _shared, _inherited
     if _shared is not None:
-        _lost = _shared
+        _inherited = _shared
     _lock, _shared = threading.RLock(), None
 
 

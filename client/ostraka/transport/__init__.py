@@ -1,15 +1,15 @@
-"""How a node is called: what the SDK and the nodes, which forward calls to each other, have in common.
+"""The network layer with which the SDK calls nodes, and with which nodes call each other's client ports.
 
-- This module: what is needed of a network (`Transport`, `Stream`), and the names that both ends use.
-- `ostraka.transport.grpc`: the transport over grpc.aio. Tests and the simulator bring their own.
-- `ostraka.transport.connection`: many concurrent calls in few messages, over one stream to each node.
-- `ostraka.transport.identity`: a wrapper that rejects the nodes of other clusters.
-- `ostraka.transport.frames_pb2`: these messages, with the commands and replies in them left as bytes.
+- This module defines the interfaces `Transport` and `Stream`, and the method names that both ends use.
+- `ostraka.transport.grpc` implements the transport with grpc.aio. Tests and the simulator have their own transports.
+- `ostraka.transport.connection` multiplexes many concurrent calls over one stream to each node.
+- `ostraka.transport.identity` is a wrapper that rejects the nodes of other clusters.
+- `ostraka.transport.frames_pb2` defines the stream's messages, with their commands and replies left as bytes.
 
-Addresses are `host:port`, resolved anew for each connection. Frames and requests are serialised messages of
-`ostraka.v1`; a transport does not look into them.
+Addresses have the form `host:port`, and are resolved again for each connection. Frames and requests are serialized
+`ostraka.v1` messages, which a transport does not parse.
 
-Programs use `ostraka.Client`. This package serves Ostraka itself, and may change with every release.
+Applications use `ostraka.Client`. This package is internal, and may change in any release.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from ostraka.v1.cluster_pb2 import (
 from ostraka.v1.exchange_pb2 import Error
 
 DETAIL_KEY: Final = "ostraka-error-bin"
-"""The trailing metadata of a failed call: a serialised `ErrorDetail`."""
+"""The key in a failed call's trailing metadata whose value is a serialized `ErrorDetail`."""
 EXCHANGE: Final = "/ostraka.v1.Exchange/Exchange"
 """The method whose stream carries all requests about keys."""
 CONNECT_ATTEMPT_S: Final = 20.0
@@ -52,29 +52,36 @@ class Stream(Protocol):
     """One `EXCHANGE` call. One task may send while another receives."""
 
     async def send(self, frame: bytes) -> None:
-        """Hand over one frame, in order; returns when there is room for the next. Raises TransportError once the
-        stream is over; the frame may then have arrived all the same."""
+        """Send one frame, in order, and return when there is capacity for the next one.
+
+        Raises TransportError if the stream has ended. The frame may still have arrived in that case.
+        """
 
     async def receive(self) -> bytes:
-        """The next frame. Raises TransportError once the stream is over, in whichever way it ended."""
+        """Return the next frame. Raises TransportError if the stream has ended for any reason."""
 
     def close(self) -> None:
-        """Drop the stream at once. Harmless when it is over."""
+        """Drop the stream immediately. This has no effect if it has already ended."""
 
 
 class Transport(Protocol):
-    """Connections to nodes."""
+    """Opens streams and makes unary calls to nodes."""
 
     async def open(self, address: str) -> Stream:
-        """A stream to a node that was surely reached: until this returns, nothing was sent. It need not bound its own
-        time. Raises TransportError: UNAVAILABLE where there is no connection, or what the node says."""
+        """Connect to a node, and return a stream. Nothing has been sent yet. The caller enforces the time limit.
+
+        Raises TransportError with the node's error, or with UNAVAILABLE if there is no connection.
+        """
 
     async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
-        """Call `method` ("/ostraka.v1.Cluster/Status"); gives the serialised response. Ends within `timeout` seconds.
-        Raises TransportError with the server's error, DEADLINE_EXCEEDED or UNAVAILABLE."""
+        """Call a method such as "/ostraka.v1.Cluster/Status", and return the serialized response within `timeout`
+        seconds.
+
+        Raises TransportError with the node's error, DEADLINE_EXCEEDED or UNAVAILABLE.
+        """
 
     async def close(self) -> None:
-        """Close every connection. Streams and calls still open end with TransportError."""
+        """Close every connection. Open streams and calls end with TransportError."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,12 +92,12 @@ class Method(Generic[Response]):
     response: type[Response]
 
     async def call(self, transport: Transport, address: str, request: Message, timeout: float) -> Response:
-        """The node's response, within `timeout` seconds. Raises TransportError, also where it is malformed."""
+        """Return the node's response within `timeout` seconds. Raises TransportError, also for a malformed response."""
         answer = await transport.unary(address, self.path, request.SerializeToString(), timeout)
         try:
             return self.response.FromString(answer)
         except DecodeError:
-            why = f"the node's answer is not a {self.response.DESCRIPTOR.name}"
+            why = f"the node's response is not a {self.response.DESCRIPTOR.name}"
             raise TransportError(to_wire(Status.INTERNAL, why)) from None
 
 

@@ -1,20 +1,20 @@
-"""Connections to nodes: many concurrent calls to one node, batched into frames over one stream.
+"""Multiplexes many concurrent calls to one node over one stream.
 
-A call joins the queue; the writer sends the queue as one frame in the next turn of the loop, so nothing waits while
-the stream is idle, and frames grow while a send is in progress.
+A call joins a queue, which is sent as one frame in the next iteration of the event loop. Nothing waits while the stream
+is idle, and frames grow while a send is in progress.
 
 Rules:
-1. A call always ends in a Reply: the node's, or an error made here that says what is known. It never raises, except
-   CancelledError when its caller is cancelled.
-2. `surely_not_done` in an error made here is true exactly where the call was never handed to the stream, or the node
-   says so of the whole stream.
-3. A call that ended otherwise than by the node's reply (deadline, cancellation) is withdrawn: not sent if still
-   queued, else followed by a `cancel`.
-4. A connection is not opened again. When its stream ends, every call ends, and so does each later one.
-   `ConnectionPool` makes a new connection for the next call.
-5. A node asks a stream that grew old to retire. New calls then go over a new connection; the old one ends once its
-   calls are answered, so that none is lost or in doubt.
-6. The queue and the calls in flight are bounded; beyond the bounds a call is answered OVERLOADED at once.
+1. A call always ends in a Reply: either the node's, or a local error that states what is known. It raises only
+   CancelledError, when its caller is cancelled.
+2. A local error has `surely_not_done` set exactly if the call was never passed to the stream, or if the node has set
+   that flag for the whole stream.
+3. A call that times out or is cancelled is withdrawn. If it is still queued, it is not sent. Otherwise, a `cancel`
+   follows it.
+4. A connection is never reopened. When its stream ends, all its calls fail, and so does each later one.
+   `ConnectionPool` creates a new connection for the next call.
+5. A node asks an old stream to retire. New calls then use a new connection. The old one ends when its calls have their
+   responses, so none of them is lost or in doubt.
+6. The queue and the calls in flight are bounded. Beyond the bounds, a call immediately fails with OVERLOADED.
 7. A call waits at most `CONNECT_TIMEOUT_S` for the stream to open and then fails unsent, so that it can go to another
    node. The connection attempt continues for up to `CONNECT_ATTEMPT_S`, so that a slow one succeeds for later calls.
 """
@@ -45,17 +45,19 @@ QUEUED_BYTES_MAX: Final = 16 * 1024 * 1024
 FRAME_CALLS_MAX: Final = 1024
 FRAME_BYTES_MAX: Final = 1024 * 1024
 COMMAND_BYTES_MAX: Final = 4 * 1024 * 1024 - 64 * 1024
-"""A command larger than FRAME_BYTES_MAX gets a frame of its own, within the 4 MiB that a node takes
-(`limits.request_bytes_max`). A larger frame would not fail alone but break the stream under every call."""
+"""A command above `FRAME_BYTES_MAX` gets its own frame, which must fit in the 4 MiB that a node accepts
+(`limits.request_bytes_max`). A larger frame would break the stream, and with it every other call."""
 HALF_MIN: Final = 20
-"""Smaller halves would cost more in frames than working at the same time gains."""
+"""The minimum size of a half in `resolve_in_halves`. For fewer calls, the extra frame costs more than the overlap
+gains."""
 OVERLOAD_RETRY_MS: Final = 50
 CONNECT_TIMEOUT_S: Final = 1.0
 """The longest time that a call waits for a connection to be established."""
-NODE_SHARE: Final = 0.95
-"""The node is given this share of a call's time: its answer at the deadline knows more than ours and should win."""
+NODE_TIMEOUT_SHARE: Final = 0.95
+"""The fraction of a call's timeout that the node gets. The node's error names the cause of a timeout, so it should
+arrive before the local deadline."""
 EXPIRY_STEP_S: Final = 0.005
-"""Deadlines are looked at no more often than this, so that expiring many calls costs little."""
+"""The minimum interval between two scans for expired calls, which keeps expiring many calls cheap."""
 TIMEOUT_MS_MAX: Final = 2**32 - 1
 
 Answered = TypeVar("Answered")
@@ -66,7 +68,7 @@ OnFailure: TypeAlias = Callable[[str, TransportError], None]
 
 @dataclass(slots=True, eq=False)
 class Pending:
-    """A call that is not answered yet. Whoever stops waiting for its answer has to `withdraw` it."""
+    """A call that has no reply yet. A caller that stops waiting for `answer` must call `Connection.withdraw`."""
 
     id: int
     command: bytes
@@ -78,7 +80,7 @@ class Pending:
 
 
 class Connection:
-    """One stream to the node at `address`; connects when made, which must happen on a running loop."""
+    """One stream to the node at `address`. It connects when it is created, which requires a running event loop."""
 
     def __init__(
         self,
@@ -109,7 +111,7 @@ class Connection:
 
     @property
     def ended(self) -> bool:
-        """Whether the stream is over, so that calls can only fail."""
+        """Whether the stream has ended, so that all further calls fail."""
         return self._end_error is not None
 
     @property
@@ -118,10 +120,11 @@ class Connection:
         return self._end_error is None and not self._retiring
 
     async def call(self, command: bytes, timeout: float, *, forwarded: bool = False, elsewhere: bool = False) -> Reply:
-        """Send a serialised `ostraka.v1.Command` and give the reply, within `timeout` seconds (rule 1).
+        """Send a serialized `ostraka.v1.Command`, and return the reply within `timeout` seconds (rule 1).
 
-        The reply's `id` is this stream's own. `forwarded` asks the node to answer NOT_LEADER rather than forward,
-        `elsewhere` to answer NO_LEADER rather than wait long for the leader: the caller can ask another node.
+        The reply's `id` is specific to this stream. With `forwarded`, the node returns NOT_LEADER instead of forwarding
+        the call. With `elsewhere`, it returns NO_LEADER instead of waiting long for a leader, because the caller can
+        try another node.
         """
         pending = self.send(command, self._clock.now() + timeout, forwarded=forwarded, elsewhere=elsewhere)
         try:
@@ -131,13 +134,15 @@ class Connection:
             raise
 
     def send(self, command: bytes, deadline: float, *, forwarded: bool = False, elsewhere: bool = False) -> Pending:
-        """As `call`, without a coroutine, which very many calls would notice: await the `answer` of what it returns.
-        `deadline` is on the client's clock."""
+        """Like `call`, but without the cost of a coroutine. Await the `answer` of the returned object.
+
+        `deadline` is a time on the client's clock.
+        """
         answer = self._loop.create_future()
         pending = Pending(next(self._ids), command, forwarded, elsewhere, deadline, answer)
-        refusal = self._refusal(len(command))
-        if refusal is not None:
-            answer.set_result(refusal)
+        rejection = self._rejection(len(command))
+        if rejection is not None:
+            answer.set_result(rejection)
             return pending
         self._unanswered[pending.id] = pending
         self._queue.append(pending)
@@ -148,7 +153,7 @@ class Connection:
         return pending
 
     def withdraw(self, pending: Pending) -> None:
-        """Nobody waits for this answer any more. Harmless where it has come."""
+        """Stop waiting for a call's reply (rule 3). This has no effect if the reply has already arrived."""
         if self._unanswered.pop(pending.id, None) is not None and pending.sent:
             self._withdrawn.append(pending.id)
             self._wake.set()
@@ -161,20 +166,20 @@ class Connection:
             self.withdraw(pending)
 
     async def close(self) -> None:
-        """End the stream and every call that is not answered yet."""
+        """End the stream, and fail every call that has no reply yet."""
         self._end(to_wire(Status.UNAVAILABLE, "the connection was closed on this side"))
         await asyncio.gather(self._task, return_exceptions=True)
 
     # -- calls that end without the node's reply
 
-    def _refusal(self, size: int) -> Reply | None:
-        """The answer to a call that is not even queued."""
+    def _rejection(self, size: int) -> Reply | None:
+        """Return the error for a call of `size` bytes that cannot be queued, or None if it can be."""
         if self._end_error is not None:
             return _ended_reply(self._end_error, sent=False)
         if size > COMMAND_BYTES_MAX:
-            why = f"a request of {size} bytes is over COMMAND_BYTES_MAX, {COMMAND_BYTES_MAX}"
+            why = f"a request of {size} bytes exceeds the limit of {COMMAND_BYTES_MAX} bytes (COMMAND_BYTES_MAX)"
             return _failure(Status.INVALID_ARGUMENT, why, pb.TOO_LARGE)
-        if max(len(self._unanswered), len(self._queue)) >= UNANSWERED_CALLS_MAX:  # queued are also withdrawn ones
+        if max(len(self._unanswered), len(self._queue)) >= UNANSWERED_CALLS_MAX:  # The queue can hold withdrawn calls.
             why = f"{UNANSWERED_CALLS_MAX} calls wait on this connection"
         elif self._queued_bytes >= QUEUED_BYTES_MAX:
             why = f"{QUEUED_BYTES_MAX} bytes wait to be sent on this connection"
@@ -189,12 +194,15 @@ class Connection:
         self._expiry = None if when == math.inf else self._clock.call_at(when, self._expire)
 
     def _expire(self) -> None:
-        """End the calls whose time is up. One timer and a scan for all calls: nearly every call is answered in
-        time, so that a timer, or a place in a heap, for each of them would be work done to be thrown away."""
+        """Fail the calls whose deadlines have passed.
+
+        One timer and a scan serve all calls. Almost every call completes in time, so a timer or a heap entry for each
+        one would be wasted work.
+        """
         now = self._clock.now()
         for pending in [p for p in self._unanswered.values() if p.deadline <= now]:
             self.withdraw(pending)
-            why = "no answer in time" if pending.sent else "not sent in time: no connection, or too much to send"
+            why = "no response in time" if pending.sent else "not sent in time: no connection, or too much to send"
             reply = _failure(Status.DEADLINE_EXCEEDED, why, pb.DEADLINE, surely_not_done=not pending.sent)
             _resolve(pending, reply)
         earliest = min((p.deadline for p in self._unanswered.values()), default=math.inf)
@@ -202,7 +210,7 @@ class Connection:
 
     def _end_if_retired(self) -> None:
         if self._retiring and not self._unanswered:
-            self._end(to_wire(Status.UNAVAILABLE, "the node had this connection end for its age"))
+            self._end(to_wire(Status.UNAVAILABLE, "the node retired this connection because of its age"))
 
     def _end(self, error: Error) -> None:
         """End the connection (rule 4). Only the first reason counts."""
@@ -282,7 +290,7 @@ class Connection:
                     return
 
     def _next_frame(self) -> bytes:
-        """What is queued, as far as it fits into one frame; empty where there is nothing to say."""
+        """Serialize as much of the queue as fits in one frame. The result is empty if there is nothing to send."""
         frame = ExchangeRequest(cancel=self._withdrawn)
         self._withdrawn.clear()
         size, now, calls = 0, self._clock.now(), frame.calls
@@ -292,13 +300,13 @@ class Connection:
                 break
             pending = self._queue.popleft()
             self._queued_bytes -= length
-            if pending.answer.done():  # withdrawn: it expired, or its caller was cancelled
+            if pending.answer.done():  # The call has expired, or its caller was cancelled.
                 continue
             size += length
             pending.sent = True
             call = calls.add()
             call.id = pending.id
-            call.timeout_ms = min(max(1, int((pending.deadline - now) * 1000 * NODE_SHARE)), TIMEOUT_MS_MAX)
+            call.timeout_ms = min(max(1, int((pending.deadline - now) * 1000 * NODE_TIMEOUT_SHARE)), TIMEOUT_MS_MAX)
             call.command = pending.command
             if pending.forwarded:
                 call.forwarded = True
@@ -318,20 +326,22 @@ class Connection:
                 return
             if self._on_frame is not None:
                 self._on_frame(self.address, response)
-            await self._take(response.replies)
+            await self._deliver(response.replies)
             self._retiring = self._retiring or response.retire
             self._end_if_retired()
 
-    async def _take(self, replies: Sequence[Reply]) -> None:
-        """Let callers go on with their replies, by halves."""
+    async def _deliver(self, replies: Sequence[Reply]) -> None:
+        """Resume the callers of these replies, one half at a time."""
         waiting = len(self._unanswered)
         answered = [(self._unanswered.pop(reply.id, None), reply) for reply in replies]
         await resolve_in_halves(answered, waiting, lambda each: _resolve(*each))
 
 
 class ConnectionPool:
-    """One connection for each node, made when it is needed and made anew when it has ended or retires. For one client
-    or gateway, on one event loop."""
+    """Keeps one connection to each node, which is created on demand and replaced when it ends or retires.
+
+    A pool belongs to one event loop.
+    """
 
     def __init__(
         self, transport: Transport, clock: Clock, on_load: OnLoad | None = None, on_failure: OnFailure | None = None
@@ -348,7 +358,7 @@ class ConnectionPool:
         self._heard_at: dict[str, float] = {}
 
     def to(self, address: str) -> Connection:
-        """The connection for the next call to this node: to be called before anything is awaited."""
+        """Return the connection for the next call to this node. Use it before awaiting anything."""
         connection = self._current.get(address)
         if connection is not None and connection.takes_calls:
             return connection
@@ -359,7 +369,7 @@ class ConnectionPool:
         return self._current[address]
 
     def heard_at(self, address: str) -> float:
-        """When the last frame arrived from this node, on any connection; minus infinity if none has."""
+        """Return when the last frame arrived from this node on any connection, or minus infinity if none has."""
         return self._heard_at.get(address, -math.inf)
 
     def _frame_arrived(self, address: str, frame: ExchangeResponse) -> None:
@@ -382,11 +392,12 @@ class ConnectionPool:
 
 
 async def resolve_in_halves(answered: Sequence[Answered], waiting: int, resolve: Callable[[Answered], object]) -> None:
-    """Let callers go on with their answers; where these are for most of the `waiting` ones, one half after the other.
+    """Call `resolve` for each item, and yield to the event loop after each half of the `waiting` callers.
 
-    What the first half asks for next is then under way while the second goes on. Else callers that were answered
-    together would always ask together, and node and client would take turns instead of both working. A small rest
-    goes with its half: by itself it would cost a frame, an entry and a sync."""
+    The next requests of the first half are then in flight while the second half runs. Otherwise, callers that get their
+    responses together would always send together, and the node and the client would alternate instead of working in
+    parallel. A small remainder stays with its half, because it would cost its own frame, log entry and sync.
+    """
     half = max(HALF_MIN, waiting // 2)
     left = iter(answered)
     try:
@@ -394,14 +405,14 @@ async def resolve_in_halves(answered: Sequence[Answered], waiting: int, resolve:
             resolve(each)
             if taken % half == 0 and len(answered) - taken >= half // 4:
                 await next_turn()
-    finally:  # also where this is cancelled just now: what was answered is known
+    finally:  # Deliver the remaining results even if this task is cancelled.
         for each in left:
             resolve(each)
 
 
 def _resolve(pending: Pending | None, reply: Reply) -> None:
-    """`pending` is None where the call was withdrawn and the reply crossed the cancel."""
-    if pending is not None and not pending.answer.done():  # else cancelled in this very turn
+    """Complete a call. `pending` is None if the reply arrived after the call was withdrawn."""
+    if pending is not None and not pending.answer.done():  # It may have been cancelled in this iteration.
         pending.answer.set_result(reply)
 
 

@@ -1,6 +1,6 @@
-"""The transport over grpc.aio: the only file of the SDK that imports grpc.
+"""Implements the transport with grpc.aio. This is the only module of the SDK that imports grpc.
 
-Messages pass as raw bytes, without serialisers: `ostraka.transport.connection` makes and reads the frames.
+Messages are passed as raw bytes, because `ostraka.transport.connection` serializes and parses the frames.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ OPTIONS: Final = (
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.min_reconnect_backoff_ms", 5000),
     ("grpc.max_reconnect_backoff_ms", 500),
-    # A node that comes back under another address is found by its name: the name is looked up again after a failure, at
-    # most this often (by default every 30 seconds).
+    # A node that returns at another address is found by its name. This is the minimum interval between name lookups
+    # after a failure; the default is 30 seconds.
     ("grpc.dns_min_time_between_resolutions_ms", 1000),
-    # http_proxy in the environment is meant for the web; it would get the calls to nodes, and refuse them.
+    # The http_proxy variable is meant for web requests. Such a proxy would reject the calls to nodes.
     ("grpc.enable_http_proxy", 0),
     # The server must allow pings this often (grpc.http2.min_ping_interval_without_data_ms), or it closes connections.
     ("grpc.keepalive_time_ms", KEEPALIVE_INTERVAL_MS),
@@ -44,21 +44,21 @@ OPTIONS: Final = (
     ("grpc.http2.ping_timeout_ms", KEEPALIVE_TIMEOUT_MS),
     ("grpc.keepalive_timeout_ms", KEEPALIVE_TIMEOUT_MS),
     ("grpc.http2.max_pings_without_data", 0),
-    # A client has its own connection, whatever else in the process talks to the same node.
+    # Each client has its own connection, even if other code in the process connects to the same node.
     ("grpc.use_local_subchannel_pool", 1),
 )
 
-# What grpc itself says of a stream that broke ("Stream removed", "RST_STREAM", "Internal error from Core"), depending
-# on where it was noticed first. A node that means to say something adds an ErrorDetail.
+# The statuses with which gRPC reports a broken stream ("Stream removed", "RST_STREAM", "Internal error from Core"),
+# depending on where it first notices the break. An error from a node always has an ErrorDetail.
 _BREAKS: Final = frozenset((Status.CANCELLED, Status.UNKNOWN, Status.INTERNAL))
-# What grpc says of a call whose node may never have been reached.
+# The statuses with which gRPC reports a call that may never have reached its node.
 _UNREACHED: Final = frozenset((Status.UNAVAILABLE, Status.DEADLINE_EXCEEDED))
 
 BUNDLED_CAS: Final = Path(grpc.__file__).parent / "_cython" / "_credentials" / "roots.pem"
 """The CAs that gRPC trusts by default. It has no API for adding others to them."""
 
 CHANNEL_SECONDS_MIN: Final = 0.5
-"""A channel is not replaced sooner, so that a node that is down does not cost a look-up of its name for each call."""
+"""The minimum lifetime of a channel, so that a node that is down does not cost a name lookup for each call."""
 
 
 class GrpcStream:
@@ -72,7 +72,7 @@ class GrpcStream:
             await self._call.write(frame)
         except grpc.aio.AioRpcError as error:
             raise TransportError(_stream_error(error)) from error
-        except asyncio.InvalidStateError as over:  # what grpc raises where the status is already known
+        except asyncio.InvalidStateError as over:  # gRPC raises this if the call already has a status.
             raise TransportError(to_wire(Status.UNAVAILABLE, "the node ended the stream")) from over
 
     async def receive(self) -> bytes:
@@ -90,7 +90,7 @@ class GrpcStream:
 
 @dataclass(slots=True, eq=False)
 class _Channel:
-    """A channel to one node, and the calls made on it that may still go on."""
+    """A channel to one node, and those of its calls that may still be running."""
 
     channel: grpc.aio.Channel
     credentials: grpc.ChannelCredentials | None
@@ -103,14 +103,14 @@ class _Channel:
 
 
 class GrpcTransport:
-    """Channels, one per address, closed with the transport. Another takes the place of one whose certificates have been
-    replaced.
+    """A `Transport` that keeps one gRPC channel for each address.
 
-    A channel that cannot reach its node is replaced after a while: once a name could not be resolved, it would wait for
-    up to two minutes before it looks it up again, whatever is asked of it."""
+    A channel is replaced when the certificates change, and when it cannot reach its node. After a failed name lookup,
+    gRPC would otherwise wait for up to two minutes before the next one, regardless of its options.
+    """
 
     def __init__(self, clock: Clock | None = None, tls: Tls | None = None) -> None:
-        """`tls`: None for connections in plain text. Raises CertificateError."""
+        """If `tls` is None, connections are unencrypted. Raises CertificateError."""
         self._clock = BootClock() if clock is None else clock
         self._tls = tls
         self._credentials = None if tls is None else _credentials(tls)
@@ -150,11 +150,11 @@ class GrpcTransport:
         except asyncio.CancelledError as cancelled:
             if _cancelled_by_caller():
                 raise
-            why = "the connection was closed on this side"  # which grpc tells the call's task by cancelling it
+            why = "the connection was closed on this side"  # gRPC reports this by cancelling the call's task.
             raise TransportError(to_wire(Status.UNAVAILABLE, why)) from cancelled
 
     async def close(self) -> None:
-        if process.is_lost():  # the channels are the parent's: to close them here would disturb it
+        if process.is_lost():  # The channels belong to the parent process, which closing them would disturb.
             return
         channels = list(self._channels.values())
         self._channels.clear()
@@ -175,8 +175,10 @@ class GrpcTransport:
         return channel
 
     def _not_reached(self, address: str, failed: grpc.aio.Call) -> None:
-        """Have the next call make a new channel, unless this one is young, may still connect or serves other calls.
-        gRPC closes a channel to which nothing refers; its `close` would look through all tasks of the loop."""
+        """Drop the channel of a failed call, unless it is new, may still connect, or carries other calls.
+
+        gRPC closes a channel that is no longer referenced. Calling its `close` method would scan all tasks of the loop.
+        """
         channel = self._channels.get(address)
         if channel is None or failed not in channel.calls:
             return
@@ -206,20 +208,20 @@ def _cancelled_by_caller() -> bool:
 
 
 def _error(error: grpc.aio.AioRpcError) -> Error:
-    """The status, with the ErrorDetail of the trailing metadata where there is one that can be read."""
+    """Convert gRPC's error, including the ErrorDetail in its trailing metadata if there is a valid one."""
     detail = ErrorDetail()
     for key, value in error.trailing_metadata():
         if key == DETAIL_KEY and isinstance(value, bytes):
             try:
                 detail = ErrorDetail.FromString(value)
             except DecodeError:
-                detail = ErrorDetail()  # not ours: the status alone has to do
+                detail = ErrorDetail()  # The metadata did not come from a node, so only the status is used.
     code: int = error.code().value[0]
     return Error(code=code, message=error.details() or error.code().name, detail=detail)
 
 
 def _stream_error(error: grpc.aio.AioRpcError) -> Error:
-    """As `_error`; a status that only says that the stream broke is UNAVAILABLE."""
+    """Like `_error`, but report every status that only means a broken stream as UNAVAILABLE."""
     mapped = _error(error)
     if mapped.code in _BREAKS and mapped.detail.reason == REASON_UNSPECIFIED:
         mapped.code = Status.UNAVAILABLE

@@ -1,11 +1,12 @@
-"""Whether this process can make calls over gRPC, which starts threads of its own with the first one.
+"""Detects processes in which gRPC cannot work. gRPC starts its own threads with the first call.
 
-- A process forked after that has lost them. Calls would hang or crash there, and even disturb the parent, with which it
-  shares an epoll instance; also after all clients were closed, since garbage may keep gRPC alive.
-- gevent and eventlet have threads take turns, and gRPC's would keep the turn for ever.
+- A process that is forked after that call lacks those threads. Its calls would hang or crash, and could disturb the
+  parent, with which it shares an epoll instance. This applies even after all clients have been closed, because
+  uncollected objects can keep gRPC alive.
+- gevent and eventlet replace threads with cooperative ones, and gRPC's threads would never yield.
 
-gRPC's own handlers of forks would stop its threads at each fork, also of workers that make no calls, and now and then
-hang or abort there. They are off unless GRPC_ENABLE_FORK_SUPPORT is set; gRPC reads that when it starts.
+gRPC's own fork handlers stop its threads at every fork, even for workers that make no calls, and occasionally hang or
+abort. They are disabled unless GRPC_ENABLE_FORK_SUPPORT is set, which gRPC reads when it starts.
 """
 
 from __future__ import annotations
@@ -23,24 +24,24 @@ _lost = False
 
 
 def mark_used() -> None:
-    """gRPC is about to start: processes forked from now on cannot use it."""
+    """Record that gRPC is about to start. Processes that are forked from now on cannot use it."""
     global _used
     _used = True
 
 
 def is_lost() -> bool:
-    """Whether this process was forked too late to make calls."""
+    """Return whether this process was forked after gRPC had started, and therefore cannot make calls."""
     return _lost
 
 
 def check_fork() -> None:
-    """Raises ClientClosed where this process was forked too late."""
+    """Raise ClientClosed if this process was forked after gRPC had started."""
     if _lost:
         raise ClientClosed(LOST)
 
 
 def check_threads() -> None:
-    """Raises RuntimeError where gevent or eventlet has replaced the threads of this process."""
+    """Raise RuntimeError if gevent or eventlet has replaced the threads of this process."""
     gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
     if gevent is not None and gevent.is_module_patched("threading"):
         culprit = "gevent"

@@ -321,7 +321,7 @@ async def test_a_write_waits_for_one_that_was_abandoned_no_longer_than_it_has_ti
     async with client_of(cluster, clock) as client:
         other = await with_one_cancelled(client, cluster.nodes[0], silent)
         began = clock.now()
-        with pytest.raises(errors.DeadlineExceeded, match="given up"):
+        with pytest.raises(errors.DeadlineExceeded, match="cancelled or timed out"):
             await client.put("k", "new", timeout=0.5)
         assert clock.now() - began == pytest.approx(0.5)
         with pytest.raises(errors.OutcomeUnknown):

@@ -56,7 +56,7 @@ def test_a_url_names_the_cluster(kind: type[ostraka.Client]) -> None:
         ("ostraka://a?timeout=soon", "'soon' is not a valid duration"),
         ("ostraka://a?timeout=0", "must be positive"),
         ("ostraka://a?timeout=", "'' is not a valid duration"),
-        ("ostraka://a?timout=2", "unknown option, 'timout'; there is only timeout"),
+        ("ostraka://a?timout=2", "unknown option, 'timout'; the options are: timeout"),
     ],
 )
 def test_a_url_is_checked(url: str, says: str) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 
-from ostraka._routing.nodes import EJECTION_MAX_S, EJECTION_MIN_S, SILENT_S, SPREAD, Nodes
+from ostraka._routing.nodes import EJECTION_MAX_S, EJECTION_MIN_S, JITTER, SILENT_S, Nodes
 from ostraka._routing.policies import policy
 from ostraka.v1.cluster_pb2 import Member
 
@@ -31,7 +31,7 @@ def refuse(nodes: Nodes, *addresses: str, now: float = 0.0) -> None:
 
 def until_probed(nodes: Nodes, now: float) -> float:
     """When the next probe is due, from `now` on."""
-    while nodes.to_probe(now) is None:
+    while nodes.next_probe(now) is None:
         now += 0.01
     return now
 
@@ -56,13 +56,13 @@ def test_the_addresses_that_were_given_are_asked_when_no_member_can_be_reached()
 def test_an_ejected_node_gets_nothing_until_it_has_answered() -> None:
     nodes = nodes_of()
     refuse(nodes, "a2:1")
-    assert "a2:1" not in asked(nodes) and not nodes.all_are_well
-    assert nodes.to_probe(0.0) is None
+    assert "a2:1" not in asked(nodes) and not nodes.all_healthy
+    assert nodes.next_probe(0.0) is None
     now = until_probed(nodes, 0.0)
-    assert nodes.to_probe(now) is None, "one probe at a time"
+    assert nodes.next_probe(now) is None, "one probe at a time"
     assert "a2:1" not in asked(nodes)
     nodes.reached("a2:1")
-    assert nodes.all_are_well and asked(nodes)["a2:1"] == 10
+    assert nodes.all_healthy and asked(nodes)["a2:1"] == 10
 
 
 def test_probes_come_ever_later_and_calls_that_fail_together_count_once() -> None:
@@ -72,10 +72,10 @@ def test_probes_come_ever_later_and_calls_that_fail_together_count_once() -> Non
         began, now = now, until_probed(nodes, now)
         waits.append(now - began)
     for waited, length in zip(waits, [EJECTION_MIN_S, 1, 2, 4, 8, *[EJECTION_MAX_S] * 3], strict=True):
-        assert SPREAD[0] * length <= waited <= SPREAD[1] * length + 0.02
+        assert JITTER[0] * length <= waited <= JITTER[1] * length + 0.02
     nodes.reached("a2:1")
     refuse(nodes, "a2:1", now=now)
-    assert until_probed(nodes, now) - now <= SPREAD[1] * EJECTION_MIN_S + 0.02
+    assert until_probed(nodes, now) - now <= JITTER[1] * EJECTION_MIN_S + 0.02
 
 
 def test_a_node_that_is_down_for_years_is_probed_all_the_time() -> None:
@@ -83,7 +83,7 @@ def test_a_node_that_is_down_for_years_is_probed_all_the_time() -> None:
     for _ in range(2000):
         refuse(nodes, "a2:1", now=now)
         now += 2 * EJECTION_MAX_S
-        assert nodes.to_probe(now) == "a2:1"
+        assert nodes.next_probe(now) == "a2:1"
 
 
 def test_clients_do_not_come_back_together() -> None:
@@ -101,14 +101,14 @@ def test_silent_nodes_are_ejected_but_never_half_of_them() -> None:
         for member in MEMBERS[:members]:
             endpoint = nodes.at(member.client_address)
             endpoint.asked(0.0)
-            nodes.was_silent(endpoint, 0.5 * SILENT_S)
+            nodes.eject_if_silent(endpoint, 0.5 * SILENT_S)
             assert not nodes.is_ejected(endpoint.address), "not for so short a silence"
-            nodes.was_silent(endpoint, SILENT_S)
+            nodes.eject_if_silent(endpoint, SILENT_S)
         assert sum(each.state == "ejected" for each in nodes.snapshot(0.0)) == most
 
 
 def test_another_is_asked_where_there_is_one_also_outside_of_the_zone() -> None:
-    nodes = nodes_of(zone="z0", stays_in_zone=True)
+    nodes = nodes_of(zone="z0", stay_in_zone=True)
     first = nodes.at("a2:1")
     assert set(asked(nodes)) == {"a2:1"}
     assert {nodes.another({first}).address for _ in range(20)} == {"a1:1", "a3:1"}
@@ -120,22 +120,22 @@ def test_another_is_asked_where_there_is_one_also_outside_of_the_zone() -> None:
 def test_what_was_learned_goes_with_the_node_not_with_its_address() -> None:
     nodes = Nodes(["name:1"], policy("round_robin", random.Random(1)), random.Random(1), weights={"name:1": 4})
     nodes.learn(MEMBERS[:3])
-    assert nodes.unnamed == ["name:1"]
-    nodes.named("name:1", "n2")
-    assert nodes.unnamed == [] and nodes.at("a2:1").weight == 4
+    assert nodes.unidentified == ["name:1"]
+    nodes.identify("name:1", "n2")
+    assert nodes.unidentified == [] and nodes.at("a2:1").weight == 4
     refuse(nodes, "a2:1")
     nodes.learn([MEMBERS[0], Member(node="n2", client_address="new:1"), MEMBERS[2]])
-    assert nodes.at("new:1").weight == 4 and nodes.all_are_well
+    assert nodes.at("new:1").weight == 4 and nodes.all_healthy
 
 
 def test_the_zone_is_left_only_when_nobody_there_is_well() -> None:
-    nodes = nodes_of(members=5, zone="z1", stays_in_zone=True)
+    nodes = nodes_of(members=5, zone="z1", stay_in_zone=True)
     assert set(asked(nodes)) == {"a1:1", "a3:1", "a5:1"}
     refuse(nodes, "a1:1", "a3:1")
     assert set(asked(nodes)) == {"a5:1"}
     refuse(nodes, "a5:1")
     assert set(asked(nodes)) == {"a2:1", "a4:1"}
-    assert len(asked(nodes_of(members=3, zone="elsewhere", stays_in_zone=True))) == 3
+    assert len(asked(nodes_of(members=3, zone="elsewhere", stay_in_zone=True))) == 3
 
 
 def test_every_address_is_tried_for_news_those_that_are_well_first() -> None:

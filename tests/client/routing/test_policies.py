@@ -188,8 +188,11 @@ def test_one_endpoint_is_enough_for_any_policy() -> None:
 @pytest.mark.parametrize(
     ("balancer", "message"),
     [
-        ("fastest", r"balancer is 'fastest'; it is \"round_robin\", \"random\", .* or an object with a method `pick`"),
-        (7, "balancer is 7; it is"),
+        (
+            "fastest",
+            r"balancer is 'fastest'; it must be \"round_robin\", \"random\", .* or an object with a `pick` method",
+        ),
+        (7, "balancer is 7; it must be"),
         ({"a:1": 0}, "weight of a:1 is 0; it must be positive"),
         ({"a:1": -1.0}, "must be positive"),
         ({"a:1": float("nan")}, "must be positive"),

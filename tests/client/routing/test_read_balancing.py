@@ -233,14 +233,14 @@ async def test_a_policy_that_returns_no_endpoint_is_named(clock: VirtualClock) -
         def pick(self, endpoints: Sequence[Endpoint], now: float) -> str:
             return endpoints[0].address
 
-    with pytest.raises(TypeError, match=r"Lost object at .*pick returned 'a1:1'; it has to return one"):
+    with pytest.raises(TypeError, match=r"Lost object at .*pick returned 'a1:1'; it must return one"):
         await Client("a1:1", balancer=Lost(), _transport=FakeCluster(), _clock=clock).get("k")
 
 
 def test_arguments_that_make_no_sense_together_are_refused() -> None:
     with pytest.raises(ValueError, match="both give weights"):
         Client("a1:1", balancer={"a1:1": 1}, weights={"a1:1": 2}, _transport=FakeCluster())
-    with pytest.raises(ValueError, match="stay_in_zone needs the zone"):
+    with pytest.raises(ValueError, match="stay_in_zone needs the client's zone"):
         Client("a1:1", stay_in_zone=True, _transport=FakeCluster())
 
 

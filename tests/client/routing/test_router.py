@@ -6,8 +6,8 @@ import pytest
 
 from ostraka._routing.nodes import Nodes
 from ostraka._routing.policies import policy
-from ostraka._routing.retries import BACKOFF_MAX_S, BACKOFF_POOR_S, RETRIES_SAVED_MAX
-from ostraka._routing.router import HINTS_AT_ONCE, Router
+from ostraka._routing.retries import BACKOFF_MAX_S, BACKOFF_THROTTLED_S, BURST_MAX
+from ostraka._routing.router import IMMEDIATE_REDIRECTS_MAX, Router
 from ostraka.errors import DeadlineExceeded, InvalidRequest, OutcomeUnknown, Status, to_wire
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.cluster_pb2 import Member, Shard
@@ -93,8 +93,8 @@ def test_a_hint_is_followed_also_before_the_layout_is_known() -> None:
 def test_nodes_that_point_at_each_other_are_not_asked_in_a_rush() -> None:
     router = informed()
     waits = [after(router, hint(2 - attempt % 2), f"a{1 + attempt % 2}:1", attempt=attempt) for attempt in range(1, 6)]
-    assert waits[:HINTS_AT_ONCE] == [0.0] * HINTS_AT_ONCE
-    assert all(isinstance(wait, float) and wait > 0 for wait in waits[HINTS_AT_ONCE:])
+    assert waits[:IMMEDIATE_REDIRECTS_MAX] == [0.0] * IMMEDIATE_REDIRECTS_MAX
+    assert all(isinstance(wait, float) and wait > 0 for wait in waits[IMMEDIATE_REDIRECTS_MAX:])
 
 
 def test_a_hint_to_a_node_out_of_reach_is_not_followed() -> None:
@@ -134,10 +134,10 @@ def test_a_read_waits_a_little_longer_each_time_with_jitter(error: Error) -> Non
 
 def test_more_retries_than_a_share_of_the_calls_wait_longer_but_none_is_refused() -> None:
     router = informed()
-    for _ in range(int(RETRIES_SAVED_MAX)):
+    for _ in range(int(BURST_MAX)):
         after(router, NO_LEADER, "a1:1")
     waits = [after(router, NO_LEADER, "a1:1", attempt=9) for _ in range(100)]
-    assert BACKOFF_MAX_S < max(waits) <= BACKOFF_POOR_S
+    assert BACKOFF_MAX_S < max(waits) <= BACKOFF_THROTTLED_S
     for _ in range(1000):
         router.budget.earn()
     assert all(after(router, NO_LEADER, "a1:1", attempt=9) <= BACKOFF_MAX_S for _ in range(90))

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from ostraka._routing.router import SYSTEM_SHARD, Router
 from ostraka.errors import Status, to_wire
 from ostraka.v1 import common_pb2 as pb
@@ -58,26 +56,13 @@ def test_a_key_that_is_another_shards_is_asked_for_again_after_the_layout() -> N
     assert router.stale
 
 
-@pytest.mark.parametrize(
-    ("start", "end", "parts"),
-    [
-        (b"a", b"c", [(b"a", b"c")]),
-        (b"a", b"m", [(b"a", b"m")]),
-        (b"a", b"m\0", [(b"a", b"m"), (b"m", b"m\0")]),
-        (b"m", b"t", [(b"m", b"t")]),
-        (b"\0", None, [(b"\0", b"m"), (b"m", b"t"), (b"t", None)]),
-        (b"t", None, [(b"t", None)]),
-    ],
-)
-def test_a_range_is_cut_where_shards_begin(
-    start: bytes, end: bytes | None, parts: list[tuple[bytes, bytes | None]]
-) -> None:
-    assert knowing((3, SPLIT_AGAIN)).parts(start, end) == parts
+def test_the_first_keys_of_the_shards_are_in_order() -> None:
+    assert knowing((3, SPLIT_AGAIN)).starts == [b"", b"m", b"t"]
 
 
 def test_before_the_layout_is_known_one_shard_has_all_keys() -> None:
     router = router_of("a1:1")
-    assert router.parts(b"a", None) == [(b"a", None)]
+    assert router.starts == [b""]
     assert router.shard_of(b"z") == router.shard_of(b"a") == SYSTEM_SHARD
     assert router.key_in(2) is None
 

@@ -288,7 +288,7 @@ async def test_a_command_that_would_spoil_the_frame_is_refused_alone(clock: Virt
     )
     assert good.WhichOneof("result") == "put"
     assert (huge.error.code, huge.error.detail.reason) == (errors.Status.INVALID_ARGUMENT, pb.TOO_LARGE)
-    assert f"over COMMAND_BYTES_MAX, {COMMAND_BYTES_MAX}" in huge.error.message
+    assert f"exceeds the limit of {COMMAND_BYTES_MAX} bytes" in huge.error.message
     assert len(node.calls) == 1
     await connection.close()
 
