@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ostraka.v1.common_pb2 import Reason
-from ostraka_server.api.v1.exchange_service import REFUSED_PAUSE_S
+from ostraka_server.api.v1.exchange_service import OVERLOAD_PAUSE_S
 from tests.api.v1.test_exchange_service import Stream, leading
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.shard.asking import get, put
@@ -16,7 +16,7 @@ async def test_a_stream_that_was_refused_is_read_again_a_little_later(clock: Vir
     await stream.send(get(), first_id=4)
     await stream.send(get(), first_id=5)
     assert list(stream.replies) == [4]
-    await clock.sleep(REFUSED_PAUSE_S)
+    await clock.sleep(OVERLOAD_PAUSE_S)
     await turns()
     assert [reply.error.detail.reason for reply in stream.replies.values()] == [Reason.OVERLOADED] * 2
     await stream.stop()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from ostraka.clock import next_turn
-from ostraka_server.api.v1.intake import Intake
+from ostraka_server.api.v1.exchange_service import Intake
 
 
 class Flood:

@@ -13,7 +13,7 @@ from ostraka.errors import OutcomeUnknown
 from ostraka.transport.connection import Connection
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.values import KeyValue
-from ostraka_server.api.v1.exchange_service import _Session
+from ostraka_server.api.v1.exchange_service import _Stream
 from ostraka_server.machine.sessions import Sessions
 from ostraka_server.shard.reads.read_index import PendingReads
 from tests.simulation.mutants.mutant import Patches
@@ -52,13 +52,13 @@ def sent_calls_stay_counted() -> Patches:
 
 def unread_stays_counted() -> Patches:
     """What a client has not read when it goes counts for good: in the end nobody gets answers to reads."""
-    original = _Session.close
+    original = _Stream.close
 
-    def close(self: _Session) -> None:
+    def close(self: _Stream) -> None:
         self.unsent_bytes = 0
         original(self)
 
-    return [patch.object(_Session, "close", close)]
+    return [patch.object(_Stream, "close", close)]
 
 
 def full_answers_believed() -> Patches:

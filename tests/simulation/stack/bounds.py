@@ -43,7 +43,7 @@ LOWERED: Mapping[str, tuple[int, int]] = {
     "ostraka_server.shard.proposals.ENTRY_COMMANDS_MAX": (1, 4),
     "ostraka_server.shard.snapshots.sink.MESSAGES_MAX": (1, 2),
     "ostraka_server.shard.snapshots.source.ORDERS_MAX": (1, 2),
-    "ostraka_server.api.v1.exchange_service.TURN_CALLS_MAX": (1, 4),
+    "ostraka_server.api.v1.exchange_service.ITERATION_CALLS_MAX": (1, 4),
     "ostraka_server.disk.store.blocks.BLOCK_ROWS_MAX": (2, 5),
     "ostraka_server.disk.store.past.MERGED_ROWS_MAX": (10, 30),
     "ostraka_server.disk.store.past.RUN_ROWS_MAX": (4, 20),

@@ -1,20 +1,20 @@
-"""The Exchange service: frames of calls in, frames of replies out, in whatever order they come.
+"""The Exchange service: a bidirectional stream that carries frames of calls, and frames of replies in any order.
 
-Registered with `frames.ExchangeRequest`, byte for byte the public message with commands left as bytes: what the
-client serialised goes to the log unread by this file. Replies that are ready in one turn of the loop share a frame.
+Frames are parsed as `frames.ExchangeRequest`, which equals the public message on the wire but leaves the commands as
+bytes. Replies that become ready in the same event loop iteration share a frame.
 
-Replies wait here for a client that reads slowly, in bounded room (`Limits.unsent_bytes_*`). Reads may fill half of a
-stream's, and are told to come back when it is full; the other half is for refusals and for the replies to writes, which
-are done already. A client that lets it fill up has stopped reading: its stream is cut.
+The replies that wait for a slow client are bounded by `Limits.unsent_bytes_*`. Replies to reads may fill half of a
+stream's limit, and are then replaced by an overload error. The other half is for errors and for replies to writes,
+which have been applied already. A client that fills the whole limit has stopped reading, so its stream is terminated.
 
-Streams grow old (`Limits.connection_age_ms`), so that clients come to use the addresses that there are by then. An old
-one is asked to retire: its client makes another for its next calls and leaves once it has its answers, so that no call
-is lost or tried twice. Whoever stays beyond the grace is cut.
+A stream that reaches `Limits.connection_age_ms` is asked to retire, and is terminated after a grace period.
+`api/DESIGN.md` explains why.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Iterable
 from functools import partial
 from random import Random
@@ -25,274 +25,297 @@ import grpc
 from ostraka.clock import Clock
 from ostraka.transport import frames_pb2 as frames
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.api.grpc.context import abort
+from ostraka_server.api.grpc.context import Context, abort
 from ostraka_server.api.grpc.interceptor import Malformed, lenient
 from ostraka_server.api.grpc.orca import Load
-from ostraka_server.api.v1.intake import Intake
 from ostraka_server.calls import errors
-from ostraka_server.calls.call import READS, Call
+from ostraka_server.calls.call import Call
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import Gateway
 
 FRAME_BYTES_MAX = 3 << 20
-"""Replies are gathered into frames up to so many bytes; a single larger one gets a frame of its own."""
+"""The size up to which replies share a frame. A larger reply gets a frame of its own."""
 
 FRAME_CALLS_MAX = 4096
-"""Calls in one frame of a client, and as many cancellations: more would keep the node from its heartbeats."""
+"""The limit on calls, and on cancellations, in a client's frame. A larger frame would delay the node's heartbeats."""
 
-TURN_CALLS_MAX = 1024
-"""Calls that are taken, of all streams together, in one turn of the event loop; the last frame of it may be larger."""
+ITERATION_CALLS_MAX = 1024
+"""The number of calls that all streams together may submit in one event loop iteration. See `Intake`."""
 
-REFUSED_PAUSE_S = 0.002
-"""A stream whose frame was refused is read again so much later: else an overloaded node spends its time on refusing,
-and what it has taken waits for that. Flow control tells the client."""
+OVERLOAD_PAUSE_S = 0.002
+"""How long a stream is not read after one of its frames was rejected.
 
-STREAM_AGES = 1.1, 1.2
-"""A stream is asked to retire at an age between these shares of `connection_age_ms`. By then gRPC lets its connection
-take no more RPCs (`api/grpc/server.py`), so that the next stream gets a new connection."""
+Without the pause, an overloaded node would spend its time on rejections instead of the calls that it has admitted. Flow
+control passes the delay on to the client.
+"""
 
+RETIRE_AGE_FACTORS = 1.1, 1.2
+"""A stream is asked to retire at a random age between these multiples of `connection_age_ms`.
 
-class _Session:
-    """One stream."""
-
-    def __init__(self, service: ExchangeService, limits: Limits) -> None:
-        self._service = service
-        self._gateway = service.gateway
-        self._limits = limits
-        self._calls: dict[int, Call] = {}
-        self._replies: list[bytes] = []
-        self._asks_to_retire = False
-        self._load_told = 0
-        self.unsent_bytes = 0
-        self.cut: Reply | None = None
-        """What the client is told where this side ends the stream."""
-        self._over = False
-        self._reader = asyncio.current_task()
-        self._wake = asyncio.Event()
-        self._progress = asyncio.Event()
-
-    def take(self, frame: frames.ExchangeRequest) -> None:
-        """Submit a frame's calls, withdraw what it cancels."""
-        for call in frame.calls:
-            self._submit(call)
-        self.withdraw(frame.cancel)
-
-    def refuse(self, frame: frames.ExchangeRequest) -> bool:
-        """Refuse all of a frame's calls where not even the first can be taken now; whether that is so. Their answers
-        differ in the id alone, so the rest of them is encoded once."""
-        calls = frame.calls
-        refusal = self._gateway.refuse(len(calls), len(calls[0].command)) if calls else None
-        if refusal is None:
-            return False
-        body = refusal.SerializeToString()
-        for call in calls:
-            self._send(Reply(id=call.id).SerializeToString() + body)
-        self.withdraw(frame.cancel)
-        return True
-
-    def withdraw(self, call_ids: Iterable[int]) -> None:
-        """The client does not want these answers any more."""
-        for call_id in call_ids:
-            withdrawn = self._calls.get(call_id)
-            if withdrawn is not None:
-                self._gateway.withdraw(withdrawn)
-
-    def _submit(self, call: frames.Call) -> None:
-        call_id = call.id
-        if call_id in self._calls:
-            return self._tell(
-                call_id,
-                errors.invalid(f"call id {call_id} is in use on this stream: give each call in flight a unique id"),
-            )
-        if len(self._calls) >= (most := self._limits.calls_per_stream_max):
-            return self._tell(call_id, errors.overloaded(f"this stream's calls_per_stream_max ({most})"))
-        answer = partial(self._answered, call_id)
-        submitted = self._gateway.submit(
-            call.command, call.timeout_ms, answer, forwarded=call.forwarded, elsewhere=call.elsewhere
-        )
-        if submitted is not None and not submitted.is_done:
-            self._calls[call_id] = submitted
-
-    def _tell(self, call_id: int, refusal: Reply) -> None:
-        self._gateway.tally.count("unread", refusal)
-        self._answer(call_id, refusal)
-
-    def _answered(self, call_id: int, reply: Reply) -> None:
-        self._calls.pop(call_id, None)
-        self._answer(call_id, reply)
-
-    def _answer(self, call_id: int, reply: Reply) -> None:
-        if self._over:
-            return
-        reply.id = call_id
-        data = reply.SerializeToString()
-        if self.unsent_bytes and (full := self._no_room_for(reply, len(data))) is not None:
-            self._service.replies_dropped += 1
-            told = errors.overloaded(full)
-            told.id = call_id
-            data = told.SerializeToString()
-        self._send(data)
-
-    def _send(self, data: bytes) -> None:
-        self._replies.append(data)
-        self._count(len(data))
-        self._wake.set()
-        if self.unsent_bytes > self._limits.unsent_bytes_per_stream_max:
-            self._cut(errors.responses_unread(self._limits.unsent_bytes_per_stream_max))
-
-    def retire(self) -> None:
-        """Ask the client to make another stream, and to leave this one."""
-        self._asks_to_retire = True
-        self._wake.set()
-
-    def outlive(self) -> None:
-        """The client stayed, though it was asked to leave."""
-        self._cut(errors.stream_expired(self._limits.connection_age_grace_ms))
-
-    def _cut(self, why: Reply) -> None:
-        if not self._over and self._reader is not None:
-            self._over = True
-            self.cut = why
-            self._service.streams_cut += 1
-            self._reader.cancel()
-
-    def _no_room_for(self, reply: Reply, size: int) -> str | None:
-        """Which bound a read's reply would break; None where it is to be sent. Every other reply is."""
-        limits = self._limits
-        if self.unsent_bytes + size > limits.unsent_bytes_per_stream_max // 2:
-            full = f"half of this stream's unsent_bytes_per_stream_max ({limits.unsent_bytes_per_stream_max})"
-        elif self._service.unsent_bytes + size > limits.unsent_bytes_max:
-            full = f"this node's unsent_bytes_max ({limits.unsent_bytes_max})"
-        else:
-            return None
-        return full if reply.WhichOneof("result") in READS else None
-
-    def _count(self, size: int) -> None:
-        self.unsent_bytes += size
-        self._service.unsent_bytes += size
-
-    async def write(self, context: grpc.aio.ServicerContext[Any, Any]) -> None:
-        """Send replies as they come, for ever."""
-        while True:
-            await self._wake.wait()
-            self._wake.clear()
-            while self._replies or self._asks_to_retire:
-                frame, size = self._next_frame()
-                response = frames.ExchangeResponse(replies=frame, retire=self._asks_to_retire)
-                self._tell_load(response)
-                self._asks_to_retire = False
-                await context.write(response)
-                self._count(-size)
-            self._progress.set()
-
-    def _tell_load(self, response: frames.ExchangeResponse) -> None:
-        """Put in how busy the node is, where the client does not know yet."""
-        load = self._service.load
-        report = load.report()
-        if load.number != self._load_told:
-            self._load_told = load.number
-            response.load = report
-
-    async def drained(self) -> None:
-        """Return once every call taken so far is answered and its reply sent."""
-        while self._calls or self.unsent_bytes:
-            self._progress.clear()
-            await self._progress.wait()
-
-    def _next_frame(self) -> tuple[list[bytes], int]:
-        size = taken = 0
-        for reply in self._replies:
-            if taken and size + len(reply) > FRAME_BYTES_MAX:
-                break
-            size += len(reply)
-            taken += 1
-        frame, self._replies = self._replies[:taken], self._replies[taken:]
-        return frame, size
-
-    def close(self) -> None:
-        """The stream is over: nobody waits for the answers any more."""
-        self._over = True
-        self._replies.clear()
-        self._count(-self.unsent_bytes)
-        for call in tuple(self._calls.values()):
-            self._gateway.withdraw(call)
+By then gRPC allows no new RPCs on its connection (`api/grpc/server.py`), so the next stream gets a new connection.
+"""
 
 
 class ExchangeService:
-    """One handler, bidirectional."""
+    """Implements `ostraka.v1.Exchange`."""
 
     def __init__(self, gateway: Gateway, limits: Limits, clock: Clock, random: Random, load: Load) -> None:
-        """`random` spreads the ages that streams reach."""
-        self.gateway = gateway
-        self.load = load
+        """`random` varies the age at which streams retire."""
+        self._gateway = gateway
+        self._load = load
         self._limits = limits
         self._clock = clock
         self._random = random
-        self._intake = Intake(TURN_CALLS_MAX)
+        self._intake = Intake(ITERATION_CALLS_MAX)
         self.streams = 0
-        """Open now."""
+        """The number of open streams."""
         self.streams_cut = 0
-        """Since the start, because their clients did not read, or did not leave when they were asked to."""
+        """The number of streams that were terminated because their client did not read or did not retire them."""
         self.replies_dropped = 0
-        """Since the start: replies to reads for which there was no room, so that a refusal was sent."""
+        """The number of replies to reads that were replaced by an overload error."""
         self.unsent_bytes = 0
-        """Of replies that wait for their clients, on all streams."""
-
-    async def exchange(self, _: Any, context: grpc.aio.ServicerContext[Any, Any]) -> None:
-        """Until the client half-closes (then what is under way is still answered) or the stream breaks."""
-        if self.streams >= self._limits.streams_max:
-            await abort(context, errors.overloaded(f"this node's streams_max ({self._limits.streams_max})").error)
-        self.streams += 1
-        try:
-            await self._serve(context)
-        finally:
-            self.streams -= 1
-
-    async def _serve(self, context: grpc.aio.ServicerContext[Any, Any]) -> None:
-        session = _Session(self, self._limits)
-        writer = asyncio.create_task(session.write(context))
-        retires_at = self._clock.now() + self._random.uniform(*STREAM_AGES) * self._limits.connection_age_ms / 1000
-        retirement = self._clock.call_at(retires_at, session.retire)
-        end = self._clock.call_at(retires_at + self._limits.connection_age_grace_ms / 1000, session.outlive)
-        try:
-            problem = await self._read(session, context)
-        finally:
-            retirement.cancel()
-            end.cancel()
-            writer.cancel()
-            session.close()
-        if problem is not None:  # told only now: a client that does not read would keep all that it has here
-            problem.error.detail.surely_not_done = False  # of all the calls on this stream
-            await abort(context, problem.error)
-
-    async def _read(self, session: _Session, context: grpc.aio.ServicerContext[Any, Any]) -> Reply | None:
-        """Take frames until the client has no more and every reply is sent; or why it has to end before."""
-        try:
-            while (frame := await context.read()) is not grpc.aio.EOF:
-                if isinstance(frame, Malformed):
-                    return Reply(error=frame.error())
-                if max(len(frame.calls), len(frame.cancel)) > FRAME_CALLS_MAX:
-                    return errors.too_large(
-                        f"a frame has more than {FRAME_CALLS_MAX} calls or cancellations: divide them among several "
-                        "frames"
-                    )
-                if session.refuse(frame):
-                    await self._clock.sleep(REFUSED_PAUSE_S)
-                    continue
-                await self._intake.enter(len(frame.calls))
-                session.take(frame)
-            await session.drained()
-        except asyncio.CancelledError:
-            if session.cut is None:
-                raise
-            return session.cut
-        return None
+        """The size of the replies that wait for their clients, on all streams."""
 
     def handler(self) -> grpc.GenericRpcHandler:
-        """To be added to a server."""
+        """Return the handler to register with a gRPC server."""
         method = grpc.stream_stream_rpc_method_handler(
             self.exchange,
             request_deserializer=lenient(frames.ExchangeRequest.FromString, "ostraka.v1.ExchangeRequest"),
             response_serializer=frames.ExchangeResponse.SerializeToString,
         )
         return grpc.method_handlers_generic_handler("ostraka.v1.Exchange", {"Exchange": method})
+
+    async def exchange(self, _: Any, context: Context) -> None:
+        """Serve one stream until it breaks, or until the client has half-closed it and received all replies."""
+        limits, clock = self._limits, self._clock
+        if self.streams >= limits.streams_max:
+            await abort(context, errors.overloaded(f"this node's streams_max ({limits.streams_max})").error)
+        stream = _Stream(self, self._gateway, limits)
+        writer = asyncio.create_task(stream.write(context, self._load))
+        retire_at = clock.now() + self._random.uniform(*RETIRE_AGE_FACTORS) * limits.connection_age_ms / 1000
+        retirement = clock.call_at(retire_at, stream.retire)
+        expiry = clock.call_at(retire_at + limits.connection_age_grace_ms / 1000, stream.expire)
+        self.streams += 1
+        try:
+            try:
+                failure = await self._read(stream, context)
+            finally:
+                retirement.cancel()
+                expiry.cancel()
+                writer.cancel()
+                stream.close()  # This comes first, because `abort` may block if the client does not read.
+            if failure is not None:
+                failure.error.detail.surely_not_done = False  # The error stands for every call on the stream.
+                await abort(context, failure.error)
+        finally:
+            self.streams -= 1
+
+    async def _read(self, stream: _Stream, context: Context) -> Reply | None:
+        """Submit the stream's frames, and wait until all replies are sent. Return an error if it has to end earlier."""
+        try:
+            while (frame := await context.read()) is not grpc.aio.EOF:
+                if isinstance(frame, Malformed):
+                    return Reply(error=frame.error())
+                if max(len(frame.calls), len(frame.cancel)) > FRAME_CALLS_MAX:
+                    why = f"a frame has more than {FRAME_CALLS_MAX} calls or cancellations"
+                    return errors.too_large(f"{why}: divide them among several frames")
+                if stream.reject_if_overloaded(frame):
+                    await self._clock.sleep(OVERLOAD_PAUSE_S)
+                else:
+                    await self._intake.enter(len(frame.calls))
+                    stream.submit(frame)
+            await stream.drain()
+        except asyncio.CancelledError:
+            if stream.termination is None:
+                raise
+            return stream.termination
+        return None
+
+
+class Intake:
+    """Limits the calls that enter in one event loop iteration, and lets waiting frames enter in arrival order.
+
+    An iteration runs everything that is ready: the next frame of every stream, heartbeats and the driver. Hundreds of
+    busy streams could otherwise make it so long that the other nodes consider this one dead. Frames are not divided, so
+    the last frame of an iteration may exceed the limit.
+    """
+
+    def __init__(self, calls_max: int) -> None:
+        self._calls_max = self._calls_left = calls_max
+        self._is_reset_scheduled = False
+        self._waiting: deque[tuple[int, asyncio.Future[None]]] = deque()
+
+    async def enter(self, calls: int) -> None:
+        """Wait until this number of calls may enter. The caller must then submit them without awaiting anything."""
+        self._schedule_reset()
+        if self._calls_left > 0 and not self._waiting:
+            self._calls_left -= calls
+        else:
+            entered: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._waiting.append((calls, entered))
+            await entered
+
+    def _schedule_reset(self) -> None:
+        if not self._is_reset_scheduled:
+            self._is_reset_scheduled = True
+            asyncio.get_running_loop().call_soon(self._reset)
+
+    def _reset(self) -> None:
+        self._calls_left, self._is_reset_scheduled = self._calls_max, False
+        while self._waiting and self._calls_left > 0:
+            calls, entered = self._waiting.popleft()
+            if not entered.done():  # Otherwise its stream has ended.
+                self._calls_left -= calls
+                entered.set_result(None)
+        if self._waiting:
+            self._schedule_reset()
+
+
+class _Stream:
+    """The calls in flight and the unsent replies of one stream. The task that creates it reads the stream."""
+
+    def __init__(self, service: ExchangeService, gateway: Gateway, limits: Limits) -> None:
+        self._service = service
+        self._gateway = gateway
+        self._limits = limits
+        self._calls: dict[int, Call] = {}
+        self._replies: list[bytes] = []
+        self._must_ask_to_retire = False
+        self.unsent_bytes = 0
+        self.termination: Reply | None = None
+        """The error with which this node has terminated the stream, if it has."""
+        self._is_over = False
+        self._reader = asyncio.current_task()
+        self._has_output = asyncio.Event()
+        self._has_written = asyncio.Event()
+
+    def submit(self, frame: frames.ExchangeRequest) -> None:
+        """Submit the calls of a frame, and apply its cancellations."""
+        for call in frame.calls:
+            self._submit(call)
+        self._cancel(frame.cancel)
+
+    def reject_if_overloaded(self, frame: frames.ExchangeRequest) -> bool:
+        """Reject all calls of a frame if the gateway would not even admit the first one. Return whether it did."""
+        calls = frame.calls
+        rejection = self._gateway.refuse(len(calls), len(calls[0].command)) if calls else None
+        if rejection is None:
+            return False
+        body = rejection.SerializeToString()  # The replies differ only in their id, so the rest is encoded once.
+        for call in calls:
+            self._enqueue(Reply(id=call.id).SerializeToString() + body)
+        self._cancel(frame.cancel)
+        return True
+
+    async def write(self, context: Context, load: Load) -> None:
+        """Send replies as they become ready, together with each new load report, until cancelled."""
+        last_report = 0
+        while True:
+            await self._has_output.wait()
+            self._has_output.clear()
+            while self._replies or self._must_ask_to_retire:
+                replies, size = self._take_frame()
+                response = frames.ExchangeResponse(replies=replies, retire=self._must_ask_to_retire)
+                self._must_ask_to_retire, report = False, load.report()
+                if load.number != last_report:
+                    last_report, response.load = load.number, report
+                await context.write(response)
+                self._add_unsent(-size)
+            self._has_written.set()
+
+    async def drain(self) -> None:
+        """Wait until the reply to every submitted call has been sent."""
+        while self._calls or self.unsent_bytes:
+            self._has_written.clear()
+            await self._has_written.wait()
+
+    def retire(self) -> None:
+        """Ask the client to move to a new stream."""
+        self._must_ask_to_retire = True
+        self._has_output.set()
+
+    def expire(self) -> None:
+        """Terminate the stream because its client has not retired it."""
+        self._terminate(errors.stream_expired(self._limits.connection_age_grace_ms))
+
+    def close(self) -> None:
+        """Discard the unsent replies and cancel the calls in flight."""
+        self._is_over = True
+        self._replies.clear()
+        self._add_unsent(-self.unsent_bytes)
+        self._cancel(tuple(self._calls))
+
+    def _submit(self, call: frames.Call) -> None:
+        call_id = call.id
+        if call_id in self._calls:
+            why = f"call id {call_id} is in use on this stream: give each call in flight a unique id"
+            return self._reject(call_id, errors.invalid(why))
+        if len(self._calls) >= (limit := self._limits.calls_per_stream_max):
+            return self._reject(call_id, errors.overloaded(f"this stream's calls_per_stream_max ({limit})"))
+        on_reply = partial(self._on_reply, call_id)
+        submitted = self._gateway.submit(
+            call.command, call.timeout_ms, on_reply, forwarded=call.forwarded, elsewhere=call.elsewhere
+        )
+        if submitted is not None and not submitted.is_done:
+            self._calls[call_id] = submitted
+
+    def _cancel(self, call_ids: Iterable[int]) -> None:
+        for call_id in call_ids:
+            if (call := self._calls.get(call_id)) is not None:
+                self._gateway.withdraw(call)
+
+    def _reject(self, call_id: int, rejection: Reply) -> None:
+        self._gateway.tally.count("unread", rejection)
+        self._send(call_id, rejection)
+
+    def _on_reply(self, call_id: int, reply: Reply) -> None:
+        self._calls.pop(call_id, None)
+        self._send(call_id, reply)
+
+    def _send(self, call_id: int, reply: Reply) -> None:
+        if self._is_over:
+            return
+        reply.id = call_id
+        data = reply.SerializeToString()
+        limit = self._exceeded_limit(len(data)) if self.unsent_bytes else None
+        if limit is not None and (reply.HasField("get") or reply.HasField("range")):
+            self._service.replies_dropped += 1
+            return self._send(call_id, errors.overloaded(limit))
+        self._enqueue(data)
+
+    def _exceeded_limit(self, size: int) -> str | None:
+        """Return the name of the limit that the reply to a read would exceed with this size, or None."""
+        limits = self._limits
+        if self.unsent_bytes + size > limits.unsent_bytes_per_stream_max // 2:
+            return f"half of this stream's unsent_bytes_per_stream_max ({limits.unsent_bytes_per_stream_max})"
+        if self._service.unsent_bytes + size > limits.unsent_bytes_max:
+            return f"this node's unsent_bytes_max ({limits.unsent_bytes_max})"
+        return None
+
+    def _enqueue(self, data: bytes) -> None:
+        self._replies.append(data)
+        self._add_unsent(len(data))
+        self._has_output.set()
+        if self.unsent_bytes > self._limits.unsent_bytes_per_stream_max:
+            self._terminate(errors.responses_unread(self._limits.unsent_bytes_per_stream_max))
+
+    def _take_frame(self) -> tuple[list[bytes], int]:
+        """Remove the replies for the next frame from the queue, and return them with their total size."""
+        size = count = 0
+        for reply in self._replies:
+            if count and size + len(reply) > FRAME_BYTES_MAX:
+                break
+            size += len(reply)
+            count += 1
+        frame, self._replies = self._replies[:count], self._replies[count:]
+        return frame, size
+
+    def _add_unsent(self, size: int) -> None:
+        self.unsent_bytes += size
+        self._service.unsent_bytes += size
+
+    def _terminate(self, error: Reply) -> None:
+        if not self._is_over and self._reader is not None:
+            self._is_over, self.termination = True, error
+            self._service.streams_cut += 1
+            self._reader.cancel()
