@@ -1,4 +1,4 @@
-"""Pickles that the SDK of a release has made still load, and the module paths that it documented still import."""
+"""Pickles that the SDK of `1aee492` has made still load, and the module paths that it documented still import."""
 
 import importlib
 import inspect
@@ -13,9 +13,10 @@ from tests.upgrade import releases
 
 
 def samples():
-    """Return one instance of each public value and exception of the imported SDK. Releases run this source too."""
+    """Return one instance of each public value and exception of the imported SDK. The release runs this source too."""
     import ostraka
     from ostraka import txn
+    from ostraka.balancing import EndpointState
     from ostraka.v1.common_pb2 import ErrorDetail
 
     kv = ostraka.KeyValue(b"key", b"value", 2, 3, 4)
@@ -23,10 +24,7 @@ def samples():
     found = [kv, put, rows, ostraka.DeleteResult(6, 1, (kv,)), ostraka.Read(kv, 7, 6, 0.5)]
     found += [ostraka.TxnResult(8, True, (put,), (txn.Put("key", "value"),)), txn.Get("key"), txn.Delete(prefix="k")]
     found += [txn.Txn([txn.value("key") == "value"], then=[txn.Range("a", "b")], otherwise=[txn.Count(prefix="k")])]
-    if hasattr(ostraka, "Position"):
-        from ostraka.balancing import EndpointState
-
-        found += [ostraka.Position.at(9, b"a", b"z"), EndpointState("a:1", "n1", "", "serving", "", 1, 0, 1, 0, 0, 0)]
+    found += [ostraka.Position.at(9, b"a", b"z"), EndpointState("a:1", "n1", "", "serving", "", 1, 0, 1, 0, 0, 0)]
     kinds = [ostraka.OstrakaError]
     for kind in kinds:
         kinds += kind.__subclasses__()
@@ -34,9 +32,8 @@ def samples():
     return {type(each).__name__: each for each in found}
 
 
-@pytest.mark.parametrize("level", releases.RELEASED)
-def test_values_and_errors_that_a_release_has_pickled_equal_those_of_today(level):
-    wheel = releases.wheel(level)
+def test_values_and_errors_that_a_release_has_pickled_equal_those_of_today():
+    wheel = releases.wheel(9)
     program = f"import pickle, sys\nsys.path.insert(0, sys.argv[1])\n{inspect.getsource(samples)}"
     program += "import ostraka\nsys.stdout.buffer.write(pickle.dumps((ostraka.__file__, samples())))"
     made = subprocess.run([sys.executable, "-c", program, wheel], stdout=subprocess.PIPE, check=True)

@@ -152,7 +152,7 @@ class Batcher:
 
 
 class _Call(Generic[Request, Result]):
-    """One caller's request, the future of its result, and the batch that currently contains it."""
+    """A request, the future of its result, and the batch that currently contains it."""
 
     __slots__ = ("batch", "request", "result")
 

@@ -1,6 +1,6 @@
 """Failover: abandons attempts that wait at a frozen, deposed or cut-off node, so that they are retried elsewhere.
 
-Elapsed time alone cannot tell a frozen leader from a slow one, and resending to a slow leader only adds load. So when
+A timeout cannot distinguish a frozen leader from a slow one, and resending to a slow leader only adds load. So when
 an attempt is overdue, the client asks its node for the shard leaders. If that node does not respond, or knows no
 leader, the client asks a second node, the witness. An attempt is abandoned only on one of these findings:
 
@@ -37,7 +37,8 @@ OVERDUE_S: Final = 0.5
 RECHECK_S: Final = 1.0
 """The time until an attempt is overdue again after its node has confirmed the leader."""
 LONG_OVERDUE_S: Final = 2.0
-"""Replaces both for long polls, which are slow by design, and the first for replica reads, which are hedged."""
+"""Long polls, which are slow by design, use this for both times above. Replica reads, which are hedged, use it instead
+of `OVERDUE_S`."""
 QUERY_TIMEOUT_S: Final = 3.0
 SLOW_LINK_BYTES_PER_S: Final = 100_000
 """A query may be queued behind large requests, so a node may stay silent for as long as they take at this rate."""
@@ -45,7 +46,7 @@ SLOW_LINK_BYTES_PER_S: Final = 100_000
 
 @dataclass(slots=True, eq=False)
 class Attempt:
-    """One try of a call at one node."""
+    """One attempt of a call at one node."""
 
     address: str
     key: bytes | None

@@ -44,7 +44,7 @@ class _Ejection:
 
 
 class Nodes:
-    """One client's list of endpoints, from which its balancing policy chooses."""
+    """The endpoints that a client knows, from which its balancing policy chooses."""
 
     def __init__(
         self,
