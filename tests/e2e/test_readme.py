@@ -104,6 +104,7 @@ def test_output_is_compared_by_whole_lines_in_order(expected: str, matches: bool
 
 
 @pytest.mark.e2e
+@pytest.mark.long
 def test_every_block_runs_as_written(tmp_path: Path) -> None:
     pages = sorted((ROOT / "docs").glob("*.md"), key=lambda page: (page.name == KILLS_A_NODE, page.name))
     documents = (ROOT / "README.md", ROOT / "client" / "README.md", *pages)
