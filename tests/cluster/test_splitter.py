@@ -170,7 +170,7 @@ async def test_a_split_that_gets_no_number_in_time_was_surely_not_done(clock: Vi
 
 @virtual_time
 async def test_before_every_node_knows_of_shards_none_is_split(clock: VirtualClock) -> None:
-    splitting = Splitting(clock, b"a", b"z", level=Level.SHARDS - 1, split_at=(b"m",))
+    splitting = Splitting(clock, b"a", b"z", level=Level.FIRST, split_at=(b"m",))
     reason, message = await splitting.refused(1, b"m")
     assert reason == Reason.NOT_UPGRADED
     assert "a split" in message

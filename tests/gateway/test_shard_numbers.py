@@ -47,7 +47,7 @@ async def test_a_layout_is_published_once(clock: VirtualClock) -> None:
 
 @virtual_time
 async def test_before_every_node_knows_of_shards_no_number_is_set_aside(clock: VirtualClock) -> None:
-    node, publisher = publishing(clock, level=Level.SHARDS - 1)
+    node, publisher = publishing(clock, level=Level.FIRST)
     publisher.publish()
     assert [shard.next for shard in published(node).shards] == [0]
     assert publisher.next_number(1) == 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ostraka_server.levels import HIGHEST, Level
-from ostraka_server.machine import Machine
+from ostraka_server.machine import Machine, UnknownEntry
 from ostraka_server.values import MachineState
 from tests.machine.bases import DictBase, apply, empty, flush
 from tests.machine.commands import compact, delete, entry, numbered, put, puts, register, txn
@@ -23,7 +23,7 @@ HISTORY = (
 DIGEST = "2562eff45479d393a7bc8208dee9ce31"
 """What the last release that knew no other level computed of it."""
 
-RAISE = entry(level=Level.RECORDED)
+RAISE = entry(level=Level.SHARDS)
 
 
 def after(*payloads: bytes) -> Machine:
@@ -40,7 +40,7 @@ def test_a_history_of_the_first_level_has_the_digest_that_earlier_releases_compu
 
 def test_an_entry_of_a_higher_level_raises_the_shards_and_changes_nothing_else() -> None:
     machine = after(*HISTORY, RAISE)
-    assert (machine.level, machine.revision) == (5, 9)
+    assert (machine.level, machine.revision) == (9, 9)
 
 
 def test_the_digest_tells_from_which_slot_on_a_shard_has_its_level() -> None:
@@ -51,8 +51,16 @@ def test_the_digest_tells_from_which_slot_on_a_shard_has_its_level() -> None:
 def test_an_entry_of_a_lower_level_is_executed_and_lowers_nothing() -> None:
     """A leader proposes several entries before it has applied the one that raises."""
     machine = after(RAISE, entry(put(b"a")))
-    assert (machine.level, machine.revision) == (5, 2)
-    assert machine.digest == after(RAISE, entry(put(b"a"), level=5)).digest
+    assert (machine.level, machine.revision) == (9, 2)
+    assert machine.digest == after(RAISE, entry(put(b"a"), level=9)).digest
+
+
+@pytest.mark.parametrize("level", [3, 5, 6, 7, 8, HIGHEST + 1])
+def test_an_entry_of_a_level_that_no_release_has_is_not_applied(level: int) -> None:
+    machine = empty()
+    with pytest.raises(UnknownEntry, match=f"feature level {level};"):
+        apply(machine, entry(put(b"a"), level=level))
+    assert machine.applied_slot == 0
 
 
 @pytest.mark.parametrize("level", [Level.FIRST, HIGHEST])

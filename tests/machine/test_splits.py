@@ -127,10 +127,11 @@ def test_the_first_key_of_the_new_shard_is_the_one_at_which_it_was_split():
     ids=str,
 )
 def test_what_is_half_outside_has_no_effect_on_either_side(command):
+    is_transactional = command.HasField("txn") or command.HasField("delete")
     shards = Shards(put(b"a", b"0"), put(b"z", b"0")).go_on()
     for machine, own in ((shards.parent, b"a"), (shards.child, b"z")):
         before = machine.revision, machine.get(own)
-        assert reason(one(machine, command)) == common_pb2.INVALID
+        assert reason(one(machine, command)) == (common_pb2.WRONG_SHARD if is_transactional else common_pb2.INVALID)
         assert (machine.revision, machine.get(own)) == before
 
 
@@ -147,7 +148,7 @@ def test_what_is_in_the_entry_of_a_split_comes_before_it():
 def test_a_shard_below_the_level_of_splits_is_not_split():
     base = DictBase()
     machine = Machine(base, base.state, group=PARENT)
-    early = Entry(format=Level.SHARDS - 1, split=Split(group=CHILD, at=AT))
+    early = Entry(format=Level.FIRST, split=Split(group=CHILD, at=AT))
     apply(machine, early.SerializeToString())
     assert machine.key_range.is_whole and not machine.key_range.children
 
@@ -283,7 +284,7 @@ def test_a_fence_from_before_the_split_holds_until_the_lock_passes_on_and_tokens
     one(child, release(b"wall", 6))
     assert child.lessor.locks.token(b"wall") > token
     assert reason(one(child, fenced(b"z", b"wall", token))) == common_pb2.FENCED
-    assert reason(one(shards.parent, fenced(b"a", b"wall", token))) == common_pb2.INVALID
+    assert reason(one(shards.parent, fenced(b"a", b"wall", token))) == common_pb2.WRONG_SHARD
 
 
 def test_a_holder_whose_keys_are_on_the_other_side_keeps_them_as_long_as_it_renews_there():

@@ -357,24 +357,24 @@ def test_a_command_that_apply_refuses_is_answered_so() -> None:
 
 def test_a_leader_raises_the_feature_level_once_a_ballot() -> None:
     script = Script()
-    assert not script.group.own.raise_level(5), "it does not lead"
+    assert not script.group.own.raise_level(9), "it does not lead"
     script.lead()
-    assert [script.group.own.raise_level(5) for _ in range(2)] == [True, False]
+    assert [script.group.own.raise_level(9) for _ in range(2)] == [True, False]
     script.turn()
     script.deposed()
     script.lead()
     assert script.group.machine.level == 4
-    assert script.group.own.raise_level(5)
+    assert script.group.own.raise_level(9)
     script.accept()
-    assert script.group.machine.level == 5
+    assert script.group.machine.level == 9
 
 
 def test_what_a_leader_proposes_has_the_level_that_its_group_has_by_then() -> None:
     script = Script()
     script.lead()
-    script.group.own.raise_level(5)
+    script.group.own.raise_level(9)
     for _ in range(2):
         script.group.submit(Asked(put()))
         script.accept()
     formats = [EntryPayload.FromString(entry.payload).format for entry in script.proposed() if entry.payload]
-    assert formats == [5, 4, 5]
+    assert formats == [9, 4, 9]

@@ -48,7 +48,7 @@ def test_who_does_not_lead_splits_nothing():
 
 
 def test_below_its_feature_level_nothing_is_split():
-    script = leading(Level.SHARDS - 1)
+    script = leading(Level.FIRST)
     assert not script.group.own.split(5, b"m")
     script.turn()
     assert script.proposed() == []
@@ -81,6 +81,6 @@ def test_a_write_that_was_proposed_behind_a_split_goes_to_the_new_shard(command)
 def test_a_leader_raises_the_level_again_once_all_know_a_higher_one():
     script = leading(Level.SHARDS)
     assert not script.group.own.raise_level(Level.SHARDS)
-    assert script.group.own.raise_level(Level.TRANSACTIONS)
+    assert script.group.own.raise_level(Level.TOKEN_BASE)
     script.accept()
-    assert script.group.machine.level == Level.TRANSACTIONS
+    assert script.group.machine.level == Level.TOKEN_BASE

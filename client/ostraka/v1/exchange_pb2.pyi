@@ -169,7 +169,7 @@ class Command(_message.Message):
 
     @_builtins.property
     def leased_put(self) -> _kv_pb2.LeasedPutRequest:
-        """Its response is Reply.put. This request and those up to `batch` require feature level 6."""
+        """Its response is Reply.put. This request and those up to `batch` require feature level 9."""
 
     @_builtins.property
     def fenced(self) -> _lock_pb2.FencedRequest:
@@ -201,7 +201,7 @@ class Command(_message.Message):
     def batch(self) -> Global___BatchRequest: ...
     @_builtins.property
     def stage(self) -> _transaction_pb2.StageRequest:
-        """This request and the following ones are internal to the cluster, and require feature level 8."""
+        """This request and the following ones are internal to the cluster, and require feature level 9."""
 
     @_builtins.property
     def commit(self) -> _transaction_pb2.CommitRequest: ...

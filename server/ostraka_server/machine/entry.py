@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from ostraka_server.levels import HIGHEST, Level, UnknownLevel
+from ostraka_server.levels import SUPPORTED, Level, UnknownLevel
 from ostraka_server.wire.entry_pb2 import Entry, Split
 
 
@@ -44,7 +44,7 @@ def decode_entry(slot: int, payload: bytes) -> DecodedEntry:
         entry = Entry.FromString(payload)
     except DecodeError as error:
         raise UnknownEntry(slot, "bytes that are not an entry") from error
-    if not Level.FIRST <= entry.format <= HIGHEST:
+    if entry.format not in SUPPORTED:
         raise UnknownEntry(slot, f"an entry of feature level {entry.format}")
     split = entry.split if entry.HasField("split") else None
     return DecodedEntry(

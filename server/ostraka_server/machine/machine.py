@@ -63,7 +63,7 @@ class Machine:
         self._history, self._times, self._sessions = History(), RevisionTimes(), Sessions()
         self.staging = Staging(self.key_range)
         """The staged parts of cross-shard transactions. Callers must not modify them."""
-        self.lessor = Lessor(self._layers, self.key_range, self.staging.claims, lambda: self._level)
+        self.lessor = Lessor(self._layers, self.key_range, self.staging.claims)
         """The leases and locks. Callers must not modify them."""
         self._participant = Participant(group, self._layers, self.lessor, self.staging, self.rows_at)
         leases, locks = self.lessor.leases, self.lessor.locks
@@ -151,7 +151,7 @@ class Machine:
             previous, self._level = self._level, level
             digest.raise_level(level)
             if previous < Level.LEASES <= level:
-                self.lessor.begin(wall_ms, digest)
+                self.lessor.begin(level, wall_ms, digest)
         before, key_range = self._revision, self.key_range
         self.lessor.locks.changes.clear()
         if not key_range.is_whole and slot == key_range.divided_at + 1:

@@ -39,7 +39,7 @@ class Entry(_message.Message):
     round: _builtins.int
     number: _builtins.int
     group_ms: _builtins.int
-    """The group time, which determines when leases expire. It requires feature level 6."""
+    """The group time, which determines when leases expire. It requires feature level 9."""
     wall_ms: _builtins.int
     """The proposer's wall clock, in milliseconds since the Unix epoch. It records when revisions were created, and seeds
     the generation of fencing tokens.
@@ -50,7 +50,7 @@ class Entry(_message.Message):
 
     @_builtins.property
     def split(self) -> Global___Split:
-        """Splits the shard. It requires feature level 7."""
+        """Splits the shard. It requires feature level 9."""
 
     def __init__(
         self,

@@ -241,13 +241,13 @@ class Answer(_message.Message):
     def lost(self) -> Global___LostAnswer: ...
     @_builtins.property
     def numbers(self) -> Global___NumbersAnswer:
-        """This field and `batch` require feature level 6."""
+        """This field and `batch` require feature level 9."""
 
     @_builtins.property
     def batch(self) -> Global___BatchAnswer: ...
     @_builtins.property
     def commit(self) -> Global___CommitAnswer:
-        """It requires feature level 8."""
+        """It requires feature level 9."""
 
     def __init__(
         self,

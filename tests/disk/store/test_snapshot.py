@@ -91,9 +91,9 @@ def test_a_snapshot_takes_the_place_of_another_nodes_store(factories: Factories)
 def test_a_snapshot_carries_the_feature_level(factories: Factories) -> None:
     sender, receiver = factories("sender"), factories("receiver")
     theirs = Store.open(sender, SENDER)
-    theirs.write(Delta({}, (), {}, MachineState(5, 6, bytes(16), level=5)))
+    theirs.write(Delta({}, (), {}, MachineState(5, 6, bytes(16), level=9)))
     assert transfer(sender, receiver)
-    assert Store.open(receiver, RECEIVER).state() == (5, 6, bytes(16), 5)
+    assert Store.open(receiver, RECEIVER).state() == (5, 6, bytes(16), 9)
 
 
 def test_a_snapshot_of_a_level_that_is_not_known_is_refused_by_name(factories: Factories) -> None:

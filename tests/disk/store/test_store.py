@@ -84,20 +84,20 @@ def test_the_format_is_the_feature_level_of_the_state(store: Store) -> None:
     store.write(delta(5))
     assert (store.level, format_of(store)) == (4, "4")
     change = delta(6)
-    store.write(change._replace(state=change.state._replace(level=5)))
-    assert (store.level, format_of(store), store.state()) == (5, "5", MachineState(6, 7, DIGEST, 5))
+    store.write(change._replace(state=change.state._replace(level=9)))
+    assert (store.level, format_of(store), store.state()) == (9, "9", MachineState(6, 7, DIGEST, 9))
 
 
 def test_a_format_that_a_crash_comes_before_is_that_of_the_old_state(store: Store) -> None:
     change = delta(6)
-    change = change._replace(state=change.state._replace(level=5))
+    change = change._replace(state=change.state._replace(level=9))
     store._writer.execute("CREATE TEMP TRIGGER last BEFORE INSERT ON meta BEGIN SELECT RAISE(ABORT, 'crash'); END")
     with pytest.raises(StoreError, match="crash"):
         store.write(change)
     assert (store.level, format_of(store), store.state()) == (4, "4", None)
     store._writer.execute("DROP TRIGGER last")
     store.write(change)
-    assert (store.level, format_of(store)) == (5, "5")
+    assert (store.level, format_of(store)) == (9, "9")
 
 
 def test_ranges_are_half_open_and_compare_bytes(store: Store) -> None:
@@ -158,9 +158,9 @@ def test_a_store_of_a_higher_feature_level_opens_as_it_was_closed(tmp_path: Path
     for slot in (1, 2):
         store = Store.open(factory, OWNER)
         change = delta(slot)
-        store.write(change._replace(state=change.state._replace(level=5)))
+        store.write(change._replace(state=change.state._replace(level=9)))
         store.close()
-    assert Store.open(factory, OWNER).state() == MachineState(2, 3, DIGEST, 5)
+    assert Store.open(factory, OWNER).state() == MachineState(2, 3, DIGEST, 9)
 
 
 def test_an_image_lasts() -> None:

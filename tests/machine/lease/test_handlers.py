@@ -209,15 +209,15 @@ def test_what_may_take_or_answer_much_is_not_for_a_batch_and_costs_all(command: 
 
 @pytest.mark.parametrize("command", [batch(put(b"k")), acquire(b"door", 1), leased(b"k", 1, 100)], ids=str)
 def test_below_their_level_they_are_as_unknown_as_to_an_older_release(command: Command) -> None:
-    machine = at_level(Level.RECORDED)
-    (refused,) = apply(machine, entry(command, level=Level.RECORDED))
+    machine = at_level(Level.FIRST)
+    (refused,) = apply(machine, entry(command, level=Level.FIRST))
     assert isinstance(refused, Rejected) and refused.message == "the command carries no write that is known here"
     assert machine.revision == 1
 
 
 def test_a_transaction_with_leases_is_as_unknown_below_their_level() -> None:
     command = Command(txn=TxnRequest(then=[Operation(leased_put=leased(b"k", 1, 100).leased_put)]))
-    (refused,) = apply(at_level(Level.RECORDED), entry(command, level=Level.RECORDED))
+    (refused,) = apply(at_level(Level.FIRST), entry(command, level=Level.FIRST))
     assert isinstance(refused, Rejected) and refused.message == "the command carries no write that is known here"
 
 

@@ -48,14 +48,14 @@ def test_a_cluster_that_is_formed_later_has_higher_tokens():
 
 
 def test_the_tokens_of_an_upgraded_cluster_continue_from_their_values():
-    machine, _ = shard(Level.CLAIMED_LEASES)
+    machine, _ = shard(Level.LEASES)
     before = next_token(machine)
     apply(machine, entry(level=Level.TOKEN_BASE, wall_ms=NOW_MS + 10**9))
     assert 2**53 < before == next_token(machine) - 2
     assert before + 2**43 < legacy_floor(NOW_MS)
 
 
-@pytest.mark.parametrize("formed_at", [Level.CLAIMED_LEASES, Level.TOKEN_BASE])
+@pytest.mark.parametrize("formed_at", [Level.LEASES, Level.TOKEN_BASE])
 def test_a_floor_raises_tokens_never_lowers_them_and_survives_a_restart(formed_at):
     machine, base = shard(formed_at)
     apply(machine, entry(level=Level.TOKEN_BASE))

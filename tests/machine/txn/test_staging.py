@@ -22,7 +22,7 @@ from ostraka.v1.transaction_pb2 import (
     StageRequest,
 )
 from ostraka_server.commands.results import CommitResult, OutcomeResult, StagedResult
-from ostraka_server.levels import HIGHEST, Level
+from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import Machine, Rejected
 from ostraka_server.machine.txn.claims import of_key
 from ostraka_server.wire.entry_pb2 import Entry
@@ -250,14 +250,13 @@ def test_keys_may_swap_the_leases_that_came_with_them():
     assert audit.of_machine(shard.machine) == []
 
 
-@pytest.mark.parametrize(("level", "value"), [(Level.CLAIMED_LEASES, b"new"), (Level.TRANSACTIONS, None)])
-def test_a_lease_outlives_its_last_key_for_a_put_that_is_staged(level, value):
-    shard = Shard(leased(b"y", 1, ttl_ms=9000), put(b"z", b"old"), level=level)
+def test_a_lease_outlives_its_last_key_for_a_put_that_is_staged():
+    shard = Shard(leased(b"y", 1, ttl_ms=9000), put(b"z", b"old"))
     (staged,) = shard.does(stage(leased(b"z", 1, b"new")))
     shard.does(delete(b"y"))
     shard.restarts()
     shard.does(resolve(staged))
-    assert shard.value(b"z") == value
+    assert shard.value(b"z") == b"new"
     assert audit.of_machine(shard.machine) == []
 
 
@@ -277,15 +276,14 @@ def test_a_lease_goes_along_with_a_staged_put_that_is_split_off_from_all_else_of
     assert audit.of_machine(child.machine) == []
 
 
-@pytest.mark.parametrize(("level", "left"), [(Level.CLAIMED_LEASES, 0), (Level.TRANSACTIONS, 2)])
-def test_a_lease_ends_that_staged_puts_have_filled_beyond_its_limit(level, left):
-    shard, large = Shard(leased(b"a", 1, ttl_ms=1000), leased(b"b", 2, ttl_ms=2000), level=level), bytes(9 << 20)
+def test_a_lease_ends_that_staged_puts_have_filled_beyond_its_limit():
+    shard, large = Shard(leased(b"a", 1, ttl_ms=1000), leased(b"b", 2, ttl_ms=2000)), bytes(9 << 20)
     attempts = attempt(1), attempt(2)
     staged = shard.does(*(stage(leased(b"k%d" % each.number, 1, large), of=each) for each in attempts))
     shard.does(*(resolve(part, of=each) for part, each in zip(staged, attempts, strict=True)))
     for time_ms in (5000, 5001):
         shard.does(time_ms=time_ms)
-    assert len(shard.machine.lessor.leases) == left
+    assert len(shard.machine.lessor.leases) == 0
 
 
 def test_a_part_without_claims_fares_alike_in_a_split_whether_or_not_the_replica_has_restarted():

@@ -128,10 +128,10 @@ async def test_a_raise_of_the_feature_level_is_written_at_once(clock: VirtualClo
     """Releases that do not know the level are to refuse the store."""
     behind = Behind(clock)
     machine = behind.group.machine
-    machine.apply(1, entry(level=5))
+    machine.apply(1, entry(level=9))
     behind.flusher.notice()
     await turns(20)
-    assert (behind.base.written, behind.base.level) == ([1], 5)
+    assert (behind.base.written, behind.base.level) == ([1], 9)
     behind.apply(1)
     await turns(20)
     assert behind.base.written == [1]

@@ -18,10 +18,10 @@ from zlib import crc32
 from ostraka_server.disk.store.checksums import Total
 from ostraka_server.disk.store.errors import DamagedStore, ForeignStore, StoreError, UnknownStore
 from ostraka_server.disk.store.statements import credible
-from ostraka_server.levels import HIGHEST, REMEDY, Level
+from ostraka_server.levels import REMEDY, SUPPORTED, Level
 from ostraka_server.values import MachineState
 
-_FORMATS = frozenset(str(level) for level in range(Level.FIRST, HIGHEST + 1))
+_FORMATS = frozenset(map(str, SUPPORTED))
 
 # The value is the last column, so a read of only keys and revisions never touches the overflow pages of a long value.
 _TABLES = (

@@ -6,7 +6,7 @@ lock is released under a single revision.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from ostraka.v1 import common_pb2
@@ -40,8 +40,8 @@ Answer = tuple[NumbersResult | Rejected, int]
 class Lessor:
     """The leases and locks of one shard."""
 
-    def __init__(self, layers: Layers, key_range: KeyRange, claims: Claims, level: Callable[[], int]) -> None:
-        """A lease does not end while `claims` depend on it. `level` returns the shard's feature level."""
+    def __init__(self, layers: Layers, key_range: KeyRange, claims: Claims) -> None:
+        """A lease does not end while `claims` depend on it."""
         self.leases = Leases(self._is_claimed)
         self.overdue = Overdue(self.leases, _goes_with)
         self.locks = Locks(self.leases)
@@ -50,11 +50,10 @@ class Lessor:
         self._layers = layers
         self._key_range = key_range
         self._claims = claims
-        self._level = level
 
-    def begin(self, wall_ms: int, digest: StateDigest) -> None:
+    def begin(self, level: int, wall_ms: int, digest: StateDigest) -> None:
         """Initialize leases and locks when the shard reaches the feature level that supports them."""
-        if self._level() < Level.TOKEN_BASE:
+        if level < Level.TOKEN_BASE:
             self.leases.begin(generation_at(wall_ms))
         else:
             self.locks.token_base = token_base_at(wall_ms)
@@ -86,7 +85,7 @@ class Lessor:
         ended = size = 0
         while (lease := leases.due()) is not None and ended < ENDED_MAX:
             # Puts that were staged concurrently may have filled a lease beyond the limit.
-            if size + lease.size > DELETE_BYTES_MAX and (ended or self._level() < Level.CLAIMED_LEASES):
+            if size + lease.size > DELETE_BYTES_MAX and ended:
                 break
             ended, size = ended + 1, size + lease.size
             if self._claims and self._claims.conflict_with(_goes_with(lease)):
@@ -100,9 +99,7 @@ class Lessor:
         return revision
 
     def _is_claimed(self, lease: int) -> bool:
-        if not self._claims or self._level() < Level.CLAIMED_LEASES:
-            return False
-        return self._claims.conflict_with((of_lease(lease, writes=True),))
+        return bool(self._claims) and self._claims.conflict_with((of_lease(lease, writes=True),))
 
     # Support for puts, deletes and transactions
 

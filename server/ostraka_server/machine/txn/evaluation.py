@@ -131,7 +131,7 @@ def write_again(writes: Iterable[Operation], workspace: Workspace, lessor: Lesso
             if lease is not None:
                 workspace.leased.append((put, lease))
                 workspace.put(put.key, put.value)
-            # Below level CLAIMED_LEASES, the lease may have ended with its last other key.
+            # The lease has expired, and so many others expired with it that it has not been postponed yet.
             elif (row := workspace.get(put.key)) is not None:
                 workspace.delete((row,))
 
