@@ -15,7 +15,7 @@ from ostraka_server.calls.call import Call
 from ostraka_server.coordination.merges import MERGES, SLOW_SHARD_S
 from ostraka_server.coordination.scatter import OVERLOAD_RETRY_S, ScatterGather, Slice, split
 from ostraka_server.gateway.layout import Shard
-from ostraka_server.machine.txn.claims import of_key
+from ostraka_server.machine.claims import of_key
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.gateway.lone_node import LoneNode
 from tests.machine.commands import put, register

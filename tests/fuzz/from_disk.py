@@ -183,7 +183,7 @@ def _kept() -> bytes:
 def _session(data: bytes) -> None:
     used, answered_below, answers = decode_session(data)
     kept = dict(answers)
-    assert dict(decode_session(encode_session(used, answered_below, kept)).answers) == kept
+    assert dict(decode_session(encode_session(used, answered_below, kept)).results) == kept
 
 
 def _records_by_id() -> list[Decoder]:

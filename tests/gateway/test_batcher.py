@@ -11,7 +11,7 @@ from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.kv_pb2 import GetRequest, PutRequest
 from ostraka_server.api.v1.command_services import KvService
 from ostraka_server.gateway.batcher import BATCH_REQUESTS_MAX, DEADLINE_SHARE, STALLED_S
-from ostraka_server.machine.txn.claims import of_key
+from ostraka_server.machine.claims import of_key
 from tests.api.v1.test_command_services import Aborted, Context, leading
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.gateway.lone_node import LoneNode

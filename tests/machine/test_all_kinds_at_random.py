@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from ostraka.v1.exchange_pb2 import Command
-from ostraka_server.commands.result_codec import fill_answer
+from ostraka_server.commands.result_codec import encode_result
 from ostraka_server.commands.results import StagedResult
 from ostraka_server.config import Limits
 from ostraka_server.disk.store import MemoryFactory, Owner, Store, begin_with
@@ -252,7 +252,7 @@ def said(result):
         return (*result[:4], list(map(said, result.results)))
     if type(result).__name__ in ("Done", "OutcomeResult"):
         return result
-    fill_answer(answer := Answer(), result)
+    encode_result(answer := Answer(), result)
     return answer
 
 

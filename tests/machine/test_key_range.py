@@ -149,7 +149,7 @@ def test_a_new_shard_finds_itself_in_its_parents_records_and_then_keeps_its_own(
     parent = KeyRange(2)
     parent.split(5, 3, b"m", 9)
     child = restarted(parent, group=3)
-    assert (child.began, child.parent, child.divided_at, child.other, child.children) == (5, 2, 5, 2, ())
+    assert (child.began, child.parent, child.divided_at, child.sibling, child.children) == (5, 2, 5, 2, ())
     again = KeyRange(3)
     own = records_of(child)
     again.load(own)

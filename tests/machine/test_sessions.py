@@ -224,7 +224,7 @@ class TestForgetting:
         assert one(machine, numbered(put(b"a"), 3, 1)) == PutResult(3, None)
 
     def test_for_the_answers_of_others(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(sessions, "SESSIONS_BYTES_MAX", 3 * sessions.ANSWER_BYTES)
+        monkeypatch.setattr(sessions, "SESSIONS_BYTES_MAX", 3 * sessions.RESULT_BYTES)
         machine = registered(1, 2)
         for sequence in (1, 2, 3):
             one(machine, numbered(put(b"a"), 1, sequence))

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import Any
 
 from ostraka.v1.common_pb2 import KeyValue, ResponseHeader
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka.v1.lease_pb2 import LeaseInfo
-from ostraka.v1.lock_pb2 import LockInfo, LockOwner, LocksRequest
-from ostraka_server.machine import Claim, Lessor, Lock, lock_status
+from ostraka.v1.lease_pb2 import LeaseInfo, LeasesRequest
+from ostraka.v1.lock_pb2 import LockInfo, LockOwner, LocksRequest, WaitRequest
+from ostraka_server.commands.spec import CommandSpec
+from ostraka_server.commands.table import ACQUIRE, GRANT, LEASES, LOCKS, PROCLAIM, RELEASE, RENEW, REVOKE, WAIT
+from ostraka_server.machine import Contender, Lessor, Lock, lock_status
 from ostraka_server.machine.lease.leases import Lease
 
 PAGE_MAX = 1000
@@ -18,55 +20,71 @@ KEYS_MAX = 1000
 WAITERS_MAX = 100
 """The maximum numbers of leases or locks in a page, of keys listed per lease, and of waiters listed per lock."""
 
-
-_NUMBERS = {
-    kind: [field.name for field in getattr(Reply(), kind).DESCRIPTOR.fields if field.name not in ("header", "shards")]
-    for kind in ("grant", "revoke", "acquire", "release", "proclaim")
+_NUMBERS: Mapping[CommandSpec[Any], Sequence[str]] = {
+    GRANT: ("remaining_ms", "lease"),
+    REVOKE: ("revoked", "deleted"),
+    ACQUIRE: ("token", "remaining_ms", "position", "owner"),
+    RELEASE: ("released",),
+    PROCLAIM: (),
 }
+"""The response fields that the numbers of a `NumbersResult` stand for, in order."""
 
 
-def fill_numbers(reply: Reply, kind: str, request: Any, numbers: Sequence[int]) -> ResponseHeader:
+def fill_numbers(reply: Reply, spec: CommandSpec[Any], request: Any, numbers: Sequence[int]) -> ResponseHeader:
     """Fill in the response to a lease or lock command, and return its header for the caller to complete.
 
-    Raises KeyError if the response to `kind` does not consist of numbers.
+    Raises KeyError if the response to the command does not consist of numbers.
     """
-    if kind == "renew":
+    if spec is RENEW:
         reply.renew.remaining_ms.extend(numbers[: len(request.leases)])
         reply.renew.shards.extend(numbers[len(request.leases) :])
         return reply.renew.header
-    if kind == "revoke":
+    if spec is REVOKE:
         reply.revoke.shards.extend(numbers[2:])
-    names, response = _NUMBERS[kind], getattr(reply, kind)
+    names, response = _NUMBERS[spec], getattr(reply, spec.name)
     for name, number in zip(names, numbers, strict=False):
         setattr(response, name, number)
     header: ResponseHeader = response.header
     return header
 
 
-def fill_leasing(reply: Reply, kind: str, request: Any, lessor: Lessor, time_ms: int) -> ResponseHeader:
-    """Fill in the response to a read of leases or locks at group time `time_ms`, and return its header."""
-    if kind == "leases":
-        found: Iterable[Lease] = lessor.leases.after(request.after)
-        if request.lease:
-            found = filter(None, (lessor.leases.get(request.lease),))
-        page = list(islice(found, _limit(request.limit) + 1))
-        reply.leases.more = len(page) > _limit(request.limit)
-        for lease in page[: _limit(request.limit)]:
-            _fill_lease(reply.leases.leases.add(), lease, time_ms)
-        return reply.leases.header
-    if kind == "locks":
-        locks = list(islice(_asked_for(request, lessor), _limit(request.limit) + 1))
-        reply.locks.more = len(locks) > _limit(request.limit)
-        for lock in locks[: _limit(request.limit)]:
-            _fill_lock(reply.locks.locks.add(), lock, lessor, time_ms)
-        return reply.locks.header
-    response, stands = reply.acquire, lock_status(lessor, request.name, request.owner)
-    response.token, response.position, response.owner = stands.token, stands.position, request.owner
-    response.remaining_ms = max(0, stands.remaining_ms - (time_ms - lessor.leases.time_ms)) if stands.token else 0
+def _read_leases(reply: Reply, request: LeasesRequest, lessor: Lessor, time_ms: int) -> ResponseHeader:
+    leases, limit = lessor.leases, _limit(request.limit)
+    found = filter(None, (leases.get(request.lease),)) if request.lease else leases.after(request.after)
+    page = list(islice(found, limit + 1))
+    reply.leases.more = len(page) > limit
+    for lease in page[:limit]:
+        _fill_lease(reply.leases.leases.add(), lease, time_ms)
+    return reply.leases.header
+
+
+def _read_locks(reply: Reply, request: LocksRequest, lessor: Lessor, time_ms: int) -> ResponseHeader:
+    locks, limit = lessor.locks, _limit(request.limit)
+    is_listing = request.prefix or not request.name
+    found = locks.all(request.name, request.after) if is_listing else filter(None, (locks.get(request.name),))
+    page = list(islice(found, limit + 1))
+    reply.locks.more = len(page) > limit
+    for lock in page[:limit]:
+        _fill_lock(reply.locks.locks.add(), lock, lessor, time_ms)
+    return reply.locks.header
+
+
+def _read_lock_status(reply: Reply, request: WaitRequest, lessor: Lessor, time_ms: int) -> ResponseHeader:
+    response, status = reply.acquire, lock_status(lessor, request.name, request.owner)
+    response.token, response.position, response.owner = status.token, status.position, request.owner
+    response.remaining_ms = max(0, status.remaining_ms - (time_ms - lessor.leases.time_ms)) if status.token else 0
     return response.header
 
 
-def tell_leases(kvs: Iterable[KeyValue], lessor: Lessor) -> None:
+LEASE_READERS: Mapping[CommandSpec[Any], Callable[[Reply, Any, Lessor, int], ResponseHeader]] = {
+    LEASES: _read_leases,
+    LOCKS: _read_locks,
+    WAIT: _read_lock_status,
+}
+"""The handlers of the reads of leases and locks. Each fills in the response at a group time and returns its header."""
+
+
+def fill_leases(kvs: Iterable[KeyValue], lessor: Lessor) -> None:
     """Set the `lease` field of each key that is attached to a lease. The keys must be from the current state."""
     attached = lessor.leases.attached
     for kv in kvs:
@@ -74,14 +92,8 @@ def tell_leases(kvs: Iterable[KeyValue], lessor: Lessor) -> None:
             kv.lease = lease
 
 
-def _asked_for(request: LocksRequest, lessor: Lessor) -> Iterable[Lock]:
-    if request.prefix or not request.name:
-        return lessor.locks.all(request.name, request.after)
-    return filter(None, (lessor.locks.get(request.name),))
-
-
-def _limit(asked: int) -> int:
-    return min(asked or PAGE_MAX, PAGE_MAX)
+def _limit(requested: int) -> int:
+    return min(requested or PAGE_MAX, PAGE_MAX)
 
 
 def _fill_lease(info: LeaseInfo, lease: Lease, time_ms: int) -> None:
@@ -96,15 +108,20 @@ def _fill_lock(info: LockInfo, lock: Lock, lessor: Lessor, time_ms: int) -> None
     if lock.holder is not None and (lease := lessor.leases.get(lock.holder.owner)) is not None:
         _fill_owner(info.holder, lock.holder, time_ms)
         info.holder.remaining_ms = max(0, lease.deadline_ms - time_ms)
-    for claim in islice(lock.queue.values(), WAITERS_MAX):
-        _fill_owner(info.waiters.add(), claim, time_ms)
-    for claim in lock.past:
-        _fill_owner(info.past.add(), claim, time_ms)
+    for contender in islice(lock.queue.values(), WAITERS_MAX):
+        _fill_owner(info.waiters.add(), contender, time_ms)
+    for contender in lock.past:
+        _fill_owner(info.past.add(), contender, time_ms)
 
 
-def _fill_owner(owner: LockOwner, claim: Claim, time_ms: int) -> None:
-    owner.owner, owner.token, owner.ttl_ms, owner.lost = claim.owner, claim.token, claim.ttl_ms, claim.lost
-    owner.by.MergeFromString(claim.by)
-    owner.value = claim.value
-    owner.waited_ms = max(0, (claim.held_ms if claim.token else time_ms) - claim.since_ms)
-    owner.held_ms = max(0, (claim.ended_ms or time_ms) - claim.held_ms) if claim.token else 0
+def _fill_owner(owner: LockOwner, contender: Contender, time_ms: int) -> None:
+    owner.owner, owner.token, owner.ttl_ms, owner.lost = (
+        contender.owner,
+        contender.token,
+        contender.ttl_ms,
+        contender.lost,
+    )
+    owner.by.MergeFromString(contender.by)
+    owner.value = contender.value
+    owner.waited_ms = max(0, (contender.held_ms if contender.token else time_ms) - contender.since_ms)
+    owner.held_ms = max(0, (contender.ended_ms or time_ms) - contender.held_ms) if contender.token else 0

@@ -6,7 +6,7 @@ building it.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from ostraka.v1.common_pb2 import WRONG_SHARD, Reason, ResponseHeader
@@ -14,17 +14,14 @@ from ostraka.v1.exchange_pb2 import BatchResponse, Reply
 from ostraka.v1.kv_pb2 import (
     Columns,
     GetRequest,
-    GetResponse,
     GetsRequest,
     RangeRequest,
-    RangeResponse,
     TxnRequest,
-    TxnResponse,
 )
 from ostraka_server.calls import errors
-from ostraka_server.calls.call import MAY_BE_SPREAD, Call
-from ostraka_server.calls.lease_responses import fill_leasing, fill_numbers, tell_leases
-from ostraka_server.commands.result_codec import fill_range, fill_response, fill_row
+from ostraka_server.calls.call import Call
+from ostraka_server.calls.lease_responses import LEASE_READERS, fill_leases, fill_numbers
+from ostraka_server.commands.result_codec import fill_range, fill_response, fill_row, fill_rows
 from ostraka_server.commands.results import (
     BatchResult,
     CommitResult,
@@ -33,6 +30,8 @@ from ostraka_server.commands.results import (
     StagedResult,
     TxnResult,
 )
+from ostraka_server.commands.spec import CommandSpec, CrossShard
+from ostraka_server.commands.table import COMMIT, GET, GETS, RANGE, TOKEN_FLOOR, TXN, WAIT
 from ostraka_server.machine import (
     AnswerLost,
     CompactResult,
@@ -61,8 +60,8 @@ def needs_other_shards(call: Call, result: Result) -> bool:
     A commit is never routed again: its coordinator must divide the transaction by the new shards.
     """
     if type(result) is Rejected:
-        return result.reason == WRONG_SHARD and call.kind != "commit"
-    return type(result) is CommitResult and call.kind in MAY_BE_SPREAD
+        return result.reason == WRONG_SHARD and call.spec is not COMMIT
+    return type(result) is CommitResult and call.spec.cross_shard is CrossShard.TRANSACTION
 
 
 class ReplyBuilder:
@@ -84,21 +83,21 @@ class ReplyBuilder:
         elif isinstance(result, CompactResult):
             header = reply.compact.header
         elif isinstance(result, Done):
-            header = getattr(reply, call.kind or "").header
+            header = getattr(reply, call.spec.name).header
         elif isinstance(result, AnswerLost):
             return errors.answer_lost()
         elif isinstance(result, NumbersResult | BatchResult):
             try:
                 header = _fill_by_request(reply, call, result, machine)
             except (KeyError, ValueError):
-                return _used_before()
+                return _sequence_reused()
         elif isinstance(result, StagedResult):
             header, reply.stage.group, reply.stage.slot = reply.stage.header, result.group, result.slot
             reply.stage.held.extend(result.held)
             _fill_responses(reply.stage.responses, result.results)
         elif isinstance(result, CommitResult):
-            if call.kind != "commit":
-                return _used_before()
+            if call.spec is not COMMIT:
+                return _sequence_reused()
             header = reply.commit.header
             reply.commit.attempt.CopyFrom(result.attempt)
             reply.commit.others.CopyFrom(result.others)
@@ -107,41 +106,29 @@ class ReplyBuilder:
             header = reply.outcome.header
             reply.outcome.staged.extend(result.staged)
         else:
-            refusal = errors.rejected(result)
-            refusal.error.detail.never_done = is_never_done(call.parsed, result)
-            return refusal
-        self._head(header, ballot_round, result.revision)
+            error = errors.rejected(result)
+            error.error.detail.never_done = is_never_done(call.parsed, result)
+            return error
+        self._fill_header(header, ballot_round, result.revision)
         return reply
 
     def to_leasing(self, call: Call, machine: Machine, ballot_round: int, time_ms: int, now: float) -> Reply:
         """Build the reply to a read of leases or locks. `time_ms` is the current group time, if it is known."""
         reply = Reply()
         time_ms = max(time_ms, machine.lessor.leases.time_ms)
-        header = fill_leasing(reply, call.kind or "", call.request, machine.lessor, time_ms)
-        if call.kind == "wait":
+        header = LEASE_READERS[call.spec](reply, call.request, machine.lessor, time_ms)
+        if call.spec is WAIT:
             reply.acquire.waited_ms = int((now - call.received_at) * 1000)
-        self._head(header, ballot_round, machine.revision)
+        self._fill_header(header, ballot_round, machine.revision)
         return reply
 
     def to_read(self, call: Call, machine: Machine, ballot_round: int) -> Reply:
         """Execute a read on the machine in a single step, and build its reply."""
         reply = Reply()
-        response: GetResponse | RangeResponse | TxnResponse
-        if call.kind == "get":
-            response = reply.get
-            refusal = _get(call.request, response, machine)
-        elif call.kind == "range":
-            response = reply.range
-            refusal = self._range(call.request, response, machine)
-        elif call.kind == "gets":
-            response, refusal = reply.range, None
-            self._gets(call.request, response, machine)
-        else:
-            response = reply.txn
-            refusal = _transaction(call.request, reply, machine)
-        if refusal is not None:
-            return errors.rejected(refusal)
-        self._head(response.header, ballot_round, machine.revision)
+        header = READERS[call.spec](reply, call.request, machine, self._range_bytes_max)
+        if isinstance(header, Rejected):
+            return errors.rejected(header)
+        self._fill_header(header, ballot_round, machine.revision)
         return reply
 
     def walk(self, request: RangeRequest) -> RangeScan:
@@ -153,41 +140,10 @@ class ReplyBuilder:
         reply = Reply()
         reply.range.read_revision = read_revision
         fill_range(reply.range, found)
-        self._head(reply.range.header, ballot_round, revision)
+        self._fill_header(reply.range.header, ballot_round, revision)
         return reply
 
-    def _range(self, request: RangeRequest, response: RangeResponse, machine: Machine) -> Rejected | None:
-        revision, rows = state_of(request, machine)
-        if isinstance(rows, Rejected):
-            return rows
-        response.read_revision = revision
-        fill_range(response, read(rows, request, self._range_bytes_max))
-        if machine.lessor.leases.attached and revision == machine.revision:
-            tell_leases(response.kvs, machine.lessor)
-        return None
-
-    def _gets(self, request: GetsRequest, response: RangeResponse, machine: Machine) -> None:
-        """Add rows until the response reaches its size limit. `count` is set to the number of keys that were read."""
-        response.read_revision, keys = machine.revision, request.keys
-        size, rows = 0, list[Row]()
-        response.count = len(keys)
-        for looked_at, row in enumerate(map(machine.rows.get, keys)):
-            if row is not None:
-                size += len(row[0]) + len(row[1]) + MESSAGE_BYTES
-                if size > self._range_bytes_max and rows:
-                    response.count, response.more = looked_at, True
-                    break
-                rows.append(row)
-        if request.takes_columns:
-            return _fill_columns(response.columns, rows)
-        for row in rows:
-            kv = response.kvs.add()
-            kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version = row
-        if machine.lessor.leases.attached:
-            tell_leases(response.kvs, machine.lessor)
-
-    def _head(self, header: ResponseHeader, ballot_round: int, revision: int) -> None:
-        """Fill in a response header."""
+    def _fill_header(self, header: ResponseHeader, ballot_round: int, revision: int) -> None:
         header.cluster = self.cluster
         header.shard = self._shard
         header.node = self._node
@@ -201,25 +157,12 @@ def _fill_columns(to: Columns, rows: Sequence[Row]) -> None:
         column.extend(cells)
 
 
-def _get(request: GetRequest, response: GetResponse, machine: Machine) -> Rejected | None:
-    revision, rows = state_of(request, machine)
-    if isinstance(rows, Rejected):
-        return rows
-    response.read_revision = revision
-    row = rows.get(request.key)
-    if row is not None:
-        fill_row(response.kv, row)
-        if machine.lessor.leases.attached and revision == machine.revision:
-            tell_leases((response.kv,), machine.lessor)
-    return None
-
-
 def _fill_responses(responses: Any, results: Sequence[OperationResult]) -> None:
     for result in results:
         fill_response(responses.add(), result)
 
 
-def _used_before() -> Reply:
+def _sequence_reused() -> Reply:
     """Build the error for a reused sequence number, whose saved result belongs to a different request."""
     return errors.invalid(
         "this sequence number was already used for a different request: use a new sequence number for each write"
@@ -231,32 +174,85 @@ def _fill_by_request(reply: Reply, call: Call, result: NumbersResult | BatchResu
 
     Raises KeyError or ValueError if the result belongs to a different request.
     """
-    if isinstance(result, NumbersResult) and call.kind == "token_floor":
+    if isinstance(result, NumbersResult) and call.spec is TOKEN_FLOOR:
         reply.token_floor.end = machine.key_range.end  # A shard that was split off since has inherited the floor.
         return reply.token_floor.header
     if isinstance(result, NumbersResult):
-        return fill_numbers(reply, call.kind or "", call.request, result.numbers)
+        return fill_numbers(reply, call.spec, call.request, result.numbers)
     _fill_batch(reply.batch, call, result)
     return reply.batch.header
 
 
 def _fill_batch(response: BatchResponse, call: Call, batch: BatchResult) -> None:
     add = response.replies.add
-    for (kind, request), result in zip(call.parts, batch.results, strict=True):
+    for (spec, request), result in zip(call.requests, batch.results, strict=True):
         if isinstance(result, NumbersResult):
-            fill_numbers(add(), kind or "", request, result.numbers).revision = result.revision
+            fill_numbers(add(), spec, request, result.numbers).revision = result.revision
         elif isinstance(result, Rejected):
             add().CopyFrom(errors.rejected(result))
         else:
             fill_response(add(), result)
 
 
-def _transaction(request: TxnRequest, reply: Reply, machine: Machine) -> Rejected | None:
+def _read_key(reply: Reply, request: GetRequest, machine: Machine, bytes_max: int) -> ResponseHeader | Rejected:
+    revision, rows = state_of(request, machine)
+    if isinstance(rows, Rejected):
+        return rows
+    response = reply.get
+    response.read_revision = revision
+    row = rows.get(request.key)
+    if row is not None:
+        fill_row(response.kv, row)
+        if machine.lessor.leases.attached and revision == machine.revision:
+            fill_leases((response.kv,), machine.lessor)
+    return response.header
+
+
+def _read_keys(reply: Reply, request: GetsRequest, machine: Machine, bytes_max: int) -> ResponseHeader:
+    """Add rows until the response reaches its size limit. `count` is set to the number of keys that were read."""
+    response, keys = reply.range, request.keys
+    response.read_revision, response.count = machine.revision, len(keys)
+    size, rows = 0, list[Row]()
+    for looked_at, row in enumerate(map(machine.rows.get, keys)):
+        if row is not None:
+            size += len(row[0]) + len(row[1]) + MESSAGE_BYTES
+            if size > bytes_max and rows:
+                response.count, response.more = looked_at, True
+                break
+            rows.append(row)
+    if request.takes_columns:
+        _fill_columns(response.columns, rows)
+    else:
+        fill_rows(response.kvs, rows)
+        if machine.lessor.leases.attached:
+            fill_leases(response.kvs, machine.lessor)
+    return response.header
+
+
+def _read_range(reply: Reply, request: RangeRequest, machine: Machine, bytes_max: int) -> ResponseHeader | Rejected:
+    revision, rows = state_of(request, machine)
+    if isinstance(rows, Rejected):
+        return rows
+    response = reply.range
+    response.read_revision = revision
+    fill_range(response, read(rows, request, bytes_max))
+    if machine.lessor.leases.attached and revision == machine.revision:
+        fill_leases(response.kvs, machine.lessor)
+    return response.header
+
+
+def _read_transaction(reply: Reply, request: TxnRequest, machine: Machine, bytes_max: int) -> ResponseHeader | Rejected:
     result = machine.read_transaction(request)
-    if isinstance(result, Rejected):
-        return result
-    fill_response(reply, result)
-    return None
+    return result if isinstance(result, Rejected) else fill_response(reply, result)
+
+
+READERS: Mapping[CommandSpec[Any], Callable[[Reply, Any, Machine, int], ResponseHeader | Rejected]] = {
+    GET: _read_key,
+    GETS: _read_keys,
+    RANGE: _read_range,
+    TXN: _read_transaction,
+}
+"""The handlers of the reads of keys. Each fills in the response and returns its header, or returns an error."""
 
 
 def state_of(request: GetRequest | RangeRequest, machine: Machine) -> tuple[int, Rows | Rejected]:

@@ -92,7 +92,7 @@ def fill_response(to: Reply | OperationResponse, result: OperationResult) -> Res
     return header
 
 
-def fill_answer(to: Answer, result: Result | OperationResult) -> None:
+def encode_result(to: Answer, result: Result | OperationResult) -> None:
     """Encode a result for a session record."""
     if isinstance(result, PutResult):
         to.put.revision = result.revision
@@ -104,9 +104,9 @@ def fill_answer(to: Answer, result: Result | OperationResult) -> None:
     elif isinstance(result, TxnResult):
         to.txn.revision, to.txn.succeeded = result.revision, result.succeeded
         for each in result.results:
-            fill_answer(to.txn.results.add(), each)
+            encode_result(to.txn.results.add(), each)
     elif isinstance(result, ReadResult):
-        _fill_read_answer(to, result)
+        _encode_read(to, result)
     elif isinstance(result, CompactResult):
         to.compact.revision = result.revision
     elif isinstance(result, NumbersResult):
@@ -115,22 +115,22 @@ def fill_answer(to: Answer, result: Result | OperationResult) -> None:
     elif isinstance(result, BatchResult):
         to.batch.revision = result.revision
         for part in result.results:
-            fill_answer(to.batch.results.add(), part)
+            encode_result(to.batch.results.add(), part)
     elif isinstance(result, CommitResult):
         to.commit.revision = result.revision
         to.commit.attempt.CopyFrom(result.attempt)
         to.commit.others.CopyFrom(result.others)
         for done in result.results:
-            fill_answer(to.commit.results.add(), done)
+            encode_result(to.commit.results.add(), done)
     elif isinstance(result, Rejected):
-        refused = to.refused
-        refused.reason, refused.message, refused.compact_revision, refused.token = result
+        rejected = to.refused
+        rejected.reason, rejected.message, rejected.compact_revision, rejected.token = result
     else:
         assert isinstance(result, AnswerLost), f"{result} is no answer to a write"
         to.lost.SetInParent()
 
 
-def _fill_read_answer(to: Answer, result: ReadResult) -> None:
+def _encode_read(to: Answer, result: ReadResult) -> None:
     found = result.found
     if isinstance(found, RangeResult):
         to.range.revision, to.range.read_revision = result.revision, result.read_revision
@@ -142,15 +142,15 @@ def _fill_read_answer(to: Answer, result: ReadResult) -> None:
             fill_row(to.row.row, found)
 
 
-def read_answer(answer: Answer) -> Result | OperationResult:
-    """Decode a result that `fill_answer` encoded."""
+def decode_result(answer: Answer) -> Result | OperationResult:
+    """Decode a result that `encode_result` encoded."""
     match answer.WhichOneof("result"):
         case "put":
             return PutResult(answer.put.revision, _row(answer.put.prev) if answer.put.HasField("prev") else None)
         case "delete":
             return DeleteResult(answer.delete.revision, answer.delete.deleted, _rows(answer.delete.prev))
         case "txn":
-            results = [cast(OperationResult, read_answer(each)) for each in answer.txn.results]
+            results = [cast(OperationResult, decode_result(each)) for each in answer.txn.results]
             return TxnResult(answer.txn.revision, answer.txn.succeeded, results)
         case "row":
             row = answer.row
@@ -165,15 +165,15 @@ def read_answer(answer: Answer) -> Result | OperationResult:
             return NumbersResult(answer.numbers.revision, tuple(answer.numbers.numbers))
         case "batch":
             parts = [
-                cast("PutResult | DeleteResult | NumbersResult | Rejected", read_answer(each))
+                cast("PutResult | DeleteResult | NumbersResult | Rejected", decode_result(each))
                 for each in answer.batch.results
             ]
             return BatchResult(answer.batch.revision, parts)
         case "commit":
             commit = answer.commit
-            done = [cast(OperationResult, read_answer(each)) for each in commit.results]
+            done = [cast(OperationResult, decode_result(each)) for each in commit.results]
             return CommitResult(commit.revision, commit.attempt, done, commit.others)
         case "refused":
-            refused = answer.refused
-            return Rejected(refused.reason, refused.message, refused.compact_revision, refused.token)
+            rejected = answer.refused
+            return Rejected(rejected.reason, rejected.message, rejected.compact_revision, rejected.token)
     return AnswerLost()

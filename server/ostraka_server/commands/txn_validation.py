@@ -30,7 +30,7 @@ OPERATORS: dict[Compare.Operator.ValueType, Callable[[Any, Any], bool]] = {
 Piece = Compare | GetRequest | RangeRequest | PutRequest | DeleteRequest
 """The elements of a transaction that refer to keys."""
 
-_OF_THEIR_OWN = ("strength", "max_staleness_ms", "min_revision", "at_unix_ms")
+_READ_OPTIONS = ("strength", "max_staleness_ms", "min_revision", "at_unix_ms")
 """The fields that set the consistency or time of a read. They are not allowed inside a transaction."""
 
 
@@ -124,7 +124,7 @@ def _incomplete(request: TxnRequest) -> str | None:
             return "an operation contains no request: set one field of its `request` oneof"
         problem = _incomplete(operation.txn) if kind == "txn" else None
         if kind in ("get", "range"):
-            asked = [name for name in _OF_THEIR_OWN if getattr(getattr(operation, kind), name)]
+            asked = [name for name in _READ_OPTIONS if getattr(getattr(operation, kind), name)]
             problem = f"a read cannot set {asked[0]}: leave it unset" if asked else None
         if kind == "leased_put" and (operation.leased_put.ttl_ms or not operation.leased_put.lease):
             return "a put cannot set ttl_ms, and its lease must not be 0: grant a lease first and pass its id"

@@ -14,8 +14,8 @@ from ostraka_server.commands.results import (
 from ostraka_server.commands.validation import Limits
 from ostraka_server.machine.entry import UnknownEntry
 from ostraka_server.machine.key_range import ChildShard, KeyRange, children_in
-from ostraka_server.machine.lease.handlers import Lessor, lock_status
-from ostraka_server.machine.lease.locks import Change, Claim, Lock, LockChange, Locks
+from ostraka_server.machine.lease.lessor import Lessor, lock_status
+from ostraka_server.machine.lease.locks import Change, Contender, Lock, LockChange, Locks
 from ostraka_server.machine.machine import Machine
 from ostraka_server.machine.mvcc.cache import Cache, Caches
 from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, DELETE_PREV_BYTES_MAX
@@ -32,8 +32,8 @@ __all__ = [
     "Caches",
     "Change",
     "ChildShard",
-    "Claim",
     "CompactResult",
+    "Contender",
     "DeleteResult",
     "Done",
     "KeyRange",

@@ -4,8 +4,8 @@ Rule 1. The replica that applies a write or serves a read checks key ownership a
 layout that was known when the call arrived does not count.
 Rule 2. A split is one entry. The parent keeps the keys below the split key. The child starts from the parent's state
 after that entry, with the same history, sessions, leases and locks.
-Rule 3. With the next entry, each shard drops the other's leases and locks (`Lessor.divide`). The other's rows become
-invisible, and are removed from the store in the background.
+Rule 3. With the next entry, each shard drops the other's leases and locks (`Lessor.finish_split`). The other's rows
+become invisible, and are removed from the store in the background.
 Rule 4. A shard number is never reused. The system group allocates it (`gateway/layout.py`).
 """
 
@@ -16,7 +16,8 @@ from typing import Any, NamedTuple
 
 from ostraka.v1 import common_pb2
 from ostraka_server.commands.results import Rejected
-from ostraka_server.machine.reach import reach
+from ostraka_server.commands.spec import CommandSpec
+from ostraka_server.commands.table import SPECS
 from ostraka_server.machine.records import MalformedRecord, decoded
 from ostraka_server.wire.record_pb2 import Domain as Record
 
@@ -97,7 +98,7 @@ class KeyRange:
         return self.children[-1].slot if self.children else self.began
 
     @property
-    def other(self) -> int:
+    def sibling(self) -> int:
         """The other shard that resulted from that split."""
         return self.children[-1].group if self.children else self.parent
 
@@ -115,10 +116,13 @@ class KeyRange:
         return True
 
     def refuse(self, kind: str, request: Any) -> Rejected | None:
+        return self.check(SPECS[kind], request)
+
+    def check(self, spec: CommandSpec[Any], request: Any) -> Rejected | None:
         """Return an error if the request is not entirely within this shard, or else None."""
-        if self.is_whole or (about := reach(kind, request)) is None:
+        if self.is_whole or (bounds := spec.bounds(request)) is None:
             return None
-        start, end = about
+        start, end = bounds
         if self.start <= start and (not self.end or (end is not None and end <= self.end)):
             return None
         if (end is not None and end <= self.start) or (self.end and start >= self.end):
@@ -126,11 +130,11 @@ class KeyRange:
                 common_pb2.WRONG_SHARD,
                 f"the requested keys or locks are not in shard {self.group}: refresh the shard layout and try again",
             )
-        bounds = (
+        held = (
             f"from {self.start!r} on" if not self.end else f"from {self.start!r} up to, but not including, {self.end!r}"
         )
         return Rejected(
             common_pb2.INVALID,
             f"the request names keys or locks in several shards, but shard {self.group} holds only those "
-            f"{bounds}: send a separate request for each shard",
+            f"{held}: send a separate request for each shard",
         )

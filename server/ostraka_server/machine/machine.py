@@ -29,10 +29,11 @@ from ostraka_server.commands.results import (
 from ostraka_server.commands.spec import CommandSpec, CrossShard
 from ostraka_server.commands.txn_validation import needs_leases
 from ostraka_server.levels import Level
+from ostraka_server.machine.claims import Claim, claims_in
 from ostraka_server.machine.entry import decode_entry
 from ostraka_server.machine.key_range import KeyRange
-from ostraka_server.machine.lease.handlers import Lessor
 from ostraka_server.machine.lease.leases import LEASES_MAX
+from ostraka_server.machine.lease.lessor import Lessor
 from ostraka_server.machine.mvcc.cache import Cache
 from ostraka_server.machine.mvcc.deleting import rows_to_delete
 from ostraka_server.machine.mvcc.history import History
@@ -40,9 +41,8 @@ from ostraka_server.machine.mvcc.layers import Layers, RowsAt
 from ostraka_server.machine.mvcc.revision_times import RevisionTimes
 from ostraka_server.machine.mvcc.rows import Base, Rows, row_put
 from ostraka_server.machine.records import Records
-from ostraka_server.machine.sessions import Session, Sessions, is_answer
+from ostraka_server.machine.sessions import Session, Sessions, is_final
 from ostraka_server.machine.state_digest import StateDigest
-from ostraka_server.machine.txn.claims import Span, claims_in
 from ostraka_server.machine.txn.participant import CLAIMED, Participant
 from ostraka_server.machine.txn.staging import Staging
 from ostraka_server.values import Delta, MachineState, Row
@@ -74,17 +74,17 @@ class Machine:
         self._flushed_slot = self._flushing_slot = state.applied_slot
         self._flushed_compact_revision = self._flushing_compact_revision = self._history.compact_revision
         self._flushed_range = self._flushing_range = self.key_range.range
-        self._handlers = self._create_handlers()
+        self.handlers = self._create_handlers()
+        """The handler of every command that can write."""
 
     def _create_handlers(self) -> Mapping[CommandSpec[Any], Handler]:
-        """Return the handler of every command that can write."""
         lessor, participant, revising = self.lessor, self._participant, self._revising
         return {
             table.PUT: self._put,
             table.PUTS: self._put_many,
             table.LEASED_PUT: self._put_leased,
             table.DELETE: self._delete,
-            table.TXN: self._transact,
+            table.TXN: revising(participant.transact),
             table.FENCED: self._perform_fenced,
             table.BATCH: self._perform_batch,
             table.COMPACT: self._compact,
@@ -155,13 +155,13 @@ class Machine:
         before, key_range = self._revision, self.key_range
         self.lessor.locks.changes.clear()
         if not key_range.is_whole and slot == key_range.divided_at + 1:
-            self.lessor.divide()
-            self.staging.divide()
+            self.lessor.finish_split()
+            self.staging.finish_split()
         if self._level >= Level.TRANSACTIONS:
-            self.staging.see(ballot)
+            self.staging.observe_ballot(ballot)
             self._participant.slot = slot
         if group_ms:
-            self._revision = self.lessor.pass_time(group_ms, before, digest)
+            self._revision = self.lessor.advance_time(group_ms, before, digest)
         results = [self._execute(data, digest) for data in commands]
         if split is not None and self._level >= Level.SHARDS:
             self._split(slot, split, digest)
@@ -183,13 +183,15 @@ class Machine:
         else:
             client = command.client
             result = (
-                self._once(client, command, digest) if client else self._perform(*table.request_in(command), digest)
+                self._perform_once(client, command, digest)
+                if client
+                else self._perform(*table.request_in(command), digest)
             )
         if type(result) is Rejected:
-            digest.refuse(result.reason)
+            digest.reject(result.reason)
         return result
 
-    def _once(self, client: int, command: Command, digest: StateDigest) -> Result:
+    def _perform_once(self, client: int, command: Command, digest: StateDigest) -> Result:
         """Execute a write at most once, even if its client retries it."""
         sequence = command.sequence
         found = self._sessions.enter(client, sequence, command.answered_below, digest)
@@ -198,47 +200,42 @@ class Machine:
         spec, request = table.request_in(command)
         # Sessions are opened and closed outside of any session.
         result = _UNKNOWN if spec is table.REGISTER or spec is table.CLOSE else self._perform(spec, request, digest)
-        if is_answer(command, result):
+        if is_final(command, result):
             self._sessions.keep(found, sequence, result, digest)
         return result
 
     def _perform(self, spec: CommandSpec[Any], request: Any, digest: StateDigest) -> Result:
         """Check a request and execute it. The order of the checks is part of the entry format."""
-        if self._level < spec.level:
-            return _UNKNOWN
-        if not self.key_range.is_whole and (rejected := self.key_range.refuse(spec.name, request)) is not None:
+        if self._level < spec.level or (spec is table.TXN and self._level < Level.LEASES and needs_leases(request)):
+            return _UNKNOWN  # Reject it like an older release, which does not know these fields.
+        if not self.key_range.is_whole and (rejected := self.key_range.check(spec, request)) is not None:
             return _PARTLY_ELSEWHERE if spec.cross_shard in _PLANNED_AGAIN else rejected
         claims = self.staging.claims
         # The participant checks the claims of transactions itself, because an attempt never conflicts with its own.
         if claims and not (spec.internal or spec is table.TXN) and claims.conflict_with(self.claims_of(spec, request)):
             return CLAIMED
-        handler = self._handlers.get(spec)
+        handler = self.handlers.get(spec)
         return _UNKNOWN if handler is None else spec.check(request) or handler(request, digest)
 
-    def claims_of(self, spec: CommandSpec[Any], request: Any) -> Sequence[Span]:
+    def claims_of(self, spec: CommandSpec[Any], request: Any) -> Sequence[Claim]:
         """Return what a request would claim in the current state. It must wait for claims that conflict with these."""
-        return [*claims_in(spec.spans(request)), *self.lessor.claims_of_ended(spec, request)]
+        ended = self.lessor.lease_ended_by(spec, request)
+        return [*claims_in(spec.spans(request)), *(() if ended is None else ended.claims())]
 
-    def wanted(self, kind: str | None, request: Any) -> Sequence[Span]:
+    def wanted(self, kind: str | None, request: Any) -> Sequence[Claim]:
         return self.claims_of(table.SPECS[kind or ""], request)
-
-    def _transact(self, request: TxnRequest, digest: StateDigest) -> Result:
-        if self._level < Level.LEASES and needs_leases(request):
-            return _UNKNOWN  # Reject it like an older release, which does not know these fields.
-        result, self._revision = self._participant.transact(request, self._revision, digest)
-        return result
 
     def _perform_fenced(self, request: FencedRequest, digest: StateDigest) -> Result:
         """Execute the write if all of its fences hold."""
-        if (refused := self.lessor.refuse_fences(request)) is not None:
-            return refused
+        if (rejected := self.lessor.check_fences(request)) is not None:
+            return rejected
         return self._perform(*table.request_in(request), digest)
 
     def _perform_batch(self, request: BatchRequest, digest: StateDigest) -> BatchResult:
         results = [self._perform(*table.request_in(each), digest) for each in request.commands]
         for result in results:
             if type(result) is Rejected:
-                digest.refuse(result.reason)
+                digest.reject(result.reason)
         return BatchResult(self._revision, cast(Sequence[Any], results))
 
     def _register(self, request: RegisterRequest, digest: StateDigest) -> Done | Rejected:
@@ -298,9 +295,9 @@ class Machine:
 
     def _compact(self, request: CompactRequest, digest: StateDigest) -> CompactResult | Rejected:
         revision = request.revision
-        refused = self._history.compact(revision, self._revision)
-        if refused is not None:
-            return refused
+        rejected = self._history.compact(revision, self._revision)
+        if rejected is not None:
+            return rejected
         self._times.prune(revision)
         digest.compact(revision)
         return CompactResult(self._revision)
@@ -318,7 +315,7 @@ class Machine:
         """Return the rows at `revision` (0 for the current rows), or an error if it is compacted or in the future."""
         if revision in (0, self._revision):
             return self._layers
-        return self._history.refuse_read(revision, self._revision) or RowsAt(self._layers, revision)
+        return self._history.check_read(revision, self._revision) or RowsAt(self._layers, revision)
 
     def revision_at(self, unix_ms: int) -> int:
         """Return the last revision created by this time, according to the leaders' clocks.

@@ -7,7 +7,7 @@ Rule 1. A write from an unknown client fails with EXPIRED. A write never registe
 Rule 2. A sequence below `answered_below` fails with EXPIRED. Its result is gone, so its outcome cannot be determined.
 Rule 3. A sequence that was already executed returns the saved result and has no other effect.
 Rule 4. A sequence `SESSION_WINDOW` or more above `answered_below` fails with INVALID, which bounds the table.
-Rule 5. Any other write is executed, and its result is saved even if it is an error (but see `is_answer`).
+Rule 5. Any other write is executed, and its result is saved even if it is an error (but see `is_final`).
 
 All limits here are part of the entry format, because all replicas must evict the same clients and drop the same
 results. DESIGN.md explains why a client id must never be registered twice.
@@ -21,7 +21,7 @@ from typing import NamedTuple, cast
 
 from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import Command
-from ostraka_server.commands.result_codec import fill_answer, read_answer
+from ostraka_server.commands.result_codec import decode_result, encode_result
 from ostraka_server.commands.results import AnswerLost, Rejected, Result, StagedResult, content_bytes
 from ostraka_server.machine.records import decoded, named
 from ostraka_server.machine.state_digest import StateDigest
@@ -42,7 +42,7 @@ A result that does not fit is saved as `AnswerLost`.
 SESSIONS_BYTES_MAX = 64 << 20
 """The maximum memory of all saved results. Beyond it, the least recently used sessions are evicted."""
 
-ANSWER_BYTES = 250
+RESULT_BYTES = 250
 """The approximate memory of a saved result, apart from its rows and nested results."""
 
 PREFIX = b"session/"
@@ -67,13 +67,13 @@ _TOO_FAR = Rejected(
 class Session:
     """A registered client."""
 
-    __slots__ = ("answered_below", "answers", "content_bytes", "used")
+    __slots__ = ("answered_below", "content_bytes", "results", "used")
 
     def __init__(self, used: int) -> None:
         self.used = used
         """The value of the shard-wide use counter at this session's last command."""
         self.answered_below = 1
-        self.answers: dict[int, Result] = {}
+        self.results: dict[int, Result] = {}
         """The saved results by sequence number. None of them is below `answered_below`."""
         self.content_bytes = 0
 
@@ -97,8 +97,8 @@ class Sessions:
         for client, record in sorted(stored, key=lambda each: each[1].used):
             session = self._table[client] = Session(record.used)
             session.answered_below = record.answered_below
-            for sequence, answer in record.answers:
-                self._add(session, sequence, answer, content_bytes(answer))
+            for sequence, result in record.results:
+                self._add(session, sequence, result, content_bytes(result))
             self._uses = self._recorded = record.used
 
     def __len__(self) -> int:
@@ -108,7 +108,7 @@ class Sessions:
     def has_result(self, client: int, sequence: int) -> bool:
         """Return whether a result is currently saved for this write."""
         session = self._table.get(client)
-        return session is not None and sequence in session.answers
+        return session is not None and sequence in session.results
 
     def register(self, client: int, digest: StateDigest) -> Rejected | None:
         """Register a client, or return an error if the id is in use. `client` must not be 0."""
@@ -136,21 +136,21 @@ class Sessions:
         self._table.move_to_end(client)
         if answered_below > session.answered_below:
             self._drop(session, answered_below)
-        answer = session.answers.get(sequence)
-        digest.numbered(client, sequence, session.answered_below, again=answer is not None)
-        if answer is not None:
+        result = session.results.get(sequence)
+        digest.numbered(client, sequence, session.answered_below, again=result is not None)
+        if result is not None:
             self.repeats += 1
-            return answer
+            return result
         if sequence < session.answered_below:
             return _PASSED
         return session if sequence - session.answered_below < SESSION_WINDOW else _TOO_FAR
 
-    def keep(self, session: Session, sequence: int, answer: Result, digest: StateDigest) -> None:
+    def keep(self, session: Session, sequence: int, result: Result, digest: StateDigest) -> None:
         """Save the result of an executed write."""
-        size = content_bytes(answer)
+        size = content_bytes(result)
         if size and session.content_bytes + size > SESSION_ANSWER_BYTES_MAX:
-            answer, size = AnswerLost(), 0
-        self._add(session, sequence, answer, size)
+            result, size = AnswerLost(), 0
+        self._add(session, sequence, result, size)
         while self._bytes > SESSIONS_BYTES_MAX and len(self._table) > 1:
             self._evict(digest)
 
@@ -160,28 +160,28 @@ class Sessions:
         for client, session in reversed(self._table.items()):
             if session.used <= self._recorded:
                 break
-            changed[_name(client)] = encode_session(session.used, session.answered_below, session.answers)
+            changed[_name(client)] = encode_session(session.used, session.answered_below, session.results)
         self._gone.clear()
         self._recorded = self._uses
         return changed
 
-    def _add(self, session: Session, sequence: int, answer: Result, size: int) -> None:
-        session.answers[sequence] = answer
+    def _add(self, session: Session, sequence: int, result: Result, size: int) -> None:
+        session.results[sequence] = result
         session.content_bytes += size
-        self._bytes += ANSWER_BYTES + size
+        self._bytes += RESULT_BYTES + size
 
     def _drop(self, session: Session, answered_below: int) -> None:
         """Drop the saved results below `answered_below`."""
-        answers = session.answers
+        results = session.results
         gone: Iterable[int] = range(session.answered_below, answered_below)
-        if answered_below - session.answered_below > len(answers):  # A client may skip any number of sequences.
-            gone = [sequence for sequence in answers if sequence < answered_below]
+        if answered_below - session.answered_below > len(results):  # A client may skip any number of sequences.
+            gone = [sequence for sequence in results if sequence < answered_below]
         for sequence in gone:
-            answer = answers.pop(sequence, None)
-            if answer is not None:
-                size = content_bytes(answer)
+            result = results.pop(sequence, None)
+            if result is not None:
+                size = content_bytes(result)
                 session.content_bytes -= size
-                self._bytes -= ANSWER_BYTES + size
+                self._bytes -= RESULT_BYTES + size
         session.answered_below = answered_below
 
     def _evict(self, digest: StateDigest) -> None:
@@ -192,30 +192,30 @@ class Sessions:
 
     def _remove(self, client: int) -> None:
         session = self._table.pop(client)
-        self._bytes -= session.content_bytes + ANSWER_BYTES * len(session.answers)
+        self._bytes -= session.content_bytes + RESULT_BYTES * len(session.results)
         self._gone[_name(client)] = None
 
 
-def is_answer(command: Command, result: Result) -> bool:
+def is_final(command: Command, result: Result) -> bool:
     """Return whether the result is final, and so uses up the write's sequence number.
 
     If it is not, the client may send the same write again: to the shard that has its keys, after the claims have been
     released, or in another attempt of a cross-shard transaction.
     """
     if type(result) is Rejected:
-        return result.reason not in _FOR_NOW and not command.HasField("commit")
+        return result.reason not in _RETRYABLE and not command.HasField("commit")
     return type(result) is not StagedResult
 
 
-def is_never_done(command: Command, refusal: Rejected) -> bool:
+def is_never_done(command: Command, error: Rejected) -> bool:
     """Return whether no attempt of this write had or will have an effect, because all get this saved error.
 
     An expired session knows nothing about other attempts.
     """
-    return bool(command.client) and refusal.reason != common_pb2.EXPIRED and is_answer(command, refusal)
+    return bool(command.client) and error.reason != common_pb2.EXPIRED and is_final(command, error)
 
 
-_FOR_NOW = (common_pb2.WRONG_SHARD, common_pb2.CLAIMED)
+_RETRYABLE = (common_pb2.WRONG_SHARD, common_pb2.CLAIMED)
 
 
 class StoredSession(NamedTuple):
@@ -223,24 +223,24 @@ class StoredSession(NamedTuple):
 
     used: int
     answered_below: int
-    answers: Iterator[tuple[int, Result]]
+    results: Iterator[tuple[int, Result]]
 
 
-def encode_session(used: int, answered_below: int, answers: Mapping[int, Result]) -> bytes:
+def encode_session(used: int, answered_below: int, results: Mapping[int, Result]) -> bytes:
     """Serialize a session record."""
     record = Record(used=used, answered_below=answered_below)
-    for sequence, answer in answers.items():
+    for sequence, result in results.items():
         kept = record.answers.add()
         kept.sequence = sequence
-        fill_answer(kept.answer, answer)
+        encode_result(kept.answer, result)
     return record.SerializeToString()
 
 
 def decode_session(data: bytes) -> StoredSession:
     """Parse a session record. Raises MalformedRecord."""
     record = decoded(Record, data)
-    answers = ((kept.sequence, cast(Result, read_answer(kept.answer))) for kept in record.answers)
-    return StoredSession(record.used, record.answered_below, answers)
+    results = ((kept.sequence, cast(Result, decode_result(kept.answer))) for kept in record.answers)
+    return StoredSession(record.used, record.answered_below, results)
 
 
 def _name(client: int) -> bytes:

@@ -22,7 +22,7 @@ _DELETED_KEY = Struct("<IQ")
 _TRANSACTION = Struct("<c?I")
 _COMPACT = Struct("<cQ")
 _MADE_AT = Struct("<cQ")
-_REFUSED = Struct("<cI")
+_REJECTED = Struct("<cI")
 _CLIENT = Struct("<cQ")
 _LEVEL = Struct("<cI")
 _NUMBERED = Struct("<cQQQ")
@@ -68,8 +68,8 @@ class StateDigest:
         """Hash the time that was recorded for the slot's revisions."""
         self._hash.update(_MADE_AT.pack(b"M", unix_ms))
 
-    def refuse(self, reason: common_pb2.Reason.ValueType) -> None:
-        self._hash.update(_REFUSED.pack(b"R", reason))
+    def reject(self, reason: common_pb2.Reason.ValueType) -> None:
+        self._hash.update(_REJECTED.pack(b"R", reason))
 
     def raise_level(self, level: int) -> None:
         """Hash a change of the shard's feature level."""

@@ -24,7 +24,7 @@ from ostraka.v1.kv_pb2 import (
     SortTarget,
 )
 from ostraka_server.machine import RangeResult, RangeScan, Rows, ScanBudget, read
-from ostraka_server.machine.mvcc.range_scan import answer_bytes
+from ostraka_server.machine.mvcc.range_scan import response_bytes
 from ostraka_server.values import Row
 from tests.machine.bases import DictBase, apply, empty, flush
 from tests.machine.commands import delete, entry, put
@@ -127,7 +127,7 @@ def test_a_page_ends_before_the_row_that_would_not_fit_it(
     request.keys_only = False
     everything = whole(rows, request)
     found = read(ListOfRows(rows), request, bytes_max)
-    fits = [n for n in range(len(everything) + 1) if sum(map(answer_bytes, everything[:n])) <= bytes_max]
+    fits = [n for n in range(len(everything) + 1) if sum(map(response_bytes, everything[:n])) <= bytes_max]
     expected = min(max(1, fits[-1]), request.limit or len(everything), len(everything))
     assert found.rows == everything[:expected]
     assert found.more == (expected < len(everything))

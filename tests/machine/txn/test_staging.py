@@ -24,7 +24,7 @@ from ostraka.v1.transaction_pb2 import (
 from ostraka_server.commands.results import CommitResult, OutcomeResult, StagedResult
 from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import Machine, Rejected
-from ostraka_server.machine.txn.claims import of_key
+from ostraka_server.machine.claims import of_key
 from ostraka_server.wire.entry_pb2 import Entry
 from tests import audit
 from tests.machine.bases import DictBase, apply, flush

@@ -14,10 +14,10 @@ from ostraka_server.coordination.txn import resolver
 from ostraka_server.coordination.txn.plan import Keys
 from ostraka_server.coordination.txn.resolver import Resolver
 from ostraka_server.machine import Machine
+from ostraka_server.machine.claims import Claim, Claims
 from ostraka_server.machine.state_digest import StateDigest
-from ostraka_server.machine.txn.claims import Claims, Span
-from ostraka_server.machine.txn.evaluation import write_again
-from ostraka_server.machine.txn.participant import Answer, Participant
+from ostraka_server.machine.txn.evaluation import apply_staged
+from ostraka_server.machine.txn.participant import Applied, Participant
 from ostraka_server.machine.txn.staging import Stage, Staging
 from ostraka_server.machine.txn.workspace import Workspace
 from ostraka_server.shard.waits import claim_waits
@@ -65,11 +65,11 @@ def reads_pass_claims() -> Patches:
     return [patch.object(ClaimWaits, "holds_back", holds_back)]
 
 
-def _claiming(less: Callable[[Span], Span | None]) -> Patches:
+def _claiming(less: Callable[[Claim], Claim | None]) -> Patches:
     """A part claims less than it names."""
     original = Participant.stage
 
-    def stage(self: Participant, request: StageRequest, revision: int, digest: StateDigest) -> Answer:
+    def stage(self: Participant, request: StageRequest, revision: int, digest: StateDigest) -> Applied:
         answer = original(self, request, revision, digest)
         if self.slot >= WAKES_AT:
             for each in self._staging.of(request.attempt):
@@ -90,7 +90,7 @@ def writes_pass_claims() -> Patches:
     """A transaction within one shard changes what another one has staged there."""
     original = Participant.transact
 
-    def transact(self: Participant, request: TxnRequest, revision: int, digest: StateDigest) -> Answer:
+    def transact(self: Participant, request: TxnRequest, revision: int, digest: StateDigest) -> Applied:
         claims = self._staging.claims
         if self.slot >= WAKES_AT:
             self._staging.claims = Claims()
@@ -105,7 +105,7 @@ def dropped_parts_done() -> Patches:
     """What ends an attempt that was not committed does what it has staged."""
     original = Participant.resolve
 
-    def resolve(self: Participant, request: ResolveRequest, revision: int, digest: StateDigest) -> Answer:
+    def resolve(self: Participant, request: ResolveRequest, revision: int, digest: StateDigest) -> Applied:
         if not request.staged and self.slot >= WAKES_AT:
             named = [Staged(group=each.group, slot=each.slot) for each in self._staging.of(request.attempt)]
             request = ResolveRequest(attempt=request.attempt, staged=named)
@@ -118,11 +118,11 @@ def parts_done_when_staged() -> Patches:
     """A part takes effect with its stage, whatever becomes of the transaction."""
     original = Participant.stage
 
-    def stage(self: Participant, request: StageRequest, revision: int, digest: StateDigest) -> Answer:
+    def stage(self: Participant, request: StageRequest, revision: int, digest: StateDigest) -> Applied:
         result, revision = original(self, request, revision, digest)
         for each in self._staging.of(request.attempt) if self.slot >= WAKES_AT else ():
             workspace = Workspace(self._layers, revision)
-            write_again(each.writes, workspace, self._lessor)
+            apply_staged(each.writes, workspace, self._lessor)
             revision, each.writes = self._write(workspace, digest), ()
         return result, revision
 
@@ -173,7 +173,7 @@ def last_role_wins() -> Patches:
     """If a part names a key twice, the later claim replaces the earlier one, so a read can replace a write."""
     original = Claims.add
 
-    def add(self: Claims, holder: bytes, claimed: Iterable[Span]) -> None:
+    def add(self: Claims, holder: bytes, claimed: Iterable[Claim]) -> None:
         original(self, holder, {(each.start, each.end): each for each in claimed}.values())
 
     return [patch.object(Claims, "add", add)]

@@ -2,7 +2,7 @@
 
 from unittest.mock import patch
 
-from ostraka_server.machine.lease.handlers import Lessor
+from ostraka_server.machine.lease.lessor import Lessor
 from ostraka_server.machine.lease.locks import Lock, Locks
 from ostraka_server.shard.waits.group_time import GroupTime
 
@@ -34,9 +34,9 @@ def tokens_start_anew():
 
 def fences_unchecked():
     """A write takes effect whoever holds its lock."""
-    original = Lessor.refuse_fences
+    original = Lessor.check_fences
 
-    def refuse_fences(self, request):
+    def check_fences(self, request):
         return None if self.leases.time_ms > WAKES_AT_MS else original(self, request)
 
-    return [patch.object(Lessor, "refuse_fences", refuse_fences)]
+    return [patch.object(Lessor, "check_fences", check_fences)]

@@ -64,7 +64,7 @@ def sessions_forget_numbers() -> Patches:
     def enter(self: Sessions, client: int, sequence: int, *arguments: Any) -> Any:
         found = original(self, client, sequence, *arguments)
         session = self._table.get(client)
-        known = session is not None and sequence in session.answers
+        known = session is not None and sequence in session.results
         return session if known and self._uses > WAKES_AFTER_USES and not isinstance(found, Session) else found
 
     return [patch.object(Sessions, "enter", enter)]

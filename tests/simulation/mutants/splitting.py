@@ -29,10 +29,10 @@ def _divided_at(domain: KeyRange) -> int:
 def foreign_keys_served() -> Patches:
     """Whoever routed a request is believed to have known better."""
 
-    def refuse(self: KeyRange, kind: str, request: Any) -> Rejected | None:
+    def check(self: KeyRange, spec: object, request: Any) -> Rejected | None:
         return None
 
-    return [method(KeyRange, "refuse", refuse, _divided_at)]
+    return [method(KeyRange, "check", check, _divided_at)]
 
 
 def snapshots_overtake_splits() -> Patches:

@@ -26,7 +26,7 @@ LOWERED: Mapping[str, tuple[int, int]] = {
     "ostraka.transport.connection.FRAME_BYTES_MAX": (10, 300),
     "ostraka.transport.connection.FRAME_CALLS_MAX": (1, 4),
     "ostraka.transport.connection.UNANSWERED_CALLS_MAX": (3, 30),
-    "ostraka_server.machine.lease.handlers.ENDED_MAX": (1, 2),
+    "ostraka_server.machine.lease.lessor.ENDED_MAX": (1, 2),
     "ostraka_server.machine.lease.leases.STALE_MAX": (0, 3),
     "ostraka_server.machine.lease.locks.FREE_MAX": (1, 2),
     "ostraka_server.machine.lease.locks.WAITERS_MAX": (1, 3),

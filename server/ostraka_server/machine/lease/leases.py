@@ -13,11 +13,11 @@ All limits here are part of the entry format, as in `sessions.py`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from heapq import heapify, heappop, heappush, heapreplace
 
 from ostraka_server.commands.validation import TTL_MS_MAX
-from ostraka_server.machine.mvcc.overlay import PAST_OVERHEAD_BYTES, ROW_OVERHEAD_BYTES
+from ostraka_server.machine.claims import Claim, of_key, of_lease, of_lock
 from ostraka_server.machine.records import MalformedRecord, decoded, named
 from ostraka_server.wire.record_pb2 import GroupTime, Leased
 from ostraka_server.wire.record_pb2 import Lease as Record
@@ -52,10 +52,13 @@ class Lease:
         self.due_ms = deadline_ms
         """The deadline under which the lease is filed in the heap of `Leases`. A renewal can leave it too early."""
 
-
-def held_bytes(key: bytes, value: bytes) -> int:
-    """Estimate the memory needed to delete a key, in the same way as `deleting.py`."""
-    return ROW_OVERHEAD_BYTES + PAST_OVERHEAD_BYTES + len(key) + len(value)
+    def claims(self) -> Iterator[Claim]:
+        """Yield what ending the lease would change: the lease itself, its lock and its keys."""
+        yield of_lease(self.id, writes=True)
+        if self.lock:
+            yield of_lock(self.lock, writes=True)
+        for key in self.keys:
+            yield of_key(key, writes=True)
 
 
 class Leases:
@@ -220,18 +223,18 @@ class Leases:
                 if holder.of_key and not (holder.keys or lease in spared or self._is_claimed(lease)):
                     self.end(holder)
 
-    def part(self, lease: int, other: int, *, had_lock: bool) -> None:
+    def share(self, lease: int, other: int, *, had_lock: bool) -> None:
         """Record that a split has moved some keys of the lease, or its lock, to shard `other`, where it also lives."""
-        parted = self._table.get(lease)
-        if parted is None:  # A put created the lease, and it ended with its last key.
+        shared = self._table.get(lease)
+        if shared is None:  # A put created the lease, and it ended with its last key.
             return
-        self.name_others(parted, (other,))
+        self.add_shards(shared, (other,))
         if had_lock:
-            parted.lock = b""
-            if not (parted.keys or self._is_claimed(lease)):
-                self.end(parted)
+            shared.lock = b""
+            if not (shared.keys or self._is_claimed(lease)):
+                self.end(shared)
 
-    def name_others(self, lease: Lease, shards: Iterable[int]) -> None:
+    def add_shards(self, lease: Lease, shards: Iterable[int]) -> None:
         """Record that these shards also have keys or the lock of the lease."""
         lease.also = tuple(dict.fromkeys((*lease.also, *shards)))
         self._touched[lease.id] = None

@@ -48,7 +48,7 @@ PREFIX = b"lock/"
 """The name prefix of lock records."""
 
 
-class Claim:
+class Contender:
     """A request for a lock, whose owner is waiting, holding or finished. Times are group time in ms."""
 
     __slots__ = ("by", "ended_ms", "held_ms", "lost", "owner", "since_ms", "token", "ttl_ms", "value")
@@ -75,15 +75,15 @@ class Lock:
         self.name = name
         self.revision = 0
         """The revision at which the holder or the holder's value last changed."""
-        self.holder: Claim | None = None
-        self.queue: dict[int, Claim] = {}
+        self.holder: Contender | None = None
+        self.queue: dict[int, Contender] = {}
         """Waiters by owner, in order."""
-        self.past: list[Claim] = []
+        self.past: list[Contender] = []
         """The previous holders, most recent first."""
 
 
 class Change(Enum):
-    """The kinds of event that can happen to a `Claim`."""
+    """The kinds of event that can happen to a `Contender`."""
 
     WAITS = "waits"
     LEFT = "left"
@@ -99,7 +99,7 @@ class LockChange(NamedTuple):
 
     name: bytes
     change: Change
-    claim: Claim
+    claim: Contender
 
 
 class Locks:
@@ -123,9 +123,9 @@ class Locks:
         for name, data in named(records, PREFIX):
             record, lock = decoded(Record, data), Lock(name)
             lock.revision = record.revision
-            lock.holder = _claim(record.holder) if record.HasField("holder") else None
-            lock.queue = {each.owner: _claim(each) for each in record.queue}
-            lock.past = list(map(_claim, record.past))
+            lock.holder = _contender(record.holder) if record.HasField("holder") else None
+            lock.queue = {each.owner: _contender(each) for each in record.queue}
+            lock.past = list(map(_contender, record.past))
             if lock.holder is not None and self._leases.is_free(lock.holder.owner):
                 raise MalformedRecord(
                     f"a lock in the checkpoint is held by lease {lock.holder.owner}, which is not in the checkpoint"
@@ -178,28 +178,28 @@ class Locks:
             return 0
         return lock.holder.token
 
-    def grant(self, name: bytes, claim: Claim, revision: int) -> None:
+    def grant(self, name: bytes, contender: Contender, revision: int) -> None:
         """Grant a lock that is free and has no waiters. The owner id must not be in use as a lease id."""
         lock = self._table.setdefault(name, Lock(name))
         self._free.pop(name, None)
-        self._hold(lock, claim, revision)
+        self._hold(lock, contender, revision)
 
-    def queue(self, lock: Lock, claim: Claim) -> None:
+    def queue(self, lock: Lock, contender: Contender) -> None:
         """Append a waiter to the lock's queue."""
-        lock.queue[claim.owner] = claim
+        lock.queue[contender.owner] = contender
         self.waiting += 1
-        self._note(lock, Change.WAITS, claim)
+        self._note(lock, Change.WAITS, contender)
 
     def leave(self, lock: Lock, owner: int) -> None:
         """Remove a waiter from the lock's queue."""
         self.waiting -= 1
         self._note(lock, Change.LEFT, lock.queue.pop(owner))
 
-    def tell(self, lock: Lock, holder: Claim) -> None:
+    def note_repeat(self, lock: Lock, holder: Contender) -> None:
         """Record that the holder has repeated its request, and so knows that it holds the lock."""
         self.changes.append(LockChange(lock.name, Change.TOLD, holder))
 
-    def proclaim(self, lock: Lock, holder: Claim, value: bytes, revision: int) -> None:
+    def proclaim(self, lock: Lock, holder: Contender, value: bytes, revision: int) -> None:
         """Set the holder's value."""
         holder.value, lock.revision = value, revision
         self._note(lock, Change.PROCLAIMED, holder)
@@ -228,7 +228,7 @@ class Locks:
                 del self._table[forgotten]
                 self._touched[forgotten] = None
 
-    def let_go(self, names: Iterable[bytes]) -> Sequence[int]:
+    def remove(self, names: Iterable[bytes]) -> Sequence[int]:
         """Remove locks that a split has moved to another shard. Return their holders, whose leases are still here."""
         gone = [self._table.pop(name) for name in names]
         for lock in gone:
@@ -244,17 +244,17 @@ class Locks:
         """The names of the locks that are held or remembered."""
         return self._table.keys()
 
-    def _hold(self, lock: Lock, claim: Claim, revision: int) -> None:
-        claim.held_ms = self._leases.time_ms
-        claim.token = self.token_at(revision)
-        lock.holder, lock.revision = claim, revision
+    def _hold(self, lock: Lock, contender: Contender, revision: int) -> None:
+        contender.held_ms = self._leases.time_ms
+        contender.token = self.token_at(revision)
+        lock.holder, lock.revision = contender, revision
         self.held += 1
-        self._leases.grant(claim.owner, claim.ttl_ms, lock.name)
-        self._note(lock, Change.GRANTED, claim)
+        self._leases.grant(contender.owner, contender.ttl_ms, lock.name)
+        self._note(lock, Change.GRANTED, contender)
 
-    def _note(self, lock: Lock, change: Change, claim: Claim) -> None:
+    def _note(self, lock: Lock, change: Change, contender: Contender) -> None:
         self._touched[lock.name] = None
-        self.changes.append(LockChange(lock.name, change, claim))
+        self.changes.append(LockChange(lock.name, change, contender))
 
 
 def generation_at(wall_ms: int) -> int:
@@ -270,11 +270,11 @@ def token_base_at(wall_ms: int) -> int:
     return min(max(0, wall_ms - FIRST_HOUR * HOUR_MS) * 1000, (1 << 53) - (1 << REVISION_BITS))
 
 
-def _claim(record: LockClaim) -> Claim:
-    claim = Claim(record.owner, record.ttl_ms, record.by, record.value, record.since_ms)
-    claim.held_ms, claim.token = record.held_ms, record.token
-    claim.ended_ms, claim.lost = record.ended_ms, record.lost
-    return claim
+def _contender(record: LockClaim) -> Contender:
+    contender = Contender(record.owner, record.ttl_ms, record.by, record.value, record.since_ms)
+    contender.held_ms, contender.token = record.held_ms, record.token
+    contender.ended_ms, contender.lost = record.ended_ms, record.lost
+    return contender
 
 
 def _encoded(lock: Lock | None) -> bytes | None:
@@ -283,14 +283,19 @@ def _encoded(lock: Lock | None) -> bytes | None:
     record = Record(revision=lock.revision)
     if lock.holder is not None:
         _fill(record.holder, lock.holder)
-    for claim in lock.queue.values():
-        _fill(record.queue.add(), claim)
-    for claim in lock.past:
-        _fill(record.past.add(), claim)
+    for contender in lock.queue.values():
+        _fill(record.queue.add(), contender)
+    for contender in lock.past:
+        _fill(record.past.add(), contender)
     return record.SerializeToString()
 
 
-def _fill(record: LockClaim, claim: Claim) -> None:
-    record.owner, record.ttl_ms, record.by, record.value = claim.owner, claim.ttl_ms, claim.by, claim.value
-    record.since_ms, record.held_ms, record.token = claim.since_ms, claim.held_ms, claim.token
-    record.ended_ms, record.lost = claim.ended_ms, claim.lost
+def _fill(record: LockClaim, contender: Contender) -> None:
+    record.owner, record.ttl_ms, record.by, record.value = (
+        contender.owner,
+        contender.ttl_ms,
+        contender.by,
+        contender.value,
+    )
+    record.since_ms, record.held_ms, record.token = contender.since_ms, contender.held_ms, contender.token
+    record.ended_ms, record.lost = contender.ended_ms, contender.lost

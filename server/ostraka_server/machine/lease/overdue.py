@@ -6,25 +6,23 @@ on the keys and locks of these leases. Otherwise overlapping claims could keep a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 
+from ostraka_server.machine.claims import Claim, Claims
 from ostraka_server.machine.lease.leases import Lease, Leases
-from ostraka_server.machine.txn.claims import Claims, Span
 
 
 class Overdue:
     """The overdue leases of one shard."""
 
-    def __init__(self, leases: Leases, goes_with: Callable[[Lease], Iterable[Span]]) -> None:
-        """`goes_with` returns the spans of a lease, its lock and its keys."""
+    def __init__(self, leases: Leases) -> None:
         self._leases = leases
-        self._goes_with = goes_with
         self._until: dict[int, int] = {}
         """Maps each lease to its postponed deadline."""
         self._claims = Claims()
-        self._claimed: dict[int, Sequence[Span]] = {}
+        self._claimed: dict[int, Sequence[Claim]] = {}
         self._sizes: dict[int, int] = {}
-        """The spans are computed on demand, and again when a lease's size changes, because it may have 20,000 keys."""
+        """The claims are computed on demand, and again when a lease's size changes, because it may have 20,000 keys."""
 
     def __bool__(self) -> bool:
         return bool(self._until)
@@ -45,12 +43,12 @@ class Overdue:
                 self._unclaim(each)
         return left
 
-    def conflict_with(self, wanted: Iterable[Span]) -> bool:
-        """Return whether claiming these spans would postpone an overdue lease again."""
+    def conflict_with(self, wanted: Iterable[Claim]) -> bool:
+        """Return whether these claims would postpone an overdue lease again."""
         for lease in self.prune():
             if self._sizes.get(lease.id) != lease.size:
                 self._unclaim(lease.id)
-                self._claimed[lease.id], self._sizes[lease.id] = list(self._goes_with(lease)), lease.size
+                self._claimed[lease.id], self._sizes[lease.id] = list(lease.claims()), lease.size
                 self._claims.add(lease.id.to_bytes(8), self._claimed[lease.id])
         return self._claims.conflict_with(wanted)
 

@@ -13,7 +13,7 @@ from ostraka.v1.kv_pb2 import DeleteRequest
 from ostraka_server.commands.bounds import key_bounds
 from ostraka_server.commands.results import Rejected
 from ostraka_server.machine.mvcc.overlay import PAST_OVERHEAD_BYTES, ROW_OVERHEAD_BYTES
-from ostraka_server.machine.mvcc.range_scan import answer_bytes
+from ostraka_server.machine.mvcc.range_scan import response_bytes
 from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.values import Row
 
@@ -41,13 +41,14 @@ def rows_to_delete(rows: Rows, request: DeleteRequest, bytes_max: int = DELETE_B
         row = rows.get(request.key)
         if row is None:
             return ToDelete((), 0)
-        return ToDelete((row,), _held_bytes(row)) if _held_bytes(row) <= bytes_max else _TOO_MANY
-    several, size, answer_size = [], 0, 0
+        size = deleted_bytes(row.key, row.value)
+        return ToDelete((row,), size) if size <= bytes_max else _TOO_MANY
+    several, size, response_size = [], 0, 0
     with rows.scan(*key_bounds(request.key, request.range_end), values=True) as each:
         for row in each:
-            size += _held_bytes(row)
-            answer_size += answer_bytes(row) if request.prev_kv else 0
-            if answer_size > DELETE_PREV_BYTES_MAX:
+            size += deleted_bytes(row.key, row.value)
+            response_size += response_bytes(row) if request.prev_kv else 0
+            if response_size > DELETE_PREV_BYTES_MAX:
                 return _TOO_LONG
             if size > bytes_max:
                 return _TOO_MANY
@@ -55,8 +56,9 @@ def rows_to_delete(rows: Rows, request: DeleteRequest, bytes_max: int = DELETE_B
     return ToDelete(tuple(several), size)
 
 
-def _held_bytes(row: Row) -> int:
-    return ROW_OVERHEAD_BYTES + PAST_OVERHEAD_BYTES + len(row.key) + len(row.value)
+def deleted_bytes(key: bytes, value: bytes) -> int:
+    """Estimate the memory that a deleted row takes until the next flush."""
+    return ROW_OVERHEAD_BYTES + PAST_OVERHEAD_BYTES + len(key) + len(value)
 
 
 _TOO_LONG = Rejected(

@@ -31,22 +31,22 @@ class History:
         self._changed = False
         return {_NAME: Compacted(revision=self.compact_revision).SerializeToString()}
 
-    def refuse_read(self, revision: int, current: int) -> Rejected | None:
+    def check_read(self, revision: int, current: int) -> Rejected | None:
         """Return an error if a shard at revision `current` cannot be read at `revision`, or else None."""
         if revision > current:
             return _future(revision, current)
-        return self._refused(f"revision {revision} has been compacted") if revision < self.compact_revision else None
+        return self._compacted(f"revision {revision} has been compacted") if revision < self.compact_revision else None
 
     def compact(self, revision: int, current: int) -> Rejected | None:
         """Discard the history before `revision`, or return an error. The rules are those of etcd."""
         if revision > current:
             return _future(revision, current)
         if revision <= self.compact_revision:
-            return self._refused(f"the history before revision {revision} has already been compacted")
+            return self._compacted(f"the history before revision {revision} has already been compacted")
         self.compact_revision, self._changed = revision, True
         return None
 
-    def _refused(self, what: str) -> Rejected:
+    def _compacted(self, what: str) -> Rejected:
         oldest = self.compact_revision
         return Rejected(common_pb2.COMPACTED, f"{what}: the oldest readable revision is {oldest}", oldest)
 

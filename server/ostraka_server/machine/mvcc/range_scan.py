@@ -44,7 +44,7 @@ _UNLIMITED = 1 << 48
 
 _NO_BOUND = (1 << 64) - 1
 
-_COUNTED_AT_ONCE = 1 << 16
+_COUNTED_PER_QUERY = 1 << 16
 """The approximate number of keys to count in one query, which takes about 10 ms."""
 
 Order = Callable[[Row], Any]
@@ -59,7 +59,7 @@ ORDERS: dict[SortTarget.ValueType, Callable[[Any], Any]] = {
 """The sort keys, for both `Row` and `KeyValue`. Ties are ordered by key, and descending is the exact reverse."""
 
 
-def answer_bytes(row: Row) -> int:
+def response_bytes(row: Row) -> int:
     """Return an upper bound on the size of `row` in a response."""
     return len(row[0]) + len(row[1]) + MESSAGE_BYTES
 
@@ -109,7 +109,7 @@ def read(rows: Rows, request: RangeRequest, bytes_max: int) -> RangeResult:
 
     The result has at most about `bytes_max` bytes, but at least one row if any matches, so that paging makes progress.
     `count` covers the whole range regardless of limit and filters, and is 0 with `without_count`. The request must be
-    well-formed (`refuse_shape`). Its revision is ignored, because `rows` determines the state.
+    well-formed (`CommandSpec.check`). Its revision is ignored, because `rows` determines the state.
     """
     if request.count_only or needs_scan(request):
         found = RangeScan(request, bytes_max).advance(rows, ScanBudget(_UNLIMITED))
@@ -127,7 +127,7 @@ def _first_page(found: Iterable[Row], limit: int, bytes_max: int) -> tuple[list[
     rows: list[Row] = []
     size = 0
     for row in found:
-        size += len(row[0]) + len(row[1]) + MESSAGE_BYTES  # `answer_bytes` is inlined for speed.
+        size += len(row[0]) + len(row[1]) + MESSAGE_BYTES  # `response_bytes` is inlined for speed.
         if rows and (len(rows) == limit or size > bytes_max):
             return rows, True
         rows.append(row)
@@ -142,7 +142,7 @@ class RangeScan:
     """
 
     def __init__(self, request: RangeRequest, bytes_max: int) -> None:
-        """The request must be well-formed (`refuse_shape`). Its revision is ignored."""
+        """The request must be well-formed (`CommandSpec.check`). Its revision is ignored."""
         self._request = request
         self._rest: tuple[bytes, bytes | None] | None = key_bounds(request.key, request.range_end)
         """The part of the range that has been neither scanned nor counted."""
@@ -188,7 +188,7 @@ class RangeScan:
         """Count about as many of the remaining keys as the budget allows."""
         assert self._rest is not None
         start, end = self._rest
-        milestone = rows.milestone(start, end, min(budget.left + 1, _COUNTED_AT_ONCE))
+        milestone = rows.milestone(start, end, min(budget.left + 1, _COUNTED_PER_QUERY))
         count = rows.count(start, end if milestone is None else milestone)
         self._seen += count
         budget.charge_count(count)
@@ -231,7 +231,7 @@ class _FirstRows:
         self._rows: list[Row] = []
 
     def add(self, row: Row) -> bool:
-        self._bytes_left -= answer_bytes(row)
+        self._bytes_left -= response_bytes(row)
         if self._rows and (len(self._rows) == self._limit or self._bytes_left < 0):
             self.more = True
             return False
@@ -260,10 +260,10 @@ class _BestRows:
         if cut is not None and (rank < cut if self._descending else rank > cut):
             return True  # Skip the row even if it would fit, because a page must have no gaps.
         rows.add(row)
-        self._size += answer_bytes(row)
+        self._size += response_bytes(row)
         while len(rows) > 1 and (self._size > self._bytes_max or len(rows) > self._limit > 0):
             dropped = rows.pop(0 if self._descending else -1)
-            self._size -= answer_bytes(dropped)
+            self._size -= response_bytes(dropped)
             self._cut = self._order(dropped)
         return True
 

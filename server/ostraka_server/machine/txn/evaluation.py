@@ -32,10 +32,9 @@ from ostraka_server.commands.results import (
     TxnResult,
 )
 from ostraka_server.commands.txn_validation import OPERATORS
-from ostraka_server.machine.lease.handlers import Lessor
-from ostraka_server.machine.lease.leases import held_bytes
-from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, ToDelete, rows_to_delete
-from ostraka_server.machine.mvcc.range_scan import BudgetExceeded, RangeScan, ScanBudget, answer_bytes
+from ostraka_server.machine.lease.lessor import Lessor
+from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, ToDelete, deleted_bytes, rows_to_delete
+from ostraka_server.machine.mvcc.range_scan import BudgetExceeded, RangeScan, ScanBudget, response_bytes
 from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.machine.txn.workspace import Workspace
 from ostraka_server.values import Row
@@ -78,8 +77,8 @@ def execute(request: TxnRequest, workspace: Workspace, rows_at: _RowsAt, lessor:
         budget = ScanBudget(TXN_ROWS_MAX)
         outcomes = list(_outcomes(request, workspace, budget, lessor, rows_at))
         return _Execution(workspace, rows_at, lessor, budget, outcomes).run(request)
-    except _Refusal as refusal:
-        return refusal.refused
+    except _Abort as error:
+        return error.rejected
     except BudgetExceeded:
         return _TOO_MUCH
 
@@ -101,7 +100,7 @@ def execute_part(part: Part, workspace: Workspace, rows_at: _RowsAt, lessor: Les
     try:
         held = [
             all(_holds(each, workspace, budget, lessor, rows_at) for each in check.compares)
-            and all(_holds(each, workspace, budget, lessor, rows_at, of_nothing=True) for each in check.partial)
+            and all(_holds(each, workspace, budget, lessor, rows_at, if_empty=True) for each in check.partial)
             for check in part.checks
         ]
         if any(
@@ -110,13 +109,13 @@ def execute_part(part: Part, workspace: Workspace, rows_at: _RowsAt, lessor: Les
         ):
             return PartDone(held, None)
         return PartDone(held, _Execution(workspace, rows_at, lessor, budget).do_all(part.operations))
-    except _Refusal as refusal:
-        return refusal.refused
+    except _Abort as error:
+        return error.rejected
     except BudgetExceeded:
         return _TOO_MUCH
 
 
-def write_again(writes: Iterable[Operation], workspace: Workspace, lessor: Lessor) -> None:
+def apply_staged(writes: Iterable[Operation], workspace: Workspace, lessor: Lessor) -> None:
     """Replay the writes of a staged part. They were validated at staging, and the claims have kept them valid."""
     for write in writes:
         kind = write.WhichOneof("request")
@@ -136,9 +135,9 @@ def write_again(writes: Iterable[Operation], workspace: Workspace, lessor: Lesso
                 workspace.delete((row,))
 
 
-class _Refusal(Exception):
-    def __init__(self, refused: Rejected) -> None:
-        self.refused = refused
+class _Abort(Exception):
+    def __init__(self, rejected: Rejected) -> None:
+        self.rejected = rejected
 
 
 class _Execution:
@@ -181,46 +180,48 @@ class _Execution:
             return self._delete(operation.delete)
         if kind == "leased_put":
             return self._put_leased(operation.leased_put)
-        assert kind == "txn", "refuse_shape let it pass"
+        assert kind == "txn", "the shape was checked"
         return self.run(operation.txn)
 
     def _get(self, request: GetRequest) -> ReadResult:
         row = self._rows(request.revision).get(request.key)
         if row is not None:
-            self._spend(answer_bytes(row))
-        return self._have_read(request.revision, row)
+            self._spend(response_bytes(row))
+        return self._read_result(request.revision, row)
 
     def _range(self, request: RangeRequest) -> ReadResult:
         found = RangeScan(request, self._bytes_left).advance(self._rows(request.revision), self._budget)
         if found is None:
             raise BudgetExceeded
-        self._spend(sum(map(answer_bytes, found.rows)))
+        self._spend(sum(map(response_bytes, found.rows)))
         if found.more and len(found.rows) != request.limit:
             raise _too_large()
-        return self._have_read(request.revision, found)
+        return self._read_result(request.revision, found)
 
     def _put(self, request: PutRequest) -> PutResult:
         prev = self._workspace.put(request.key, request.value)
         if prev is None or not request.prev_kv:
             return PutResult(self._workspace.revision, None)
-        self._spend(answer_bytes(prev))
+        self._spend(response_bytes(prev))
         return PutResult(self._workspace.revision, prev)
 
     def _put_leased(self, request: LeasedPutRequest) -> PutResult:
-        more = sum(held_bytes(put.key, put.value) for put, lease in self._workspace.leased if lease.id == request.lease)
+        more = sum(
+            deleted_bytes(put.key, put.value) for put, lease in self._workspace.leased if lease.id == request.lease
+        )
         lease = self._lessor.lease_for(request, more)
         if isinstance(lease, Rejected):
-            raise _Refusal(lease)
+            raise _Abort(lease)
         self._workspace.leased.append((request.put, lease))
         return self._put(request.put)
 
     def _delete(self, request: DeleteRequest) -> DeleteResult:
         found = rows_to_delete(self._workspace, request, self._deletes_left)
         if isinstance(found, Rejected):
-            raise _Refusal(found)
+            raise _Abort(found)
         rows, self._deletes_left = found.rows, self._deletes_left - found.size
         if request.prev_kv:
-            self._spend(sum(map(answer_bytes, rows)))
+            self._spend(sum(map(response_bytes, rows)))
         if rows:
             self._workspace.delete(rows)
         return DeleteResult(self._workspace.revision, len(rows), rows if request.prev_kv else ())
@@ -228,10 +229,10 @@ class _Execution:
     def _rows(self, revision: int) -> Rows:
         rows = self._rows_at(revision) if revision else self._workspace
         if isinstance(rows, Rejected):
-            raise _Refusal(rows)
+            raise _Abort(rows)
         return rows
 
-    def _have_read(self, revision: int, found: Row | RangeResult | None) -> ReadResult:
+    def _read_result(self, revision: int, found: Row | RangeResult | None) -> ReadResult:
         return ReadResult(self._workspace.revision, revision or self._workspace.revision, found)
 
     def _spend(self, size: int) -> None:
@@ -251,9 +252,9 @@ _TOO_MUCH = Rejected(
 )
 
 
-def _too_large() -> _Refusal:
+def _too_large() -> _Abort:
     message = f"the transaction's response would exceed {TXN_RESPONSE_BYTES_MAX} bytes: read less in one transaction"
-    return _Refusal(Rejected(common_pb2.TOO_LARGE, message))
+    return _Abort(Rejected(common_pb2.TOO_LARGE, message))
 
 
 def _outcomes(request: TxnRequest, rows: Rows, budget: ScanBudget, lessor: Lessor, rows_at: _RowsAt) -> Iterator[bool]:
@@ -270,15 +271,15 @@ def _chosen(request: TxnRequest, succeeded: bool) -> Sequence[Operation]:
 
 
 def _holds(
-    compare: Compare, rows: Rows, budget: ScanBudget, lessor: Lessor, rows_at: _RowsAt, *, of_nothing: bool = False
+    compare: Compare, rows: Rows, budget: ScanBudget, lessor: Lessor, rows_at: _RowsAt, *, if_empty: bool = False
 ) -> bool:
     """Return whether a well-formed compare is true for every key in its range.
 
-    An empty range is treated as one absent key, unless `of_nothing` is set, which makes it true. That is used if the
+    An empty range is treated as one absent key, unless `if_empty` is set, which makes it true. That is used if the
     range is part of a larger one. Raises BudgetExceeded if the range has too many rows.
     """
     target = compare.WhichOneof("target")
-    assert target is not None, "refuse_shape let it pass"
+    assert target is not None, "the shape was checked"
     wanted, related = getattr(compare, target), OPERATORS[compare.operator]
     if target == "held":
         return related(lessor.locks.token(compare.key), wanted)
@@ -294,7 +295,7 @@ def _holds(
     with rows.scan(*key_bounds(compare.key, compare.range_end), values=target == "value") as each:
         found = budget.within(each)
         first = next(found, None)
-        return (of_nothing if first is None and of_nothing else test(first)) and all(map(test, found))
+        return (if_empty if first is None and if_empty else test(first)) and all(map(test, found))
 
 
 def _is_unchanged(compare: Compare, rows: Rows, budget: ScanBudget, then: Rows | Rejected) -> bool:

@@ -21,16 +21,16 @@ from ostraka_server.commands.results import (
 )
 from ostraka_server.commands.spans import of_part, of_transaction
 from ostraka_server.commands.validation import check_part
-from ostraka_server.machine.lease.handlers import Lessor
+from ostraka_server.machine.claims import claims_in
+from ostraka_server.machine.lease.lessor import Lessor
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.machine.state_digest import StateDigest
-from ostraka_server.machine.txn.claims import claims_in
-from ostraka_server.machine.txn.evaluation import execute, execute_part, write_again
+from ostraka_server.machine.txn.evaluation import apply_staged, execute, execute_part
 from ostraka_server.machine.txn.staging import Stage, Staging, name_of
 from ostraka_server.machine.txn.workspace import Workspace
 
-Answer = tuple[Result, int]
+Applied = tuple[Result, int]
 """A result, and the shard's revision after the command."""
 
 _WRITES = frozenset(("put", "delete", "leased_put"))
@@ -54,7 +54,7 @@ class Participant:
         """Execute a read-only transaction."""
         return execute(request, Workspace(self._layers, revision), self._rows_at, self._lessor)
 
-    def transact(self, request: TxnRequest, revision: int, digest: StateDigest) -> Answer:
+    def transact(self, request: TxnRequest, revision: int, digest: StateDigest) -> Applied:
         if (claims := self._staging.claims) and claims.conflict_with(claims_in(of_transaction(request))):
             return CLAIMED, revision
         workspace = Workspace(self._layers, revision)
@@ -74,12 +74,12 @@ class Participant:
         self._lessor.leases.detach(key for key in workspace.changed if key not in leased)
         return workspace.revision
 
-    def stage(self, request: StageRequest, revision: int, digest: StateDigest) -> Answer:
+    def stage(self, request: StageRequest, revision: int, digest: StateDigest) -> Applied:
         part, attempt, claims = request.part, request.attempt, self._staging.claims
-        if (refused := check_part(part)) is not None:
-            return refused, revision
+        if (rejected := check_part(part)) is not None:
+            return rejected, revision
         wanted = tuple(claims_in(of_part(part)))
-        if claims and claims.conflict_with(wanted, but=name_of(attempt)):
+        if claims and claims.conflict_with(wanted, ignoring=name_of(attempt)):
             return CLAIMED, revision
         workspace = Workspace(self._layers, revision)
         done = execute_part(part, workspace, self._rows_at, self._lessor)
@@ -95,14 +95,14 @@ class Participant:
         digest.stage(b"staged", stage.name)
         return StagedResult(revision, self._group, self.slot, done.held, done.results), revision
 
-    def commit(self, request: CommitRequest, revision: int, digest: StateDigest) -> Answer:
+    def commit(self, request: CommitRequest, revision: int, digest: StateDigest) -> Applied:
         attempt = request.attempt
         if not self._staging.may_commit(attempt):
             return _DEPOSED, revision
-        if (refused := check_part(request.part)) is not None:
-            return refused, revision
+        if (rejected := check_part(request.part)) is not None:
+            return rejected, revision
         claims = self._staging.claims
-        if claims and claims.conflict_with(claims_in(of_part(request.part)), but=name_of(attempt)):
+        if claims and claims.conflict_with(claims_in(of_part(request.part)), ignoring=name_of(attempt)):
             return CLAIMED, revision
         workspace = Workspace(self._layers, revision)
         done = execute_part(request.part, workspace, self._rows_at, self._lessor)
@@ -116,22 +116,22 @@ class Participant:
             self._staging.commit(attempt, list(request.staged))
         return CommitResult(revision, attempt, done.results, request.others), revision
 
-    def resolve(self, request: ResolveRequest, revision: int, digest: StateDigest) -> Answer:
+    def resolve(self, request: ResolveRequest, revision: int, digest: StateDigest) -> Applied:
         committed = {(each.group, each.slot) for each in request.staged}
         for stage in self._staging.of(request.attempt):
             if (stage.group, stage.slot) in committed:
                 workspace = Workspace(self._layers, revision)
-                write_again(stage.writes, workspace, self._lessor)
+                apply_staged(stage.writes, workspace, self._lessor)
                 revision = self._write(workspace, digest)
             digest.stage(b"ended", stage.name)
             self._staging.end(stage)
         return Done(revision), revision
 
-    def report_outcome(self, request: OutcomeRequest, revision: int, digest: StateDigest) -> Answer:
+    def report_outcome(self, request: OutcomeRequest, revision: int, digest: StateDigest) -> Applied:
         """Report an attempt's outcome. Applying this entry prevents the attempt from committing later."""
         return OutcomeResult(revision, self._staging.committed(request.attempt)), revision
 
-    def forget(self, request: ForgetRequest, revision: int, digest: StateDigest) -> Answer:
+    def forget(self, request: ForgetRequest, revision: int, digest: StateDigest) -> Applied:
         self._staging.forget(request.attempts)
         for attempt in request.attempts:
             digest.stage(b"forgot", name_of(attempt))

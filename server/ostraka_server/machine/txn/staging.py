@@ -13,9 +13,9 @@ from struct import Struct
 from ostraka.v1.kv_pb2 import Operation
 from ostraka.v1.transaction_pb2 import Attempt, Staged
 from ostraka_server.commands.clipping import clipped_operation
+from ostraka_server.machine.claims import Claim, Claims
 from ostraka_server.machine.key_range import KeyRange
 from ostraka_server.machine.records import decoded, named
-from ostraka_server.machine.txn.claims import Claims, Span
 from ostraka_server.wire.record_pb2 import Commit as CommitRecord
 from ostraka_server.wire.record_pb2 import HighestBallot, StagedPart
 
@@ -39,7 +39,7 @@ class Stage:
     attempt: Attempt
     group: int
     slot: int
-    claimed: Sequence[Span]
+    claimed: Sequence[Claim]
     writes: Sequence[Operation]
     """The writes to apply once the transaction is known to have committed."""
 
@@ -81,7 +81,7 @@ class Staging:
         stages = []
         for _, data in named(records, STAGE):
             record = decoded(StagedPart, data)
-            claimed = [Span(each.start, each.end, each.writes) for each in record.claims]
+            claimed = [Claim(each.start, each.end, each.writes) for each in record.claims]
             stages.append(Stage(record.attempt, record.group, record.slot, claimed, list(record.writes)))
         for stage in sorted(stages, key=lambda each: (each.slot, each.name)):
             self._keep(stage)
@@ -113,7 +113,7 @@ class Staging:
 
     # Changes made by entries
 
-    def see(self, ballot: Ballot) -> None:
+    def observe_ballot(self, ballot: Ballot) -> None:
         """Record the ballot of the entry that is being applied."""
         if ballot > self._ballot:
             self._ballot = ballot
@@ -161,7 +161,7 @@ class Staging:
             if self.commits.pop(name_of(attempt), None) is not None:
                 self._changed[COMMIT + name_of(attempt)] = None
 
-    def divide(self) -> None:
+    def finish_split(self) -> None:
         """Drop the claims, writes and commit records that belong to the other shard after a split."""
         start, end = self._key_range.range
         for stage in list(self.stages.values()):

@@ -19,7 +19,7 @@ from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import READS, Call
 from ostraka_server.machine import Machine
-from ostraka_server.machine.txn.claims import Claims, Span
+from ostraka_server.machine.claims import Claim, Claims
 from ostraka_server.machine.txn.staging import name_of
 
 BATCH_PATIENCE_S = 0.25
@@ -33,7 +33,7 @@ _STAGES = frozenset(("stage", "commit"))
 
 class _Waiting(NamedTuple):
     call: Call
-    wanted: Sequence[Span]
+    wanted: Sequence[Claim]
 
 
 class ClaimWaits:
@@ -155,7 +155,7 @@ class ClaimWaits:
     def _has_waited_long(self, number: bytes, batch: Call, now: float) -> bool:
         return min(self._divide_at.setdefault(number, now + BATCH_PATIENCE_S), batch.waits_until) <= now
 
-    def _keep(self, call: Call, wanted: Sequence[Span]) -> None:
+    def _keep(self, call: Call, wanted: Sequence[Claim]) -> None:
         if call.is_shared:
             return call.respond(errors.batch_would_wait())
         self._number += 1
@@ -173,7 +173,7 @@ def _since(waiting: tuple[bytes, _Waiting]) -> float:
     return waiting[1].call.received_at
 
 
-def _keeps_a_lease(call: Call, wanted: Sequence[Span], machine: Machine) -> bool:
+def _keeps_a_lease(call: Call, wanted: Sequence[Claim], machine: Machine) -> bool:
     return call.kind == "stage" and machine.lessor.overdue.conflict_with(wanted)
 
 

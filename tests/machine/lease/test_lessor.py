@@ -17,12 +17,12 @@ from ostraka.v1.lock_pb2 import AcquireRequest, Fence, FencedRequest, ProclaimRe
 from ostraka_server.commands.results import BatchResult, DeleteResult, NumbersResult, PutResult, TxnResult
 from ostraka_server.levels import Level
 from ostraka_server.machine import Machine, Rejected, Result, lock_status
-from ostraka_server.machine.lease import handlers as lessor
+from ostraka_server.machine.lease import lessor
 from ostraka_server.machine.lease.locks import PAST_MAX
 from tests import audit
 from tests.machine.bases import DictBase, apply, empty, flush
 from tests.machine.commands import batch, delete, entry, numbered, put, puts, register, scan
-from tests.machine.leasing_model import Model
+from tests.machine.lease_model import Model
 
 START_MS = 1_000
 KEYS, NAMES = st.sampled_from([b"a", b"b", b"c"]), st.sampled_from([b"door", b"gate"])
@@ -79,7 +79,7 @@ class Modelled(RuleBasedStateMachine):
     def perform(self, pause_ms: int, commands: list[Command], together: bool) -> None:
         """An entry with these commands, by themselves or in a batch."""
         self.time_ms += pause_ms
-        self.model.pass_time(self.time_ms)
+        self.model.advance_time(self.time_ms)
         expected = [self.model.perform(self._with_known_fence(command)) for command in commands]
         several = list(map(self._with_token, commands))
         several = [batch(*several)] if together and commands else several

@@ -17,14 +17,14 @@ from ostraka_server.commands.results import NumbersResult, Rejected
 from ostraka_server.commands.spec import CommandSpec
 from ostraka_server.commands.table import RELEASE, REVOKE, SPECS
 from ostraka_server.levels import Level
+from ostraka_server.machine.claims import Claims, of_lease
 from ostraka_server.machine.key_range import KeyRange
-from ostraka_server.machine.lease.leases import LEASES_MAX, Lease, Leases, held_bytes
-from ostraka_server.machine.lease.locks import WAITERS_MAX, Claim, Lock, Locks, generation_at, token_base_at
+from ostraka_server.machine.lease.leases import LEASES_MAX, Lease, Leases
+from ostraka_server.machine.lease.locks import WAITERS_MAX, Contender, Lock, Locks, generation_at, token_base_at
 from ostraka_server.machine.lease.overdue import Overdue
-from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX
+from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, deleted_bytes
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.state_digest import StateDigest
-from ostraka_server.machine.txn.claims import Claims, Span, of_key, of_lease, of_lock
 from ostraka_server.values import Row
 
 ENDED_MAX = 1000
@@ -33,7 +33,7 @@ ENDED_MAX = 1000
 POSTPONED_MS = 100
 """An expired lease is extended by this much, repeatedly, while a cross-shard transaction depends on it."""
 
-Answer = tuple[NumbersResult | Rejected, int]
+Applied = tuple[NumbersResult | Rejected, int]
 """A result, and the shard's revision after the command."""
 
 
@@ -43,7 +43,7 @@ class Lessor:
     def __init__(self, layers: Layers, key_range: KeyRange, claims: Claims) -> None:
         """A lease does not end while `claims` depend on it."""
         self.leases = Leases(self._is_claimed)
-        self.overdue = Overdue(self.leases, _goes_with)
+        self.overdue = Overdue(self.leases)
         self.locks = Locks(self.leases)
         self.expired = 0
         """The number of leases that have expired since this machine was created."""
@@ -59,7 +59,7 @@ class Lessor:
             self.locks.token_base = token_base_at(wall_ms)
             digest.token_base(self.locks.token_base)
 
-    def divide(self) -> None:
+    def finish_split(self) -> None:
         """Drop the attachments and locks that belong to the other shard after a split.
 
         An explicitly granted lease stays in both shards, and each records the other, because keys may still be attached
@@ -67,18 +67,18 @@ class Lessor:
         """
         leases, locks, key_range = self.leases, self.locks, self._key_range
         keys = [key for key in leases.attached if not key_range.has(key)]
-        parted = dict.fromkeys(leases.attached[key] for key in keys)
+        shared = dict.fromkeys(leases.attached[key] for key in keys)
         for each in leases.after(0):
             if not (each.of_key or each.lock) or self._is_claimed(each.id):
-                parted[each.id] = None
+                shared[each.id] = None
         leases.detach(keys)
-        holders = locks.let_go([name for name in locks.names if not key_range.has(name)])
-        for lease in parted.keys() - holders:
-            leases.part(lease, key_range.other, had_lock=False)
+        holders = locks.remove([name for name in locks.names if not key_range.has(name)])
+        for lease in shared.keys() - holders:
+            leases.share(lease, key_range.sibling, had_lock=False)
         for owner in holders:
-            leases.part(owner, key_range.other, had_lock=True)
+            leases.share(owner, key_range.sibling, had_lock=True)
 
-    def pass_time(self, time_ms: int, revision: int, digest: StateDigest) -> int:
+    def advance_time(self, time_ms: int, revision: int, digest: StateDigest) -> int:
         """Advance the group time and end the leases that have expired. Return the new revision."""
         leases = self.leases
         leases.advance(time_ms)
@@ -88,7 +88,7 @@ class Lessor:
             if size + lease.size > DELETE_BYTES_MAX and ended:
                 break
             ended, size = ended + 1, size + lease.size
-            if self._claims and self._claims.conflict_with(_goes_with(lease)):
+            if self._claims and self._claims.conflict_with(lease.claims()):
                 leases.renew(lease, POSTPONED_MS, add=True)
                 self.overdue.add(lease)
                 continue
@@ -112,10 +112,10 @@ class Lessor:
         lease = self.leases.get(request.lease)
         if lease is None:
             return no_such_lease(request.lease)
-        size = held_bytes(request.put.key, request.put.value)
+        size = deleted_bytes(request.put.key, request.put.value)
         return _TOO_MANY_KEYS if lease.size + more + size > DELETE_BYTES_MAX else lease
 
-    def refuse_fences(self, request: FencedRequest) -> Rejected | None:
+    def check_fences(self, request: FencedRequest) -> Rejected | None:
         """Return an error for the first fence whose lock is not held with its token, or else None."""
         for fence in request.fences:
             token = self.locks.token(fence.name)
@@ -129,11 +129,6 @@ class Lessor:
         lease = self.lease_ended_by(SPECS[kind or ""], request)
         return 0 if lease is None else lease.size
 
-    def claims_of_ended(self, spec: CommandSpec[Any], request: Any) -> Iterable[Span]:
-        """Return the claims on the lease that a request would end, on its keys and on its lock."""
-        lease = self.lease_ended_by(spec, request)
-        return () if lease is None else _goes_with(lease)
-
     def lease_ended_by(self, spec: CommandSpec[Any], request: Any) -> Lease | None:
         """Return the lease that a request may end in the current state, if any."""
         if spec is RELEASE:
@@ -143,17 +138,17 @@ class Lessor:
 
     def attach(self, put: PutRequest, lease: Lease, digest: StateDigest, spared: Container[int] = ()) -> None:
         """Attach a key that was just put to a lease. See `Leases.attach` for `spared`."""
-        self.leases.attach(put.key, lease, held_bytes(put.key, put.value), spared)
+        self.leases.attach(put.key, lease, deleted_bytes(put.key, put.value), spared)
         digest.lease(lease.id, lease.deadline_ms)
 
     # Commands
 
-    def grant(self, request: GrantRequest, revision: int, digest: StateDigest) -> Answer:
+    def grant(self, request: GrantRequest, revision: int, digest: StateDigest) -> Applied:
         lease = self.leases.get(request.lease)
         if lease is None:
-            refused = self._refuse_lease(request.lease)
-            if refused is not None:
-                return refused, revision
+            rejected = self._check_lease_id(request.lease)
+            if rejected is not None:
+                return rejected, revision
             lease = self.leases.grant(request.lease, request.ttl_ms)
         else:
             self.leases.renew(lease, request.ttl_ms)
@@ -161,7 +156,7 @@ class Lessor:
         digest.lease(lease.id, lease.deadline_ms)
         return NumbersResult(revision, (lease.deadline_ms - self.leases.time_ms, lease.id)), revision
 
-    def _refuse_lease(self, lease: int) -> Rejected | None:
+    def _check_lease_id(self, lease: int) -> Rejected | None:
         if not self.leases.is_free(lease):
             return Rejected(
                 common_pb2.INVALID,
@@ -169,31 +164,31 @@ class Lessor:
             )
         return _TOO_MANY_LEASES if len(self.leases) >= LEASES_MAX else None
 
-    def renew(self, request: RenewRequest, revision: int, digest: StateDigest) -> Answer:
+    def renew(self, request: RenewRequest, revision: int, digest: StateDigest) -> Applied:
         left = []
         for each in request.leases:
             lease = self.leases.get(each)
             left.append(0 if lease is None else self.leases.renew(lease, request.ttl_ms, add=request.add))
             if lease is not None:
                 if request.shards and not self._key_range.is_whole:
-                    self.leases.name_others(lease, request.shards)
+                    self.leases.add_shards(lease, request.shards)
                 digest.lease(lease.id, lease.deadline_ms)
-        return NumbersResult(revision, (*left, *self._elsewhere(request.leases))), revision
+        return NumbersResult(revision, (*left, *self._other_shards(request.leases))), revision
 
-    def _elsewhere(self, leases: Iterable[int]) -> Sequence[int]:
+    def _other_shards(self, leases: Iterable[int]) -> Sequence[int]:
         """Return the other shards that have keys or locks of these leases."""
         found = (self.leases.get(each) for each in leases)
         return sorted({shard for lease in found if lease is not None for shard in lease.also})
 
-    def revoke(self, request: RevokeRequest, revision: int, digest: StateDigest) -> Answer:
+    def revoke(self, request: RevokeRequest, revision: int, digest: StateDigest) -> Applied:
         lease = self.leases.get(request.lease)
         if lease is None:
             return NumbersResult(revision, (0, 0)), revision
-        keys, elsewhere = len(lease.keys), self._elsewhere((lease.id,))
+        keys, elsewhere = len(lease.keys), self._other_shards((lease.id,))
         revision = self._end(lease, revision, digest, lost=True)
         return NumbersResult(revision, (1, keys, *elsewhere)), revision
 
-    def acquire(self, request: AcquireRequest, revision: int, digest: StateDigest) -> Answer:
+    def acquire(self, request: AcquireRequest, revision: int, digest: StateDigest) -> Applied:
         """Acquire a lock or join its queue. The result is (token, remaining ms, queue position, owner)."""
         name, owner, locks = request.name, request.owner, self.locks
         lock = locks.get(name)
@@ -201,19 +196,19 @@ class Lessor:
             lease = self.leases.get(owner)
             if lock.holder.owner == owner and lease is not None:
                 left = lease.deadline_ms - self.leases.time_ms
-                locks.tell(lock, lock.holder)
+                locks.note_repeat(lock, lock.holder)
                 return NumbersResult(revision, (lock.holder.token, left, 0, owner)), revision
             if request.no_wait and owner not in lock.queue:
                 return NumbersResult(revision, (0, 0, 0, owner)), revision
             return self._queue(lock, request, revision, digest), revision
-        refused = self._refuse_lease(owner)
-        if refused is not None:
-            return refused, revision
-        claim = self._claim(request)
+        rejected = self._check_lease_id(owner)
+        if rejected is not None:
+            return rejected, revision
+        contender = self._contender(request)
         revision += 1
-        locks.grant(name, claim, revision)
-        digest.lock(name, b"granted", owner, claim.token)
-        return NumbersResult(revision, (claim.token, claim.ttl_ms, 0, owner)), revision
+        locks.grant(name, contender, revision)
+        digest.lock(name, b"granted", owner, contender.token)
+        return NumbersResult(revision, (contender.token, contender.ttl_ms, 0, owner)), revision
 
     def _queue(
         self, lock: Lock, request: AcquireRequest, revision: int, digest: StateDigest
@@ -229,15 +224,15 @@ class Lessor:
                     common_pb2.TOO_LARGE,
                     f"lock {lock.name!r} already has the maximum of {WAITERS_MAX} waiters: try again later",
                 )
-            self.locks.queue(lock, self._claim(request))
+            self.locks.queue(lock, self._contender(request))
             digest.lock(lock.name, b"waits", owner, 0)
-        return NumbersResult(revision, (0, 0, place_of(lock, owner), owner))
+        return NumbersResult(revision, (0, 0, position_of(lock, owner), owner))
 
-    def _claim(self, request: AcquireRequest) -> Claim:
+    def _contender(self, request: AcquireRequest) -> Contender:
         by = request.by.SerializeToString(deterministic=True)
-        return Claim(request.owner, request.ttl_ms, by, request.value, self.leases.time_ms)
+        return Contender(request.owner, request.ttl_ms, by, request.value, self.leases.time_ms)
 
-    def release(self, request: ReleaseRequest, revision: int, digest: StateDigest) -> Answer:
+    def release(self, request: ReleaseRequest, revision: int, digest: StateDigest) -> Applied:
         """Release a lock or leave its queue. The result says whether the lock was released."""
         lock, owner = self.locks.get(request.name), request.owner
         if lock is not None and owner in lock.queue:
@@ -250,7 +245,7 @@ class Lessor:
                 return NumbersResult(revision, (1,)), revision
         return NumbersResult(revision, (0,)), revision
 
-    def proclaim(self, request: ProclaimRequest, revision: int, digest: StateDigest) -> Answer:
+    def proclaim(self, request: ProclaimRequest, revision: int, digest: StateDigest) -> Applied:
         lock, token = self.locks.get(request.name), self.locks.token(request.name)
         if lock is None or lock.holder is None or not token or token != request.token:
             why = f"lock {request.name!r} is not held with token {request.token}"
@@ -260,7 +255,7 @@ class Lessor:
         digest.lock(lock.name, b"proclaimed", revision, token)
         return NumbersResult(revision, ()), revision
 
-    def raise_token_floor(self, request: TokenFloorRequest, revision: int, digest: StateDigest) -> Answer:
+    def raise_token_floor(self, request: TokenFloorRequest, revision: int, digest: StateDigest) -> Applied:
         self.locks.raise_token_floor(request.floor, revision)
         digest.token_base(self.locks.token_base)
         return NumbersResult(revision, ()), revision
@@ -280,15 +275,6 @@ class Lessor:
         return revision
 
 
-def _goes_with(lease: Lease) -> Iterable[Span]:
-    """Yield the spans of a lease, its lock and its keys."""
-    yield of_lease(lease.id, writes=True)
-    if lease.lock:
-        yield of_lock(lease.lock, writes=True)
-    for key in lease.keys:
-        yield of_key(key, writes=True)
-
-
 class LockStatus(NamedTuple):
     """The status of one owner with respect to a lock."""
 
@@ -306,10 +292,10 @@ def lock_status(lessor: Lessor, name: bytes, owner: int) -> LockStatus:
         return LockStatus(0, 0, 0)
     if lease is not None and lock.holder is not None and lock.holder.owner == owner:
         return LockStatus(lock.holder.token, lease.deadline_ms - lessor.leases.time_ms, 0)
-    return LockStatus(0, 0, place_of(lock, owner) if owner in lock.queue else 0)
+    return LockStatus(0, 0, position_of(lock, owner) if owner in lock.queue else 0)
 
 
-def place_of(lock: Lock, owner: int) -> int:
+def position_of(lock: Lock, owner: int) -> int:
     """Return a waiter's position in the queue, starting at 1."""
     return next(place for place, each in enumerate(lock.queue, 1) if each == owner)
 

@@ -36,7 +36,7 @@ class Model:
         self.keys: dict[bytes, int] = {}
         """Which lease each is attached to; 0 for none."""
 
-    def pass_time(self, time_ms: int) -> None:
+    def advance_time(self, time_ms: int) -> None:
         self.time_ms = max(self.time_ms, time_ms)
         while ended := [(each.deadline_ms, name) for name, each in self.leases.items() if each.deadline_ms <= time_ms]:
             self._end(min(ended)[1])

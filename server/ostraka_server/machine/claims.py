@@ -1,0 +1,131 @@
+"""Claims (intents), which a cross-shard transaction holds from staging a part until resolving it.
+
+Rule 1. No other request may write, or read the current state of, anything that a part writes. No other request may
+write anything that a part reads.
+Rule 2. Claims cover ranges as well as keys, so no key can appear in a range that was read.
+Rule 3. Locks and leases are claimed like keys, each in a separate namespace.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from sortedcontainers import SortedDict
+
+from ostraka_server.commands.spans import KEYS, LOCKS, Span
+
+_KEY, _LEASE, _LOCK = b"k", b"e", b"n"
+_AFTER_KEYS = b"l"
+
+
+class Claim(NamedTuple):
+    """A claim on the range [start, end) of keys, leases or locks.
+
+    The first byte of each bound selects the namespace."""
+
+    start: bytes
+    end: bytes
+    writes: bool
+
+    @property
+    def is_single(self) -> bool:
+        """Whether the claim contains exactly one key, lease or lock."""
+        return len(self.end) == len(self.start) + 1 and self.end[:-1] == self.start and not self.end[-1]
+
+    def within(self, start: bytes, end: bytes) -> Claim | None:
+        """Return the part of the claim that belongs to the shard with the keys [start, end), if any.
+
+        An `end` of b"" means unbounded. Leases belong to every shard.
+        """
+        space = self.start[:1]
+        if space == _LEASE:
+            return self
+        first = max(self.start, space + start)
+        last = min(self.end, space + end) if end else self.end
+        return self._replace(start=first, end=last) if first < last else None
+
+    def conflicts_with(self, other: Claim) -> bool:
+        """Return whether the claims conflict, that is, whether they overlap and at least one of them writes."""
+        return (self.writes or other.writes) and self.start < other.end and other.start < self.end
+
+
+def _single(space: bytes, name: bytes, *, writes: bool) -> Claim:
+    return Claim(space + name, space + name + b"\0", writes)
+
+
+def of_key(key: bytes, *, writes: bool) -> Claim:
+    """Return the claim on one key."""
+    return _single(_KEY, key, writes=writes)
+
+
+def of_lock(name: bytes, *, writes: bool) -> Claim:
+    """Return the claim that protects the holder of a lock."""
+    return _single(_LOCK, name, writes=writes)
+
+
+def of_lease(lease: int, *, writes: bool) -> Claim:
+    """Return the claim that protects the existence of a lease."""
+    return _single(_LEASE, lease.to_bytes(8), writes=writes)
+
+
+def claims_in(spans: Iterable[Span]) -> Iterator[Claim]:
+    """Yield the claims that protect the isolated accesses among `spans`."""
+    for namespace, start, end, _, writes, isolated in spans:
+        if not isolated:
+            continue
+        if namespace is KEYS:
+            yield Claim(_KEY + start, _AFTER_KEYS if end is None else _KEY + end, writes)
+        else:
+            yield _single(_LOCK if namespace is LOCKS else _LEASE, start, writes=writes)
+
+
+class Claims:
+    """All claims in one shard, indexed for conflict checks."""
+
+    def __init__(self) -> None:
+        self._singles: SortedDict[bytes, dict[bytes, Claim]] = SortedDict()
+        self._ranges: dict[bytes, Sequence[Claim]] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._singles) or bool(self._ranges)
+
+    def add(self, holder: bytes, claimed: Iterable[Claim]) -> None:
+        """Record the claims of `holder`, which must not have any yet."""
+        ranges = []
+        for each in claimed:
+            if each.is_single:
+                held = self._singles.setdefault(each.start, {})
+                held[holder] = each._replace(writes=each.writes or (holder in held and held[holder].writes))
+            else:
+                ranges.append(each)
+        if ranges:
+            self._ranges[holder] = ranges
+
+    def remove(self, holder: bytes, claimed: Iterable[Claim]) -> None:
+        """Remove the claims of `holder`. `claimed` must be everything that was passed to `add`."""
+        self._ranges.pop(holder, None)
+        for each in claimed:
+            if each.is_single and each.start in self._singles:
+                held = self._singles[each.start]
+                held.pop(holder, None)
+                if not held:
+                    del self._singles[each.start]
+
+    def conflict_with(self, wanted: Iterable[Claim], *, ignoring: bytes = b"") -> bool:
+        """Return whether `wanted` conflicts with a claim, except of holders whose names start with `ignoring`."""
+        return any(
+            each.conflicts_with(claim) and not (ignoring and holder.startswith(ignoring))
+            for each in wanted
+            for holder, claim in self._near(each)
+        )
+
+    def _near(self, wanted: Claim) -> Iterator[tuple[bytes, Claim]]:
+        if wanted.is_single:
+            yield from self._singles.get(wanted.start, {}).items()
+        else:
+            for start in self._singles.irange(wanted.start, wanted.end, inclusive=(True, False)):
+                yield from self._singles[start].items()
+        for holder, ranges in self._ranges.items():
+            for claim in ranges:
+                yield holder, claim

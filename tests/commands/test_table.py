@@ -1,0 +1,45 @@
+"""Every command of the API has an entry in the table and a handler."""
+
+from __future__ import annotations
+
+import pytest
+from google.protobuf.descriptor import FieldDescriptor
+
+from ostraka.v1.exchange_pb2 import Command
+from ostraka_server.calls.lease_responses import LEASE_READERS
+from ostraka_server.calls.responses import READERS
+from ostraka_server.commands.spec import Routing, always, never
+from ostraka_server.commands.table import MISSING, SPECS, request_in
+from ostraka_server.levels import Level
+from tests.machine.bases import empty
+
+FIELDS = list(Command.DESCRIPTOR.oneofs_by_name["request"].fields)
+
+
+def test_the_table_has_exactly_the_commands_of_the_api() -> None:
+    assert {name: spec.request_type.DESCRIPTOR for name, spec in SPECS.items()} == {
+        field.name: field.message_type for field in FIELDS
+    }
+
+
+@pytest.mark.parametrize("field", FIELDS, ids=lambda field: field.name)
+def test_a_command_has_a_handler_for_reading_or_writing_as_it_needs(field: FieldDescriptor) -> None:
+    spec = SPECS[field.name]
+    assert (spec in empty().handlers) is (spec.read_only is not always), "see Machine._create_handlers"
+    assert (spec in READERS or spec in LEASE_READERS) is (spec.read_only is not never), "see calls/responses.py"
+
+
+def test_the_entries_are_consistent() -> None:
+    for spec in SPECS.values():
+        fields = spec.request_type.DESCRIPTOR.fields_by_name
+        assert bool(spec.feature) is (spec.level > Level.FIRST), spec.name
+        assert spec.has_read_options is ("strength" in fields), spec.name
+        assert (spec.routing is Routing.SHARD_NUMBER) is ("shard" in fields), spec.name
+        assert spec.read_only is always or not spec.any_replica, spec.name
+        assert spec.label in SPECS, spec.name
+
+
+def test_a_command_without_a_known_request_has_no_handler() -> None:
+    spec, _ = request_in(Command.FromString(b"\xfa\x07\x00"))  # An empty message in field 127.
+    assert spec is MISSING
+    assert spec not in empty().handlers
