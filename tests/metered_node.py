@@ -21,13 +21,11 @@ from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.disk.directory.storage import open_log
 from ostraka_server.disk.log import MemoryDirectory
 from ostraka_server.disk.store import MemoryFactory
-from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.layout import SHARDS
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.metrics.registry import Metrics
 from ostraka_server.node import metric_definitions
-from ostraka_server.node.node import open_gateway
 from ostraka_server.paxos.formation import Announcement, Identity, Stage
 from ostraka_server.peers.connections import Handler, Peers
 from ostraka_server.peers.handshake import Handshake
@@ -38,6 +36,7 @@ from ostraka_server.status.serving import Serving
 from ostraka_server.tls.certificates import Certificates
 from tests.api.cluster import ManualClock, Wire
 from tests.api.loads import SteadyLoad
+from tests.gateway.wiring import connect
 from tests.shard.script import StoppedWall
 
 T = TypeVar("T")
@@ -143,10 +142,9 @@ class MeteredNode:
     def __init__(self, image: bytes | None = None) -> None:
         """`image`: of its stores, as it finds them."""
         clock = self.clock = ManualClock()
-        self.forwarder = Forwarder(Wire(), {"n2": "n2:7401"}, clock)
-        self.gateway = Gateway(node="n1", limits=Limits(), forwarder=self.forwarder, clock=clock)
+        self.gateway = Gateway(node="n1", limits=Limits(), clock=clock)
         self.exchange = ExchangeService(self.gateway, Limits(), clock, Random(1), SteadyLoad())
-        self.peers = Peers(cast(Handler, Sequenced()), {"n2": Address("h", 4)}, clock)
+        self.peers = Peers(cast(Handler, Sequenced()), self.gateway.serve, {"n2": Address("h", 4)}, clock)
         storage = InMemory(clock, image)
         handshake = Handshake(
             CONFIG, storage, clock, Random(1), on_refused=_nothing, on_waiting=_nothing, say_hello=lambda: None
@@ -162,7 +160,6 @@ class MeteredNode:
             node=self.status,
             gateway=self.gateway,
             exchange=self.exchange,
-            forwarder=self.forwarder,
             peers=self.peers,
             methods={"/ostraka.v1.KV/Get": self.rpcs},
         )
@@ -179,7 +176,7 @@ class MeteredNode:
         """Elect oneself."""
         self.serving = Serving(
             self.replicas,
-            open_gateway(self.gateway, self.replicas, Limits(), self.clock, Random(1)),
+            connect(self.gateway, self.replicas.router, self.clock),
             ControlPlane(CONFIG, self.replicas, self.peers, self._levels, Wire(), self.clock),
             Reporter(self.peers, self._links, self.replicas.digest_checks, self.clock),
         )

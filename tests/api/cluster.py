@@ -12,7 +12,6 @@ from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.config import Limits
-from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.router import Router
 from ostraka_server.machine import Machine
@@ -20,7 +19,7 @@ from ostraka_server.paxos import Durable, PaxosConfig, Replica
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.reads.read_index import ReadPointMessage
 from ostraka_server.values import EMPTY_STATE, NO_BALLOT
-from tests.gateway.coordinating import coordinator_of, scatter_of
+from tests.gateway.wiring import connect
 from tests.machine.bases import DictBase
 from tests.shard.script import StoppedWall
 
@@ -111,7 +110,7 @@ class _Host:
         raise AssertionError("nobody here asks another replica for a read point")
 
     def reroute(self, call: Call) -> None:
-        self._cluster.gateways[self._node].reroute(self.group, call)
+        self._cluster.gateways[self._node].reroute(self.group.id, call)
 
     def store_lost(self) -> None:
         raise AssertionError("nothing here is damaged")
@@ -171,17 +170,13 @@ class Cluster:
 
     def gateway(self, node: str) -> Gateway:
         """A node's gateway, not open yet."""
-        addresses = {name: f"{name}:7401" for name in self.nodes}
-        return Gateway(node=node, limits=Limits(), forwarder=Forwarder(Wire(), addresses, self.clock), clock=self.clock)
+        return Gateway(node=node, limits=Limits(), clock=self.clock)
 
     def open_gateway(self, node: str) -> Gateway:
         """A node's gateway; what it is given is done at once, as far as it can be."""
         gateway = self.gateway(node)
         self.gateways[node] = gateway
-        router = Router(self.nodes[node])
-        gateway.open(
-            router, lambda: None, coordinator_of(gateway.begin, router, self.clock), scatter_of(gateway, self.clock)
-        )
+        connect(gateway, Router(self.nodes[node]), self.clock)
         return gateway
 
     def settle(self) -> None:

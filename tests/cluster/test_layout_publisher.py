@@ -59,7 +59,7 @@ async def test_a_follower_publishes_nothing(clock: VirtualClock) -> None:
 async def test_a_layout_that_was_not_proposed_reaches_no_other_node_as_a_clients_put(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     system = Script(entrance.system)
-    system.host.on_reroute = partial(entrance.gateway.reroute, system.group)
+    system.host.on_reroute = partial(entrance.gateway.reroute, system.group.id)
     task = await publish(system.group, clock)
     await lead(system)
     assert system.group.waiting, "queued, but the next turn"
@@ -75,7 +75,7 @@ async def test_a_layout_that_was_not_proposed_reaches_no_other_node_as_a_clients
 async def test_a_layout_that_lost_its_slot_reaches_no_other_node_either(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     system = Script(entrance.system)
-    system.host.on_reroute = partial(entrance.gateway.reroute, system.group)
+    system.host.on_reroute = partial(entrance.gateway.reroute, system.group.id)
     task = await publish(system.group, clock)
     await lead(system)
     system.turn()

@@ -25,15 +25,14 @@ from ostraka_server.api.grpc.reflection import parse_request
 from ostraka_server.api.http.server import HttpServer, Page
 from ostraka_server.api.v1.exchange_service import ExchangeService
 from ostraka_server.config import Limits
-from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import PARKED_RETRY_S, Gateway
 from ostraka_server.gateway.router import Router
-from tests.api.cluster import ManualClock, Wire
+from tests.api.cluster import ManualClock
 from tests.api.loads import SteadyLoad
 from tests.client.virtual_time import VirtualClock, virtual_time
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.traffic import Traffic
-from tests.gateway.coordinating import coordinator_of, scatter_of
+from tests.gateway.wiring import connect
 from tests.shard.script import Script, new_group
 
 REFUSALS = (
@@ -53,7 +52,7 @@ LIMITS = Limits(calls_in_flight_max=30, calls_per_stream_max=20)
 def decoders(traffic: Traffic) -> list[Decoder]:
     commands = traffic.samples("command")
     return [
-        Decoder("command", ("gateway.gateway:Gateway.submit",), _command, commands, shape=Command, share=20),
+        Decoder("command", ("gateway.gateway:Gateway._parse",), _command, commands, shape=Command, share=20),
         Decoder(
             "frame of calls", ("api.v1.exchange_service:ExchangeService.handler",), _frame,
             traffic.samples("calls"), shape=ExchangeRequest,
@@ -114,13 +113,10 @@ class _Entrance:
     """A gateway on n1, which leads a group that is it alone."""
 
     def __init__(self, clock: VirtualClock | ManualClock) -> None:
-        forwarder = Forwarder(Wire(), {"n1": "n1:1"}, clock)
-        self.gateway = Gateway(node="n1", limits=LIMITS, forwarder=forwarder, clock=clock)
+        self.gateway = Gateway(node="n1", limits=LIMITS, clock=clock)
         self.data = Script(new_group(members=1, now=lambda: self.data.now))
         router = Router({0: new_group(members=1, number=0), 1: self.data.group})
-        self.gateway.open(
-            router, lambda: None, coordinator_of(self.gateway.begin, router, clock), scatter_of(self.gateway, clock)
-        )
+        connect(self.gateway, router, clock)
         self.data.now = self.data.group.deadline
         self.settle()
         assert self.data.group.replica.serving

@@ -7,21 +7,21 @@ from hashlib import sha256
 from pathlib import Path
 from random import Random
 from typing import Any, NoReturn, cast
+from unittest.mock import Mock
 
 import grpc
 
 from ostraka.v1 import cluster_pb2
-from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server import values
-from ostraka_server.config import Address, Config, Member
-from ostraka_server.coordination.txn.asking import Asking
+from ostraka_server.config import Address, Config, Limits, Member
 from ostraka_server.disk.directory.storage import Storage
 from ostraka_server.disk.log import MemoryDirectory
 from ostraka_server.disk.store import MemoryFactory, Owner, Store, StoreError, complete
 from ostraka_server.driver import codec
-from ostraka_server.driver.errands import Errand
-from ostraka_server.gateway.layout import FIRST_LAYOUT, SHARDS, Layout, MalformedLayout, Shard
+from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.router import Router
+from ostraka_server.gateway.routing import FIRST_LAYOUT, SHARDS, Layout, MalformedLayout, Shard
 from ostraka_server.machine import Machine, UnknownEntry
 from ostraka_server.paxos.formation import (
     Announcement,
@@ -32,11 +32,12 @@ from ostraka_server.paxos.formation import (
 )
 from ostraka_server.peers.frames import HEADER_BYTES, FrameReader, MalformedFrame, seal
 from ostraka_server.peers.handshake import WIRE_FORMAT, Handshake
+from ostraka_server.peers.legacy import LegacyAdapter
+from ostraka_server.peers.rpc import RpcClient
 from ostraka_server.shard import pace
-from ostraka_server.shard.group import Group
 from ostraka_server.shard.snapshots.messages import Chunk, OfferSnapshot
 from ostraka_server.shard.snapshots.sink import Delivery
-from ostraka_server.values import EMPTY_STATE, NO_BALLOT, ReplicaId
+from ostraka_server.values import EMPTY_STATE, NO_BALLOT
 from ostraka_server.wire import layout_pb2, replica_pb2
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.api.cluster import Cluster, ManualClock
@@ -44,6 +45,7 @@ from tests.api.cluster_node import ClusterNode
 from tests.client.virtual_time import VirtualClock, virtual_time
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.traffic import Traffic
+from tests.gateway.wiring import connect
 from tests.machine.bases import DictBase, apply, empty, flush
 from tests.machine.commands import delete, entry, put
 from tests.shard.receiving import answers
@@ -71,7 +73,15 @@ def decoders(traffic: Traffic) -> list[Decoder]:
             "replica message", ("driver.codec:_opened",), _replica_message,
             traffic.samples("replica"), (codec.MalformedMessage,), replica_pb2.Message, share=40,
         ),
-        Decoder("errand", ("coordination.txn.asking:_decoded",), _errand, traffic.samples("command"), shape=Command),
+        Decoder("internal request", (), _internal_request, traffic.samples("command"), shape=Command),
+        Decoder(
+            "response", ("peers.rpc:RpcClient.receive",), _response,
+            traffic.samples("command"), (MalformedFrame,), Reply,
+        ),
+        Decoder(
+            "errand", ("peers.legacy:LegacyAdapter._handle_errand",), _errand,
+            traffic.samples("replica"), shape=replica_pb2.Message,
+        ),
         Decoder("hello", (), _hello, hellos, (MalformedFrame, Stranger), replica_pb2.Hello),
         Decoder(
             "entry", ("machine.entry:opened", "machine.machine:Machine._execute"), _entry,
@@ -82,7 +92,7 @@ def decoders(traffic: Traffic) -> list[Decoder]:
             traffic.samples("command"), shape=Command,
         ),
         Decoder(
-            "layout", ("gateway.layout:Layout.decode",), _layout, _layouts(), (MalformedLayout,), layout_pb2.Layout
+            "layout", ("gateway.routing:Layout.decode",), _layout, _layouts(), (MalformedLayout,), layout_pb2.Layout
         ),
         Decoder(
             "answer to a transfer passed on", pass_on, _Transfer(),
@@ -113,10 +123,20 @@ def _sealed_frame(body: bytes) -> None:
             codec.decode_all(message)
 
 
+def _internal_request(data: bytes) -> None:
+    """A step of two-phase commit, at a node that knows no leader."""
+    clock = ManualClock()
+    gateway = Gateway(node="n1", limits=Limits(), clock=clock)
+    connect(gateway, Router({}), clock)
+    gateway.serve(replica_pb2.Request(command=data, internal=True), lambda reply: None)
+
+
+def _response(data: bytes) -> None:
+    RpcClient("n2", Mock(), ManualClock()).receive(replica_pb2.Frame(responses=[{"id": 1, "reply": data}]))
+
+
 def _errand(data: bytes) -> None:
-    """What another node asks for."""
-    asking = Asking(lambda call: None, cast(Router, None), lambda *_: None, 1, ManualClock())
-    asking.hear(cast(Group, None), ReplicaId(2), Errand(1, data, 1000))
+    LegacyAdapter(Mock(), Mock(), Mock(), {}, ManualClock(), Random(0))._handle_errand("n2", data)
 
 
 def _replica_message(data: bytes) -> None:

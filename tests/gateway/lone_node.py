@@ -11,16 +11,14 @@ from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.config import Limits
-from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.layout import SHARDS
 from ostraka_server.gateway.router import Router
+from ostraka_server.gateway.routing import SHARDS
 from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import Machine
 from ostraka_server.paxos import Durable, PaxosConfig, Replica
 from ostraka_server.shard.group import Group
-from tests.client.fake_cluster import FakeCluster
-from tests.gateway.coordinating import coordinator_of, scatter_of
+from tests.gateway.wiring import connect
 from tests.machine.bases import DictBase
 from tests.shard.script import RecordingHost, Script, StoppedWall
 
@@ -36,7 +34,7 @@ class _Host(RecordingHost):
         self.group: Group
         self._node = node
         self.on_wake = node.settle
-        self.on_reroute = lambda call: node.gateway.reroute(self.group, call)
+        self.on_reroute = lambda call: node.gateway.reroute(self.group.id, call)
 
 
 class LoneNode:
@@ -52,14 +50,11 @@ class LoneNode:
         self._scripts: dict[int, Script] = {}
         self._is_settling = self._is_awake = False
         self._limits = limits or Limits()
-        forwarder = Forwarder(FakeCluster(), {"n1": "a1:1"}, clock)
-        self.gateway = Gateway(node="n1", limits=self._limits, forwarder=forwarder, clock=clock)
+        self.gateway = Gateway(node="n1", limits=self._limits, clock=clock)
         for number in SHARDS:
             self._add(number, DictBase(), level)
-        router = Router(self.groups)
-        self.gateway.open(
-            router, lambda: None, coordinator_of(self.gateway.begin, router, clock), scatter_of(self.gateway, clock)
-        )
+        self.local = Router(self.groups)
+        connect(self.gateway, self.local, clock)
 
     def ask(self, command: Command, timeout_ms: int = 0, *, forwarded: bool = False) -> list[Reply]:
         """The replies, as they come."""
@@ -114,7 +109,7 @@ class LoneNode:
         number = parent.machine.key_range.children[-1].group
         child = self._add(number, deepcopy(self._bases[parent.id]), parent.machine.level)
         parent.applier.go_behind()
-        self.gateway.follow(child)
+        self.local.refresh()
         self.on_split(child)
 
     def _add(self, number: int, base: DictBase, level: int) -> Group:

@@ -8,10 +8,10 @@ import pytest
 
 from ostraka_server.config import Limits
 from ostraka_server.gateway.admission import (
-    ALWAYS_TAKEN,
-    ALWAYS_TAKEN_BYTES,
-    ALWAYS_TAKEN_OF_ANY_SIZE,
     BURST,
+    MIN_BYTES,
+    MIN_CALLS,
+    MIN_CALLS_OF_ANY_SIZE,
     WINDOW_S,
     Admission,
 )
@@ -50,9 +50,9 @@ class Node:
         return self.refusals.total()
 
     def _arrive(self) -> None:
-        full = self.admission.full(self.size, self.now)
+        full = self.admission.check_node(self.size, self.now)
         if full is None:
-            self.admission.take(self.size)
+            self.admission.admit(1, self.size)
             self._began.append(self.now)
         else:
             self.refusals[full] += 1
@@ -62,40 +62,40 @@ class Node:
         self._credit = min(self._credit + self.rate * STEP_S, len(self._began))
         while self._credit >= 1:
             self._credit -= 1
-            self.admission.end(self.size)
+            self.admission.release(1, self.size)
             self.waited.append(self.now - self._began.popleft())
 
 
 def test_calls_are_bounded_in_number() -> None:
     admission = Admission(Limits(calls_in_flight_max=10), 0.0)
     for _ in range(10):
-        assert admission.full(1, 0.0) is None
-        admission.take(1)
-    assert admission.full(1, 0.0) == "calls_in_flight_max (10)"
-    admission.end(1)
-    assert admission.full(1, 0.0) is None
+        assert admission.check_node(1, 0.0) is None
+        admission.admit(1, 1)
+    assert admission.check_node(1, 0.0) == "calls_in_flight_max (10)"
+    admission.release(1, 1)
+    assert admission.check_node(1, 0.0) is None
 
 
 def test_calls_are_bounded_in_bytes() -> None:
     admission = Admission(Limits(calls_in_flight_bytes_max=8 << 20), 0.0)
-    admission.take(7 << 20)
-    assert admission.full(1 << 20, 0.0) is None
-    assert admission.full((1 << 20) + 1, 0.0) == f"calls_in_flight_bytes_max ({8 << 20})"
-    admission.end(7 << 20)
-    assert admission.full((1 << 20) + 1, 0.0) is None
+    admission.admit(1, 7 << 20)
+    assert admission.check_node(1 << 20, 0.0) is None
+    assert admission.check_node((1 << 20) + 1, 0.0) == f"calls_in_flight_bytes_max ({8 << 20})"
+    admission.release(1, 7 << 20)
+    assert admission.check_node((1 << 20) + 1, 0.0) is None
 
 
 def test_a_burst_is_bounded_in_number_and_bytes() -> None:
     admission = Admission(LIMITS, 0.0)
-    for _ in range(BURST * ALWAYS_TAKEN):
-        assert admission.full(1, 0.0) is None
-        admission.take(1)
-    assert admission.full(1, 0.0) == "wait_ms_max (200)"
+    for _ in range(BURST * MIN_CALLS):
+        assert admission.check_node(1, 0.0) is None
+        admission.admit(1, 1)
+    assert admission.check_node(1, 0.0) == "wait_ms_max (200)"
     admission = Admission(LIMITS, 0.0)
-    admission.take(BURST * ALWAYS_TAKEN_BYTES - 1)
-    assert admission.full(1, 0.0) is None
-    admission.take(1)
-    assert admission.full(1, 0.0) == "wait_ms_max (200)"
+    admission.admit(1, BURST * MIN_BYTES - 1)
+    assert admission.check_node(1, 0.0) is None
+    admission.admit(1, 1)
+    assert admission.check_node(1, 0.0) == "wait_ms_max (200)"
 
 
 @pytest.mark.parametrize("share", [0.5, 0.9])
@@ -134,7 +134,7 @@ def test_large_calls_wait_briefly_too() -> None:
 def test_a_slow_node_takes_enough_to_fill_its_turns() -> None:
     node = Node(100)
     node.offer(2000, 10)
-    assert ALWAYS_TAKEN <= node.admission.in_flight + 1 <= 2 * ALWAYS_TAKEN
+    assert MIN_CALLS <= node.admission.in_flight + 1 <= 2 * MIN_CALLS
 
 
 def test_after_an_overload_the_next_calls_are_taken() -> None:
@@ -149,7 +149,7 @@ def test_after_an_overload_the_next_calls_are_taken() -> None:
 def test_a_node_that_answers_nothing_takes_some_and_recovers() -> None:
     node = Node(0)
     node.offer(1000, 2)
-    assert ALWAYS_TAKEN <= node.admission.in_flight <= 1000 * (WINDOW_S + 0.02) + ALWAYS_TAKEN
+    assert MIN_CALLS <= node.admission.in_flight <= 1000 * (WINDOW_S + 0.02) + MIN_CALLS
     node.rate = 1000
     node.offer(500, 2)
     refused = node.refused
@@ -158,7 +158,7 @@ def test_a_node_that_answers_nothing_takes_some_and_recovers() -> None:
 
 
 def test_under_overload_two_calls_of_any_size_are_taken() -> None:
-    node = Node(rate=2, size=2 * ALWAYS_TAKEN_BYTES)
+    node = Node(rate=2, size=2 * MIN_BYTES)
     node.offer(20, 10.0)
     assert node.refused
-    assert node.admission.in_flight == ALWAYS_TAKEN_OF_ANY_SIZE, "one is received while the other is synced"
+    assert node.admission.in_flight == MIN_CALLS_OF_ANY_SIZE, "one is received while the other is synced"

@@ -8,7 +8,7 @@ from ostraka.v1.common_pb2 import ErrorDetail, Reason
 from ostraka.v1.exchange_pb2 import BatchResponse, Error, Reply
 from ostraka.v1.kv_pb2 import DeleteResponse, GetResponse, PutResponse
 from ostraka_server.calls.call import Call
-from ostraka_server.gateway.call_stats import Tally
+from ostraka_server.gateway.admission import Tally
 from tests.machine.commands import batch, delete, put
 
 

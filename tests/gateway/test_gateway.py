@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 
 import pytest
@@ -11,16 +10,15 @@ from ostraka.errors import Status
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import CompactRequest
+from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.config import Limits
-from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import LAYOUT_LAG_S, PARKED_RETRY_S, Gateway
 from ostraka_server.gateway.router import Router
 from ostraka_server.paxos.messages import Heartbeat
 from ostraka_server.values import Ballot
-from tests.client.fake_cluster import FakeCluster
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
-from tests.gateway.coordinating import coordinator_of, scatter_of
+from tests.gateway.wiring import OtherNodes, connect
 from tests.machine.commands import batch, delete, gets, puts
 from tests.machine.splitting import split_shard
 from tests.shard.asking import bounded_get, get, local_get, put
@@ -30,39 +28,20 @@ LIMITS = Limits(calls_in_flight_max=3, default_timeout_ms=2000, timeout_ms_max=4
 WAIT_S = LIMITS.read_point_wait_ms / 1000
 
 
-class RecordingForwarder(Forwarder):
-    """Forwards nothing; the test decides what comes back."""
-
-    def __init__(self, clock: VirtualClock) -> None:
-        super().__init__(FakeCluster(), {f"n{i}": f"a{i}:1" for i in (1, 2, 3)}, clock)
-        self.forwarded: list[tuple[Call, str, Callable[[Call], None]]] = []
-
-    def stay_in(self, cluster: int) -> None:
-        self.cluster = cluster
-
-    def forward(self, call: Call, node: str, retry: Callable[[Call], None], leader: Callable[[], str | None]) -> None:
-        self.forwarded.append((call, node, retry))
-
-
 class Entrance:
     """A gateway on n1 before the data shard's replica, whose peers the test plays."""
 
     def __init__(self, clock: VirtualClock, *, opened: bool = True) -> None:
         self.clock = clock
-        self.forwarder = RecordingForwarder(clock)
-        self.gateway = Gateway(node="n1", limits=LIMITS, forwarder=self.forwarder, clock=clock)
+        self.forwarder = OtherNodes()
+        self.gateway = Gateway(node="n1", limits=LIMITS, clock=clock)
         self.system, self.data = new_group(number=0), Script(new_group(number=1))
         self.refusal: Reply | None = None
         """To writes."""
-        self.data.host.on_reroute = partial(self.gateway.reroute, self.data.group)
+        self.data.host.on_reroute = partial(self.gateway.reroute, 1)
+        self.local = Router({0: self.system, 1: self.data.group}, lambda: self.refusal)
         if opened:
-            router = Router({0: self.system, 1: self.data.group})
-            self.gateway.open(
-                router,
-                lambda: self.refusal,
-                coordinator_of(self.gateway.begin, router, clock),
-                scatter_of(self.gateway, clock),
-            )
+            connect(self.gateway, self.local, clock, self.forwarder)
 
     wakes = property(lambda self: self.data.host.wakes)
 
@@ -104,12 +83,6 @@ async def test_nothing_is_taken_before_the_groups_are_there(clock: VirtualClock)
     assert reply.error.detail.reason == Reason.NOT_READY
     assert "n2, n3" in reply.error.message
     assert reply.error.detail.surely_not_done
-
-
-@virtual_time
-async def test_the_forwarder_is_told_the_cluster_id(clock: VirtualClock) -> None:
-    entrance = Entrance(clock)
-    assert entrance.forwarder.cluster == entrance.system.cluster != 0
 
 
 @virtual_time
@@ -167,9 +140,9 @@ async def test_a_follower_passes_the_call_on_to_the_leader(clock: VirtualClock) 
     entrance = Entrance(clock)
     entrance.led_by_2()
     replies = entrance.submit(put())
-    ((call, node, _),) = entrance.forwarder.forwarded
-    assert node == "n2"
-    call.respond(Reply(id=5))
+    (sent,) = entrance.forwarder.forwarded
+    assert sent.node == "n2"
+    sent.reply(Reply(id=5))
     assert replies == [Reply(id=5)]
 
 
@@ -179,7 +152,7 @@ async def test_what_was_passed_on_once_is_not_passed_on_again(clock: VirtualCloc
     entrance.led_by_2()
     (reply,) = entrance.submit(put(), forwarded=True)
     assert reply.error.detail.reason == Reason.NOT_LEADER
-    assert (reply.error.detail.leader_node, reply.error.detail.leader_address) == ("n2", "a2:1")
+    assert (reply.error.detail.leader_node, reply.error.detail.leader_address) == ("n2", "n2:7401")
     assert reply.error.detail.surely_not_done
     assert not entrance.forwarder.forwarded
 
@@ -251,7 +224,7 @@ async def test_a_bounded_read_of_a_lost_store_goes_to_the_leader(clock: VirtualC
     entrance.led_by_2()
     entrance.data.group.applier.lose()
     entrance.submit(bounded_get(100))
-    assert [node for _, node, _ in entrance.forwarder.forwarded] == ["n2"]
+    assert [sent.node for sent in entrance.forwarder.forwarded] == ["n2"]
 
 
 @virtual_time
@@ -262,7 +235,7 @@ async def test_a_call_waits_for_a_leader_and_goes_there_at_once(clock: VirtualCl
     assert not replies
     assert entrance.gateway.parked == 1
     entrance.led_by_2()
-    assert [node for _, node, _ in entrance.forwarder.forwarded] == ["n2"]
+    assert [sent.node for sent in entrance.forwarder.forwarded] == ["n2"]
     assert entrance.gateway.parked == 0
 
 
@@ -283,8 +256,7 @@ async def test_a_call_that_came_back_is_tried_again_but_not_without_a_pause(cloc
     entrance = Entrance(clock)
     entrance.led_by_2()
     replies = entrance.submit(put())
-    call, _, retry = entrance.forwarder.forwarded[0]
-    retry(call)
+    entrance.forwarder.forwarded[0].reply(errors.no_leader(1))
     await turns()
     assert len(entrance.forwarder.forwarded) == 1
     await clock.sleep(PARKED_RETRY_S)
@@ -297,9 +269,8 @@ async def test_a_call_that_came_back_to_the_new_leader_is_carried_out_here(clock
     entrance = Entrance(clock)
     entrance.led_by_2()
     entrance.submit(put())
-    call, _, retry = entrance.forwarder.forwarded[0]
     entrance.data.lead()
-    retry(call)
+    entrance.forwarder.forwarded[0].reply(errors.no_leader(1))
     await clock.sleep(PARKED_RETRY_S)
     entrance.data.turn()
     assert len(entrance.data.proposed()) == 2
@@ -433,8 +404,7 @@ async def test_what_names_a_shard_goes_to_its_group(clock: VirtualClock) -> None
 async def test_where_there_are_several_shards_one_has_to_be_named(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     split_shard(entrance.data.group.machine, 2, b"m")
-    assert entrance.gateway.router is not None
-    entrance.gateway.router.refresh()
+    entrance.local.refresh()
     (reply,) = entrance.submit(Command(compact=CompactRequest(revision=1)))
     assert reply.error.detail.reason == Reason.INVALID
     assert "shard" in reply.error.message

@@ -5,8 +5,15 @@ from __future__ import annotations
 from itertools import pairwise, product
 from random import Random
 
-from ostraka_server.gateway.layout import FIRST_GROUP, FIRST_LAYOUT, Layout, allot, layout_of
+from ostraka_server.gateway.local import shards_of
+from ostraka_server.gateway.routing import FIRST_GROUP, FIRST_LAYOUT, Layout, RoutingTable, ShardDescriptor, allot
 from ostraka_server.machine import KeyRange
+
+
+def layout_of(ranges: dict[int, KeyRange]) -> Layout:
+    table = RoutingTable()
+    table.update(*map(ShardDescriptor, shards_of(ranges)))
+    return table.layout
 
 
 def domains_after(*splits: tuple[int, bytes]) -> dict[int, KeyRange]:

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ostraka_server.disk.log import MAX_GROUPS
-from ostraka_server.gateway.layout import FIRST_LAYOUT, SHARDS_MAX, Layout, MalformedLayout, Shard, allot
 from ostraka_server.gateway.router import Router
+from ostraka_server.gateway.routing import FIRST_LAYOUT, SHARDS_MAX, Layout, MalformedLayout, Shard, allot
 from ostraka_server.wire.layout_pb2 import Layout as StoredLayout
 from tests.machine.splitting import split_shard
 from tests.shard.script import new_group

@@ -15,7 +15,7 @@ from ostraka.v1.lock_pb2 import AcquireRequest, Fence, FencedRequest
 from ostraka.v1.transaction_pb2 import Attempt, OutcomeRequest
 from ostraka_server.calls.call import Call
 from ostraka_server.gateway.gateway import PARKED_RETRY_S
-from ostraka_server.gateway.layout import FIRST_LAYOUT
+from ostraka_server.gateway.routing import FIRST_LAYOUT
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.gateway.lone_node import LoneNode
 from tests.machine.commands import batch, close, get, gets, numbered, put, puts, register, txn
@@ -99,12 +99,11 @@ async def test_history_is_given_up_shard_by_shard(clock: VirtualClock) -> None:
 @virtual_time
 async def test_a_call_that_came_by_an_old_layout_goes_on_to_the_shard_that_has_its_key(clock: VirtualClock) -> None:
     node = two_shards(clock)
-    router = node.gateway.router
-    assert router is not None
-    router.layout = FIRST_LAYOUT
+    table = node.local.table
+    current, table.layout = table.layout, FIRST_LAYOUT
     write, read = node.ask(put(b"z")), node.ask(get(b"z"))
     assert not write and not read, "shard 1 does not have it"
-    router.refresh()
+    table.layout = current
     await clock.sleep(PARKED_RETRY_S)
     assert write[0].HasField("put") and read[0].HasField("get")
     assert node.groups[2].machine.get(b"z") is not None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ostraka_server.cluster.layout_publisher import LayoutPublisher
-from ostraka_server.gateway.layout import LAYOUT_KEY, SYSTEM_GROUP, Layout
+from ostraka_server.gateway.routing import LAYOUT_KEY, SYSTEM_GROUP, Layout
 from ostraka_server.levels import Level
 from tests.client.virtual_time import VirtualClock, virtual_time
 from tests.gateway.lone_node import LoneNode

@@ -19,7 +19,6 @@ from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.disk.directory.storage import FileStorage, Storage, open_log
 from ostraka_server.disk.store import MemoryFactory, Owner, Store, complete, take
 from ostraka_server.disk.store.verification import verify
-from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.layout import FIRST_GROUP, SHARDS
 from ostraka_server.hosting.replicas import Replicas
@@ -27,7 +26,7 @@ from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import UnknownEntry
 from ostraka_server.values import NO_BALLOT
 from ostraka_server.wire.entry_pb2 import Entry
-from tests.api.cluster import ManualClock, Wire
+from tests.api.cluster import ManualClock
 from tests.client.virtual_time import turns
 from tests.disk.store.histories import some_delta
 from tests.metered_node import CONFIG, FORMED
@@ -42,7 +41,7 @@ class Nobody:
 
 def new_gateway() -> Gateway:
     clock = ManualClock()
-    return Gateway(node="n1", limits=Limits(), forwarder=Forwarder(Wire(), {}, clock), clock=clock)
+    return Gateway(node="n1", limits=Limits(), clock=clock)
 
 
 def replicas_of(storage: Storage, gateway: Gateway | None = None, clock: Clock | None = None) -> Replicas:

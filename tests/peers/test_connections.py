@@ -63,6 +63,10 @@ class Handler:
 CLOCK = BootClock()
 
 
+def no_requests(request: object, on_reply: object) -> None:
+    raise AssertionError("no request was expected")
+
+
 def on_loop(test: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], None]:
     """Make a test of an async function."""
 
@@ -75,14 +79,14 @@ def on_loop(test: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], None]
 
 async def listening(node: str) -> tuple[Handler, Peers, Address]:
     handler = Handler(node)
-    peers = Peers(handler, {}, CLOCK)
+    peers = Peers(handler, no_requests, {}, CLOCK)
     return handler, peers, await peers.listen(HERE)
 
 
 def connected(node: str, address: Address) -> tuple[Handler, Peers]:
     """A node whose only peer, n2, listens at `address`."""
     handler = Handler(node)
-    peers = Peers(handler, {"n2": address}, CLOCK)
+    peers = Peers(handler, no_requests, {"n2": address}, CLOCK)
     peers.connect()
     return handler, peers
 
@@ -110,9 +114,9 @@ async def test_a_hello_comes_first_and_messages_follow_in_order() -> None:
     one_peers.send("n2", [b"c"])
     await two.until(lambda: len(two.messages) == 3)
     assert two.messages == [("n1", b"a"), ("n1", b"b"), ("n1", b"c")]
-    assert (one_peers.frames_sent, one_peers.frames_dropped) == (2, 0)
+    assert (one_peers.frames_sent, one_peers.frames_dropped) == (3, 0)
     assert two_peers.frames_received == 3
-    assert 0 < one_peers.bytes_sent < two_peers.bytes_received, "hellos are received, too"
+    assert 0 < one_peers.bytes_sent == two_peers.bytes_received
     await one_peers.close()
     await two_peers.close()
 
@@ -142,14 +146,14 @@ async def test_what_is_too_much_for_a_frame_goes_in_several() -> None:
     one_peers.send("n2", messages)
     await two.until(lambda: len(two.messages) == len(messages))
     assert [message for _, message in two.messages] == messages
-    assert one_peers.frames_sent == 3
+    assert one_peers.frames_sent == 1 + 3, "the Hello comes first"
     await one_peers.close()
     await two_peers.close()
 
 
 @on_loop
 async def test_without_a_connection_messages_are_dropped_and_counted() -> None:
-    peers = Peers(Handler("n1"), {"n2": Address("127.0.0.1", 1)}, CLOCK)
+    peers = Peers(Handler("n1"), no_requests, {"n2": Address("127.0.0.1", 1)}, CLOCK)
     peers.send("n2", [b"a"])
     assert (peers.frames_sent, peers.frames_dropped) == (0, 1)
     assert not peers.is_reachable("n2")
@@ -189,7 +193,7 @@ async def test_a_peer_that_starts_later_is_found() -> None:
     await first_peers.close()
     _, one_peers = connected("n1", address)
     two = Handler("n2")
-    two_peers = Peers(two, {}, CLOCK)
+    two_peers = Peers(two, no_requests, {}, CLOCK)
     await two_peers.listen(address)
     await two.until(lambda: bool(two.hellos))
     await one_peers.close()
@@ -251,11 +255,14 @@ class StuckTransport(asyncio.Transport):
     def write(self, data: bytes | bytearray | memoryview) -> None:
         self.waiting += len(data)
 
+    def is_closing(self) -> bool:
+        return False
+
 
 @on_loop
 async def test_a_peer_that_does_not_read_loses_messages_instead_of_memory() -> None:
     stuck = StuckTransport()
-    link = peers_module._Link(lambda: None)
+    link = peers_module._Outgoing(Peers(Handler("n1"), no_requests, {}, CLOCK), "n2", CLOCK, lambda: None)
     link.connection_made(stuck)
     frame = bytes(10 << 20)
     taken = [link.write(frame) for _ in range(20)]

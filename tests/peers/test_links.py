@@ -48,3 +48,20 @@ def test_a_confirmation_for_an_earlier_process_does_not_count() -> None:
     assert "n2 is connected, but has not confirmed that it receives messages from this node" in links.problems()
     links.receive("n2", Report(peers=[PeerState(node="n1", incarnation=7)]))
     assert links.problems() == []
+
+
+def test_relays_exist_only_to_a_running_node_that_this_node_is_not_linked_to() -> None:
+    connections = Connections({"n2"}, {"n2"}, {"n2"})
+    links, own = links_of_n1(connections), PeerState(node="n1", incarnation=7, is_linked=True)
+
+    def relays(*, n2_reaches_n3: bool) -> list[list[str]]:
+        links.receive("n2", Report(peers=[own, PeerState(node="n3", is_linked=n2_reaches_n3)]))
+        links.problems()
+        return [list(links.relays(node)) for node in ("n1", "n2", "n3", None)]
+
+    assert relays(n2_reaches_n3=False) == [[], [], [], []]
+    assert relays(n2_reaches_n3=True) == [[], [], ["n2"], ["n2"]]
+    connections.outgoing.add("n3")
+    assert relays(n2_reaches_n3=True) == [[], [], ["n2"], ["n2"]], "a link needs both directions"
+    connections.incoming.add("n3")
+    assert relays(n2_reaches_n3=True) == [[], [], [], []]

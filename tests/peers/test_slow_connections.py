@@ -20,7 +20,7 @@ from ostraka_server.peers.sockets import CONNECT_TIMEOUT_S, TLS_TIMEOUT_S, TcpSo
 from tests.api.cluster import ManualClock
 from tests.certificates import made
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
-from tests.peers.test_connections import Handler, listening
+from tests.peers.test_connections import Handler, listening, no_requests
 from tests.tls.test_listening import LOOPS, of
 
 
@@ -50,7 +50,7 @@ def test_a_connection_is_made_after_a_slow_lookup_to_the_first_address_that_work
         clock, names = ManualClock(), NameServer()
         two, two_peers, address = await listening("n2")
         sockets = TcpSockets(clock, resolver=Resolver(clock, names))
-        one_peers = Peers(Handler("n1"), {"n2": Address("db2", address.port)}, clock, sockets)
+        one_peers = Peers(Handler("n1"), no_requests, {"n2": Address("db2", address.port)}, clock, sockets)
         one_peers.connect()
         for _ in range(30):
             await elapse(clock, 1.0)
@@ -150,7 +150,7 @@ def test_the_cause_of_repeated_failures_is_logged_once_a_minute(
     @virtual_time
     async def main(clock: VirtualClock) -> None:
         sockets: Any = FailingSockets(error)
-        peers = Peers(Handler("n1"), {"n2": Address("db2", 7501)}, clock, sockets)
+        peers = Peers(Handler("n1"), no_requests, {"n2": Address("db2", 7501)}, clock, sockets)
         peers.connect()
         await clock.sleep(1.5 * AGAIN_S)
         await peers.close()

@@ -11,13 +11,11 @@ from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.disk.directory.storage import open_log
 from ostraka_server.disk.log import MemoryDirectory
 from ostraka_server.disk.store import MemoryFactory
-from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.layout import FIRST_GROUP
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import Level
-from ostraka_server.node.node import open_gateway
-from tests.api.cluster import Wire
+from tests.gateway.wiring import connect
 from tests.metered_node import CONFIG as DEFAULTS
 from tests.metered_node import FORMED, FREE
 from tests.shard.script import StoppedWall
@@ -103,7 +101,7 @@ class OneNode:
 
     def __init__(self, clock, disk):
         self.clock, self.disk = clock, disk
-        gateway = Gateway(node="n1", limits=Limits(), forwarder=Forwarder(Wire(), {}, clock), clock=clock)
+        gateway = Gateway(node="n1", limits=Limits(), clock=clock)
         self.replicas = Replicas(
             CONFIG, FORMED, gateway, Nobody(), storage=disk, clock=clock, wall=StoppedWall(), random=Random(1)
         )
@@ -117,7 +115,7 @@ class OneNode:
             open_log(CONFIG, cluster_id(FORMED.members), disk, must_exist=False).close()
         node = cls(clock, disk)
         await node.replicas.open()
-        transactions = open_gateway(node.gateway, node.replicas, CONFIG.limits, clock, Random(1))
+        transactions = connect(node.gateway, node.replicas.router, clock)
         node.running = asyncio.create_task(run_all(node.replicas.run, transactions.run))
         await node.until(lambda: all(group.replica.serving for group in node.replicas.groups.values()))
         if node.parent.group.machine.level < Level.SHARDS:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ostraka.errors import Status
-from ostraka_server.gateway.call_stats import Tally
+from ostraka_server.gateway.admission import Tally
 from ostraka_server.status.call_samples import SAMPLES_MAX, CallSamples
 from tests.api.cluster import ManualClock
 

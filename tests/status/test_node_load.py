@@ -9,11 +9,10 @@ from ostraka.v1.common_pb2 import NO_LEADER
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.load_pb2 import LoadReport
 from ostraka_server.config import Limits
-from ostraka_server.gateway.admission import ALWAYS_TAKEN
-from ostraka_server.gateway.forwarder import Forwarder
+from ostraka_server.gateway.admission import MIN_CALLS
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.status.node_load import MEASURE_INTERVAL_S, NodeLoad
-from tests.api.cluster import ManualClock, Wire
+from tests.api.cluster import ManualClock
 
 
 class Node:
@@ -21,9 +20,7 @@ class Node:
 
     def __init__(self, cpu: float = 0.0) -> None:
         self.clock, self.cpu = ManualClock(), cpu
-        self.gateway = Gateway(
-            node="n1", limits=Limits(), forwarder=Forwarder(Wire(), {"n1": "n1:1"}, self.clock), clock=self.clock
-        )
+        self.gateway = Gateway(node="n1", limits=Limits(), clock=self.clock)
         self.load = NodeLoad(self.gateway, self.clock, lambda: self.cpu, lambda: None)
 
     def after(self, seconds: float, *, cpu: float = 0.0, requests: float = 0.0, errors: float = 0.0) -> LoadReport:
@@ -44,7 +41,7 @@ def test_it_is_as_full_as_the_fullest_part() -> None:
     assert report.application_utilization == report.cpu_utilization == pytest.approx(0.4, rel=0.01)
     assert report.rps_fractional == pytest.approx(1050, rel=0.01)
     assert report.eps == pytest.approx(50, rel=0.01)
-    node.gateway._admission.take(0, ALWAYS_TAKEN // 2)
+    node.gateway._admission.admit(1, 0, MIN_CALLS // 2)
     report = node.after(MEASURE_INTERVAL_S, cpu=0.4)
     assert report.application_utilization == report.utilization["queue"] == 0.5
     assert set(report.utilization) == {"cpu", "queue", "lag", "sync"}

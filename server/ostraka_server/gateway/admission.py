@@ -1,34 +1,57 @@
-"""Which calls a node takes: bounded in number, in bytes, and by how long they would wait. Pure; the time comes in.
+"""Admission control, which decides which calls a node accepts, and the statistics of how calls ended.
 
-How long a new call would wait follows from Little's law: calls in flight, divided by those answered a second. Refused
-by a queue's length alone, calls would wait for as long as a full queue takes; refused at their deadlines, they would
-have cost all their work. A burst is welcome: only where it is large, or the wait has been too long for a while as in
-CoDel (Nichols and Jacobson 2012), new calls are refused until it is short again.
+Calls are limited in number, in bytes, and by their expected queueing delay. Little's law gives that delay as the calls
+in flight divided by the completions per second. As in CoDel (Nichols and Jacobson, 2012), a burst is accepted, and
+calls are rejected only if the burst is large or the delay has stayed above its target. `DESIGN.md` has the reasons.
 """
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
+from dataclasses import dataclass
+from itertools import repeat
 from math import inf
 from typing import Protocol
 
-ALWAYS_TAKEN, ALWAYS_TAKEN_BYTES = 400, 1 << 20
-"""So many calls, of so many bytes, are in flight before their wait counts. They fill a turn well: with fewer a slow
-node, or one whose peers are far, would be throttled for its latency. And one that answers none, for want of a leader
-say, still takes them, and by answering them it learns how fast it is."""
+from ostraka.v1.common_pb2 import Reason
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.calls.call import Call
+from ostraka_server.calls.conditions import should_retry_separately
+from ostraka_server.commands.table import BATCH, GETS, SPECS
+from ostraka_server.metrics.histogram import seconds
 
-ALWAYS_TAKEN_OF_ANY_SIZE = 2
-"""So many calls are, whatever their bytes: one is received while the other is synced."""
+MIN_CALLS, MIN_BYTES = 400, 1 << 20
+"""The queueing delay is ignored below this many calls and bytes in flight.
+
+With less, batches would shrink, and a node with a slow disk or distant peers would be throttled for its latency. The
+minimum also lets a node that has completed nothing recently measure its rate again.
+"""
+
+MIN_CALLS_OF_ANY_SIZE = 2
+"""This many calls are accepted however large they are, so that one can be received while another is synced."""
 
 BURST = 4
-"""A burst may be so many times what may be in flight for long."""
+"""A burst may be this many times larger than the sustained limit."""
 
 WINDOW_S = 0.5
-"""The rate of answers is measured over so long, the wait may be too long for as long before a call is refused, and
-patience is back when none was refused for as long."""
+"""The interval over which the completion rate is measured. It is also the longest burst, and the time without
+rejections after which another burst is accepted."""
+
+SHARD_SHARE = 3
+"""One of several shards may use this many times the capacity that is still free, which is at most 75 % of the total."""
+
+DECODED_REJECTIONS_MAX = 5000
+"""After this many calls were decoded and then rejected within one window, the node is flooded. It then saves the CPU
+time for decoding, and rejects calls regardless of their shard."""
+
+OPERATIONS = tuple(spec.name for spec in SPECS.values() if spec is not BATCH and not spec.counted_as)
+"""The values of the `operation` label. A command that carries several operations is counted as those operations."""
+
+_REASONS = frozenset(Reason.values())
 
 
 class AdmissionLimits(Protocol):
-    """What a node takes."""
+    """The configured limits. See `config.Limits`."""
 
     @property
     def calls_in_flight_max(self) -> int: ...
@@ -38,79 +61,154 @@ class AdmissionLimits(Protocol):
     def wait_ms_max(self) -> int: ...
 
 
+@dataclass(slots=True)
+class _Usage:
+    """The calls in flight to one shard."""
+
+    calls: int = 0
+    size: int = 0
+    parked: int = 0
+
+
 class Admission:
-    """Counts a node's calls in and out. Every call that was taken is ended once."""
+    """Counts the calls in flight on one node, in total and per shard. It has no clock; callers pass the time."""
 
     def __init__(self, limits: AdmissionLimits, now: float) -> None:
         self._limits = limits
         self.in_flight = 0
         self.in_flight_bytes = 0
-        """Of their commands as they came."""
-        self.parked = 0
-        """Of the calls in flight, those that wait for a shard to have a leader: no other call waits for them."""
-        self._answered = 0  # in the window that began then
+        self._parked = 0
+        self._shards: defaultdict[int, _Usage] = defaultdict(_Usage)
         self._window_began = now
-        self._rates = (0.0, 0.0)  # of the last two windows, answers a second
-        self._soon = 0.0  # so many calls in flight are answered within the longest wait
-        self._long_since = inf  # the wait is too long, or calls are refused for it
-        self._refused_at = -inf
+        self._completed = self._decoded_rejections = 0  # In the current window.
+        self._rates = (0.0, 0.0)  # The completions per second in the last two windows.
+        self._target_calls = 0.0  # The number of calls that complete within `wait_ms_max`.
+        self._congested_since = inf
+        self._rejected_at = -inf
 
-    def full(self, size: int, now: float) -> str | None:
-        """What a call of `size` bytes finds full, by the limit's name and value; None where it may be taken."""
+    def check_node(self, size: int, now: float, *, has_shards: bool = False) -> str | None:
+        """Return the name and value of the limit that rejects an undecoded call of `size` bytes, or None.
+
+        With several shards, a long delay may be the fault of one of them, and `check_shard` decides about it.
+        """
         limits = self._limits
         if self.in_flight >= limits.calls_in_flight_max:
             return f"calls_in_flight_max ({limits.calls_in_flight_max})"
         if self.in_flight_bytes + size > limits.calls_in_flight_bytes_max:
             return f"calls_in_flight_bytes_max ({limits.calls_in_flight_bytes_max})"
-        if self._waits_too_long(now):
+        if self._is_congested(now) and (not has_shards or self._decoded_rejections >= DECODED_REJECTIONS_MAX):
             return f"wait_ms_max ({limits.wait_ms_max})"
         return None
 
+    def check_shard(self, shard: int, now: float) -> str | None:
+        """Return the limit that rejects a call to one of several shards, or None. `check_node` must have passed.
+
+        No other shard counts for more than this one (max-min fairness), so a backlog elsewhere cannot exclude it.
+        """
+        limits, own = self._limits, self._shards.get(shard)
+        if own is None:
+            return None
+        if own.calls >= SHARD_SHARE * (limits.calls_in_flight_max - self.in_flight):
+            limit = f"calls_in_flight_max ({limits.calls_in_flight_max})"
+        elif own.size >= SHARD_SHARE * (limits.calls_in_flight_bytes_max - self.in_flight_bytes):
+            limit = f"calls_in_flight_bytes_max ({limits.calls_in_flight_bytes_max})"
+        elif self._is_congested(now) and not self._is_short(
+            sum(min(each.calls - each.parked, own.calls - own.parked) for each in self._shards.values()),
+            sum(min(each.size, own.size) for each in self._shards.values()),
+        ):
+            limit = f"wait_ms_max ({limits.wait_ms_max})"
+        else:
+            return None
+        self._decoded_rejections += 1
+        return f"share of {limit} for this shard"
+
     @property
     def fullness(self) -> float:
-        """How much of what may be in flight is: calls are refused from 1 on."""
+        """The fraction of the node's capacity that is in use. Rejections start at 1."""
         limits = self._limits
-        fullness = max(
-            self.in_flight / limits.calls_in_flight_max, self.in_flight_bytes / limits.calls_in_flight_bytes_max
+        return max(
+            self.in_flight / limits.calls_in_flight_max,
+            self.in_flight_bytes / limits.calls_in_flight_bytes_max,
+            (self.in_flight - self._parked) / max(self._target_calls, MIN_CALLS),
         )
-        return max(fullness, self._in_line / max(self._soon, ALWAYS_TAKEN))
 
-    def take(self, size: int, calls: int = 1) -> None:
-        """A call begins, or so many together, of `size` bytes in all."""
+    def admit(self, shard: int, size: int, calls: int = 1) -> None:
+        """Count a command of `size` bytes that carries `calls` operations. It must be released exactly once."""
         self.in_flight += calls
         self.in_flight_bytes += size
+        usage = self._shards[shard]
+        usage.calls += calls
+        usage.size += size
 
-    def end(self, size: int, calls: int = 1) -> None:
-        """They are answered."""
-        self.in_flight -= calls
-        self.in_flight_bytes -= size
-        self._answered += calls
+    def release(self, shard: int, size: int, calls: int = 1) -> None:
+        """Count the completion of a command."""
+        self.admit(shard, -size, -calls)
+        self._completed += calls
+        if not self._shards[shard].calls:
+            del self._shards[shard]
 
-    @property
-    def _in_line(self) -> int:
-        return self.in_flight - self.parked
+    def park(self, shard: int, calls: int) -> None:
+        """Exclude calls that wait for a leader from the queueing delay. A negative number includes them again."""
+        self._parked += calls
+        self._shards[shard].parked += calls
 
-    def _waits_too_long(self, now: float) -> bool:
+    def _is_short(self, calls: int, size: int) -> bool:
+        """Return whether a queue of this length needs no limit."""
+        return (calls < MIN_CALLS and size < MIN_BYTES) or calls < max(self._target_calls, MIN_CALLS_OF_ANY_SIZE)
+
+    def _is_congested(self, now: float) -> bool:
         if now - self._window_began >= WINDOW_S:
             self._measure(now)
-        few = self._in_line < ALWAYS_TAKEN and self.in_flight_bytes < ALWAYS_TAKEN_BYTES
-        if few or self._in_line < max(self._soon, ALWAYS_TAKEN_OF_ANY_SIZE):
-            if now - self._refused_at >= WINDOW_S:  # else the overload goes on, and is not to be let in again
-                self._long_since = inf
+        queued = self.in_flight - self._parked
+        if self._is_short(queued, self.in_flight_bytes):
+            if now - self._rejected_at >= WINDOW_S:  # Otherwise the overload continues, and gets no new burst.
+                self._congested_since = inf
             return False
-        self._long_since = min(self._long_since, now)
-        if now - self._long_since < WINDOW_S and self._is_burst():
+        self._congested_since = min(self._congested_since, now)
+        is_burst = queued < BURST * max(self._target_calls, MIN_CALLS) and self.in_flight_bytes < BURST * MIN_BYTES
+        if is_burst and now - self._congested_since < WINDOW_S:
             return False
-        self._refused_at = now
+        self._rejected_at = now
         return True
 
-    def _is_burst(self) -> bool:
-        calls = self._in_line < BURST * max(self._soon, ALWAYS_TAKEN)
-        return calls and self.in_flight_bytes < BURST * ALWAYS_TAKEN_BYTES
-
     def _measure(self, now: float) -> None:
-        elapsed = now - self._window_began
-        self._rates = (self._rates[1], self._answered / elapsed)
-        self._answered, self._window_began = 0, now
-        rate = sum(self._rates) / 2  # of two windows, since answers come in batches
-        self._soon = rate * self._limits.wait_ms_max / 1000
+        self._rates = (self._rates[1], self._completed / (now - self._window_began))
+        self._completed, self._decoded_rejections, self._window_began = 0, 0, now
+        rate = sum(self._rates) / 2  # Two windows are averaged, because calls complete in batches.
+        self._target_calls = rate * self._limits.wait_ms_max / 1000
+
+
+class Tally:
+    """Counts how calls ended since the process started. All labels come from the API, never from a client's data."""
+
+    def __init__(self) -> None:
+        # Known series start at 0, because Prometheus misses the first event of a counter that appears with value 1.
+        self.operations: Counter[tuple[str, int]] = Counter({(operation, 0): 0 for operation in OPERATIONS})
+        """By operation and gRPC status code."""
+        self.refusals: Counter[Reason.ValueType] = Counter(dict.fromkeys(_REASONS, 0))
+        """The calls that failed, by the reason of the error."""
+        self.seconds = {operation: seconds() for operation in OPERATIONS}
+        """The latency of the admitted calls, by operation."""
+
+    def end(self, call: Call, reply: Reply, seconds: float | None = None) -> None:
+        """Count the reply to a call. `seconds` is its latency, or None if it was not admitted."""
+        if call.is_shared and should_retry_separately(reply):  # Each operation is counted when it is retried.
+            return
+        replies = reply.batch.replies or repeat(reply)  # Each command of a batch has its own reply.
+        for (spec, _), each in zip(call.requests, replies, strict=False):
+            operation, calls = spec.label, call.size if spec.counted_as else 1
+            if spec is GETS:
+                calls = reply.range.count or calls  # The keys that did not fit are requested again.
+            self.count(operation, each, calls)
+            if seconds is not None:
+                self.seconds[operation].observe(seconds, calls)
+
+    def count(self, operation: str, reply: Reply, calls: int = 1) -> None:
+        """Count `calls` operations that got the same reply."""
+        if not reply.HasField("error"):
+            self.operations[operation, 0] += calls
+            return
+        error = reply.error
+        self.operations[operation, error.code] += calls
+        reason = error.detail.reason  # A node of another release may report an unknown reason.
+        self.refusals[reason if reason in _REASONS else Reason.REASON_UNSPECIFIED] += calls

@@ -1,18 +1,15 @@
-"""Where every call enters a node: checked, bounded, routed; carried out here or passed on to whoever leads.
+"""The gateway, where every call enters a node. It admits and validates the call, and finds the shard of its keys.
 
-Any node answers any request. A call whose group has no known leader waits here for one, until its deadline; so does a
-call that came back because its leader had just changed, or its keys had become another shard's. Nothing waits longer
-than its deadline, and a call whose caller can try another node waits only briefly: that node may know the leader.
-Who waits for a lock is sent on at once: a leader that this node does not hear keeps the place for seconds only.
+A call for one shard goes to the shard client. A call that spans shards goes to the transaction coordinator or to
+scatter/gather, whose requests to the individual shards come back here. A call that cannot be sent yet is *parked*. The
+gateway never awaits; replies arrive through the call's callback.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
-from collections.abc import Callable, Sequence
-from functools import partial
-from typing import Protocol
+from collections.abc import Sequence
+from typing import NamedTuple, Protocol, cast
 
 from google.protobuf.message import DecodeError
 
@@ -20,33 +17,35 @@ from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.transaction_pb2 import Attempt, OutcomeResponse
 from ostraka_server.calls import errors
-from ostraka_server.calls.call import BETWEEN_NODES, MAY_BE_SPREAD, TO_A_SHARD, Call
-from ostraka_server.calls.request_levels import has_unknown_fields, missing_feature
-from ostraka_server.calls.responses import refused
-from ostraka_server.gateway.admission import Admission, AdmissionLimits
-from ostraka_server.gateway.call_stats import Tally
-from ostraka_server.gateway.forwarder import Forwarder
-from ostraka_server.gateway.layout import SYSTEM_GROUP, Shard
+from ostraka_server.calls.call import Call
+from ostraka_server.calls.deadlines import DeadlineQueue
+from ostraka_server.calls.request_levels import has_unknown_fields
+from ostraka_server.commands.spec import CrossShard, Routing
+from ostraka_server.commands.table import OUTCOME, RANGE
+from ostraka_server.commands.validation import Limits
+from ostraka_server.gateway.admission import Admission, AdmissionLimits, Tally
 from ostraka_server.gateway.router import Router
-from ostraka_server.levels import HIGHEST
-from ostraka_server.machine import Limits, reach, validate
+from ostraka_server.gateway.routing import SHARDS, SYSTEM_GROUP, RoutingTable, Shard
+from ostraka_server.gateway.shard_client import OnReply, ShardClient
 from ostraka_server.shard.group import Group
-
-PLACED_BY_KEY = frozenset(("grant", "renew", "revoke"))
-"""Requests whose key says in which shard a lease is, and may be left out where there is one."""
+from ostraka_server.wire.replica_pb2 import Request
 
 PARKED_RETRY_S = 0.05
-"""Calls that wait for a leader look again this often, and whenever the leader known here changes."""
+"""Parked calls are routed again at this interval, and whenever their shard's descriptor changes."""
 
 LAYOUT_LAG_S = 1.0
-"""A client may know a shard before this node does: so long a call that names one waits for it."""
+"""How long a call that names an unknown shard waits for it. A client may learn of a split before this node does."""
+
+SEVERAL_SHARDS = -1
+"""Admission control counts all calls that span shards under this number."""
+
+Target = int | Sequence[Shard] | Reply
+"""Where a call goes: to one group, to scatter/gather over these shards, or back to its caller with this error."""
 
 
 class CallLimits(AdmissionLimits, Limits, Protocol):
-    """What a node accepts."""
+    """The configured limits. See `config.Limits`."""
 
-    @property
-    def range_response_bytes_max(self) -> int: ...
     @property
     def read_point_wait_ms(self) -> int: ...
     @property
@@ -56,13 +55,13 @@ class CallLimits(AdmissionLimits, Limits, Protocol):
 
 
 class Transactions(Protocol):
-    """Carries out what is about several shards."""
+    """Coordinates cross-shard transactions."""
 
     def begin(self, call: Call) -> None:
-        """Take a call whose first shard is led by this node."""
+        """Start a transaction whose first shard this node leads."""
 
     def may_commit(self, attempt: Attempt, anchor: Group) -> bool:
-        """Whether an attempt may yet be committed, after an entry that is proposed here now."""
+        """Return whether the attempt may still commit after an entry that this node proposes now."""
 
 
 class Scatter(Protocol):
@@ -72,347 +71,330 @@ class Scatter(Protocol):
         """Start to serve a call that spans `shards`, or reject it if its kind of command is limited to one shard."""
 
 
-class Gateway:
-    """One node's. Refuses everything until `open`, and from `close` on."""
+class Backend(NamedTuple):
+    """The parts that execute calls. They exist only after the cluster has been formed."""
 
-    def __init__(self, *, node: str, limits: CallLimits, forwarder: Forwarder, clock: Clock) -> None:
+    shards: ShardClient
+    transactions: Transactions
+    scatter: Scatter
+
+
+class Gateway:
+    """The entry point for all calls of one node. It rejects every call before `open` and after `close`."""
+
+    def __init__(self, *, node: str, limits: CallLimits, clock: Clock) -> None:
+        self.rejection: Reply | None = errors.not_ready("the other nodes")
+        """The reply to every new call, or None while the node accepts calls."""
+        self.backend: Backend | None = None
+        self.tally = Tally()
         self._node = node
         self._limits = limits
-        self._forwarder = forwarder
         self._clock = clock
-        self._router: Router | None = None
-        self._transactions: Transactions | None = None
-        self._write_refusal: Callable[[], Reply | None] = _no_refusal
-        self.refusal: Reply | None = errors.not_ready("the other nodes")
-        """The answer to everything, while this node takes nothing."""
-        self._parked: defaultdict[int, list[Call]] = defaultdict(list)
-        self._redirectable: set[Call] = set()
-        """The calls that need the leader and whose callers can try another node."""
-        self._retry_armed = False
+        self._admission = Admission(limits, clock.now())
+        self._admitted: dict[Call, int] = {}
+        """The calls in flight, with the shard under which admission control counts each."""
+        self._parked: dict[int, DeadlineQueue[None]] = {}
+        self._is_retry_scheduled = False
         self._idle = asyncio.Event()
         self._idle.set()
-        self._scatter: Scatter | None = None
-        self._admission = Admission(limits, clock.now())
-        self.tally = Tally()
-
-    @property
-    def router(self) -> Router | None:
-        """From keys to groups, once the cluster is formed."""
-        return self._router
 
     @property
     def in_flight(self) -> int:
-        """Calls taken and not answered yet."""
+        """The number of admitted operations that have no reply yet."""
         return self._admission.in_flight
 
     @property
     def in_flight_bytes(self) -> int:
-        """Of their commands."""
+        """The total size of the commands in flight."""
         return self._admission.in_flight_bytes
 
     @property
     def default_timeout_ms(self) -> int:
-        """Of a call that names none."""
+        """The timeout of a call that specifies none."""
         return self._limits.default_timeout_ms
 
     @property
     def fullness(self) -> float:
-        """How much of what it may work on it does."""
+        """The fraction of the node's capacity that is in use."""
         return self._admission.fullness
 
     @property
     def parked(self) -> int:
-        """Those of them that wait for a leader."""
+        """The number of calls that wait for a leader."""
         return sum(map(len, self._parked.values()))
 
+    @property
+    def forwarded_calls(self) -> int:
+        """The number of requests that this node has forwarded to other nodes."""
+        return 0 if self.backend is None else self.backend.shards.forwarded_calls
+
+    @property
+    def router(self) -> Router | None:
+        return None if self.backend is None else cast(Router, self.backend.shards.local)
+
     def shard_of(self, key: bytes) -> int:
-        """The number of the key's shard; 0 while nothing can be asked."""
-        return 0 if self._router is None else self._router.layout.shard_of(key).shard
+        """Return the number of the shard that holds a key, or 0 before `open`."""
+        return 0 if self.backend is None else self.backend.shards.table.layout.shard_of(key).shard
+
+    def open(self, backend: Backend) -> None:
+        """Start accepting calls."""
+        self.backend, self.rejection = backend, None
+        backend.shards.table.subscribe(self._unpark)
+
+    def reject_all(self, rejection: Reply) -> None:
+        """Reply to every new call with this error."""
+        self.rejection = rejection
 
     def waits_for(self, nodes: list[str]) -> None:
-        """The cluster is being formed and these nodes are missing."""
-        self.refusal = errors.not_ready(", ".join(nodes) or "the first epoch")
-
-    def open(
-        self,
-        router: Router,
-        write_refusal: Callable[[], Reply | None],
-        transactions: Transactions,
-        scatter: Scatter,
-    ) -> None:
-        """The groups are there. `write_refusal`: the answer to writes that would be carried out here, while there is no
-        room for them."""
-        self._router = router
-        self._forwarder.stay_in(router.groups[SYSTEM_GROUP].cluster)
-        self._transactions = transactions
-        self._scatter = scatter
-        self._write_refusal = write_refusal
-        self.refusal = None
-        for group in list(router.groups.values()):
-            self.follow(group)
-
-    def follow(self, group: Group) -> None:
-        """It is there from now on."""
-        assert self._router is not None
-        self._router.refresh()
-        group.listeners.append(partial(self._look_again, group.id))
-        self._look_again(group.id)
+        """Tell callers that the cluster cannot be formed without these nodes."""
+        self.reject_all(errors.not_ready(", ".join(nodes) or "the first epoch"))
 
     async def close(self) -> None:
-        """Take nothing new; returns once every call has been answered (each has a deadline)."""
-        self.refusal = errors.shutting_down(self._node)
+        """Reject new calls, and return when all admitted calls have their replies."""
+        self.reject_all(errors.shutting_down(self._node))
         await self._idle.wait()
+
+    # Admission
 
     def submit(
         self,
         command: bytes,
         timeout_ms: int,
-        answer: Callable[[Reply], None],
+        on_reply: OnReply,
         *,
         forwarded: bool = False,
+        relayed: bool = False,
         elsewhere: bool = False,
         shared: bool = False,
     ) -> Call | None:
-        """Take a serialised Command; `answer` gets its reply, now or later, exactly once. None where it was refused.
-        `elsewhere`: the caller would rather ask another node than wait long for the leader here. `shared`: see
-        `Call.is_shared`."""
-        refusal = self.refuse(1, len(command))
-        if refusal is not None:
-            answer(refusal)
+        """Execute a serialized Command. Return its call, or None if it was rejected.
+
+        `on_reply` is called exactly once, possibly before this method returns. `elsewhere` means that the caller
+        prefers trying another node to waiting for a leader here. See `Call` for the other flags.
+        """
+        if (rejection := self.refuse(1, len(command))) is not None:
+            on_reply(rejection)
             return None
-        try:
-            parsed = Command.FromString(command)
-        except DecodeError:
-            refusal = errors.invalid("the command is not a valid ostraka.v1.Command")
-            self.tally.count("malformed", refusal)
-            answer(refusal)
+        if (call := self._parse(command, timeout_ms, on_reply, forwarded=forwarded, admitted=True)) is None:
             return None
-        timeout_ms = min(timeout_ms or self._limits.default_timeout_ms, self._limits.timeout_ms_max)
-        now = self._clock.now()
-        deadline = now + timeout_ms / 1000
-        call = Call(command, parsed, deadline, answer, received_at=now, forwarded=forwarded, ended=self._ended)
+        call.is_relayed, call.can_redirect = relayed, elsewhere and not call.spec.any_replica
         call.is_shared |= shared
-        if call.is_local_read or (elsewhere and call.is_any_replicas):
-            call.waits_until = min(call.deadline, now + self._limits.read_point_wait_ms / 1000)
-        problem = validate(call.request, self._limits)
-        if problem is not None:
-            refusal = errors.newer_request(self._node) if has_unknown_fields(parsed) else refused(problem)
-            self.tally.end(call, refusal)
-            answer(refusal)
+        if call.is_local_read or (elsewhere and call.spec.any_replica):
+            call.waits_until = min(call.deadline, call.received_at + self._limits.read_point_wait_ms / 1000)
+        if (problem := call.spec.validate(call.request, self._limits)) is not None:
+            rejection = (
+                errors.newer_request(self._node) if has_unknown_fields(call.parsed) else errors.rejected(problem)
+            )
+        else:
+            target = self._locate(call)
+            rejection = None if call.is_long_poll else self._admit(call, target)  # A long poll is not load.
+        if rejection is not None:
+            self.tally.end(call, rejection)
+            on_reply(rejection)
             return None
-        if not call.is_long_poll:  # which is not load, and nothing to wait for at the end
-            self._admission.take(len(command), call.size)
-            self._idle.clear()
-        if elsewhere and not call.is_any_replicas:
-            self._redirectable.add(call)
+        self._dispatch(call, target)
+        return call
+
+    def serve(self, request: Request, on_reply: OnReply) -> Call | None:
+        """Execute another node's request, like `submit`.
+
+        A step of two-phase commit bypasses admission control, because rejecting it would keep keys claimed for longer.
+        """
+        if not request.internal or self.backend is None:
+            return self.submit(request.command, request.timeout_ms, on_reply, forwarded=True, relayed=request.relay)
+        if (call := self._parse(request.command, request.timeout_ms, on_reply, forwarded=True, admitted=False)) is None:
+            return None
+        if not call.spec.internal:
+            on_reply(errors.invalid("an internal request can carry only a step of a cross-shard transaction"))
+            return None
+        call.is_relayed = request.relay
         self.begin(call)
         return call
 
     def refuse(self, calls: int, first_bytes: int) -> Reply | None:
-        """The one answer to so many calls where not even the first of them, of so many bytes, can be taken now. None
-        where it may be submitted. Costs nearly nothing for each: under overload most calls end here, unread."""
-        refusal = self.refusal
-        if refusal is None:
-            full = self._admission.full(first_bytes, self._clock.now())
-            if full is None:
+        """Return the error for a batch of calls if not even its first call can be admitted now. Otherwise return None.
+
+        This does not decode the commands, so a rejection costs almost nothing.
+        """
+        rejection = self.rejection
+        if rejection is None:
+            limit = self._admission.check_node(first_bytes, self._clock.now(), has_shards=not self._table.is_whole)
+            if limit is None:
                 return None
-            refusal = errors.overloaded(f"node {self._node}'s {full}")
-        self.tally.count("unread", refusal, calls)
-        return refusal
+            rejection = errors.overloaded(f"node {self._node}'s {limit}")
+        self.tally.count("unread", rejection, calls)
+        return rejection
 
     def withdraw(self, call: Call) -> None:
-        """Cancel a call, here or at the node to which it was forwarded. A write that is not yet proposed is dropped."""
+        """Cancel a call, here and at the node to which it was forwarded. A write that is still queued is dropped."""
         call.respond(errors.cancelled())
-        self._forwarder.withdraw(call)
 
-    def begin(self, call: Call) -> None:
-        """Have a call carried out, wherever that is. One that the node makes itself needs nothing else."""
-        group = self._group_of(call)
-        if group is not None:
-            self._route(group, call)
+    def _parse(
+        self, command: bytes, timeout_ms: int, on_reply: OnReply, *, forwarded: bool, admitted: bool
+    ) -> Call | None:
+        try:
+            parsed = Command.FromString(command)
+        except DecodeError:
+            rejection = errors.invalid("the command is not a valid ostraka.v1.Command")
+            self.tally.count("malformed", rejection)
+            on_reply(rejection)
+            return None
+        now = self._clock.now()
+        deadline = now + min(timeout_ms or self._limits.default_timeout_ms, self._limits.timeout_ms_max) / 1000
+        ended = self._ended if admitted else None
+        return Call(command, parsed, deadline, on_reply, received_at=now, forwarded=forwarded, ended=ended)
 
-    def _group_of(self, call: Call) -> Group | None:
-        """The group that is asked; None where the call is taken care of already."""
-        router = self._router
-        assert router is not None
-        call.is_cross_shard = False
-        if call.kind in TO_A_SHARD:
-            return self._group_of_shard(router, call)
-        if call.kind is not None and (not router.is_whole or _names_position(call)):
-            about = reach(call.kind, call.request)
-            if about is None and call.kind in PLACED_BY_KEY:
-                call.respond(
-                    errors.invalid(
-                        "key is empty, but the cluster has several shards: set key to any key of the shard that you "
-                        "want to use"
-                    )
-                )
-                return None
-            shards = router.layout.shards if about is None else router.layout.within(*about)
-            if about is None and call.kind in MAY_BE_SPREAD:  # it names nothing
-                shards = shards[:1]
-            call.is_cross_shard = len(shards) > 1 and call.kind in MAY_BE_SPREAD
-            if _names_position(call) or (len(shards) > 1 and not call.is_cross_shard and not _may_be_done(call)):
-                self._ask_several(call, shards)
-                return None
-            number = shards[0].group
-        else:
-            number = router.layout.shard_of(call.key).group
-        group = router.groups.get(number)
-        if group is None:
-            self._park(number, call)
-        return group
-
-    def _group_of_shard(self, router: Router, call: Call) -> Group | None:
-        shard: int = call.request.shard
-        group = router.data_group(shard)
-        if group is None and shard == 0 and call.kind in ("register", "close"):
-            self._ask_several(call, router.layout.shards)
-        elif group is None and shard == 0:
-            why = (
-                "the request applies to one shard, but the cluster has several: pass a position (see `ostraka "
-                "position`)"
-            )
-            call.respond(errors.invalid(f"{why}, or set `shard` in the gRPC request"))
-        elif group is None and self._clock.now() < call.received_at + LAYOUT_LAG_S:
-            self._park(shard, call)
-        elif group is None:
-            call.respond(errors.no_such_shard(shard))
-        return group
-
-    def _ask_several(self, call: Call, shards: Sequence[Shard]) -> None:
-        """What a call names is in several shards."""
-        if call.forwarded and call.is_read:  # whoever passed it on does not know of all of them yet
-            call.respond(
-                errors.wrong_shard("the requested keys now span several shards: refresh the shard layout and try again")
-            )
-        elif call.kind in BETWEEN_NODES:
-            call.respond(errors.wrong_shard("a shard was split during the request: try again"))
-        else:
-            assert self._scatter is not None, "it is open"
-            self._scatter.begin(call, shards)
+    def _admit(self, call: Call, target: Target) -> Reply | None:
+        """Count the call as in flight, or return the error that rejects it."""
+        shard = target if isinstance(target, int) and not call.is_cross_shard else SEVERAL_SHARDS
+        if not self._table.is_whole and (limit := self._admission.check_shard(shard, call.received_at)) is not None:
+            return errors.overloaded(f"node {self._node}'s {limit}")
+        self._admission.admit(shard, len(call.command), call.size)
+        self._admitted[call] = shard
+        self._idle.clear()
+        return None
 
     def _ended(self, call: Call, reply: Reply) -> None:
-        admission = self._admission
-        self._redirectable.discard(call)
-        if not call.is_long_poll:
-            admission.end(len(call.command), call.size)
-            if admission.in_flight == 0:
+        if (shard := self._admitted.pop(call, None)) is not None:
+            self._admission.release(shard, len(call.command), call.size)
+            if not self._admitted:
                 self._idle.set()
         self.tally.end(call, reply, self._clock.now() - call.received_at)
 
-    def _route(self, group: Group, call: Call) -> None:
-        here = call.is_any_replicas and not group.lost
-        if here and call.is_local_read and group.may_answer(call):
-            group.read_locally(call)
-        elif group.leads or (here and group.leader_node is not None):
-            self._carry_out(group, call)
-        elif (leader := group.leader_node) is None:
-            self.reroute(group, call)
-        elif call.forwarded:
-            call.respond(errors.not_leader(group.shard, leader, self._forwarder.address(leader)))
-        else:
-            self._forwarder.forward(call, leader, partial(self.reroute, group), lambda: group.leader_node)
+    # Routing
 
-    def _carry_out(self, group: Group, call: Call) -> None:
-        level = group.machine.level
-        if level < HIGHEST and (feature := missing_feature(call, level)) is not None:
-            return call.respond(errors.needs_upgrade(feature.description, feature.level))
-        refusal = None if call.is_read or call.kind in BETWEEN_NODES else self._write_refusal()
-        if refusal is not None:
-            call.respond(refusal)
-        elif call.is_cross_shard:
-            self._the_transactions.begin(call)
-        elif call.kind in BETWEEN_NODES:
-            self._carry_out_part(group, call)
-        else:
-            group.submit(call)
+    def begin(self, call: Call) -> None:
+        """Route a call by its keys. The node's own calls enter here, without admission control."""
+        if not call.is_done:
+            self._dispatch(call, self._locate(call))
 
-    def _carry_out_part(self, group: Group, call: Call) -> None:
-        """Of a transaction over several shards. Nodes make these, so `request_bytes_max` has not bounded them."""
-        size, most = len(call.command), group.replica.config.window_bytes
-        if size > most and call.kind in ("stage", "commit"):
-            why = (
-                f"the part of the transaction in shard {group.shard}, including what it read in other shards, has "
-                f"{size} bytes"
+    def reroute(self, group: int, call: Call) -> None:
+        """Route a call again after `group` has definitely not applied it.
+
+        The call moves immediately if its keys now belong to another shard. Otherwise it is parked.
+        """
+        call.expire(self._clock.now())
+        if group == SYSTEM_GROUP:  # Calls to the system group cannot be routed by key.
+            call.respond(errors.no_leader(SHARDS[group]))
+        if call.is_done:
+            return
+        if (target := self._locate(call)) == group:
+            self._park(group, call, may_wait=self._table.leader_of(group) is not None)
+        else:
+            self._dispatch(call, target)
+
+    @property
+    def _backend(self) -> Backend:
+        assert self.backend is not None, "no call is accepted before `open`"
+        return self.backend
+
+    @property
+    def _table(self) -> RoutingTable:
+        return self._backend.shards.table
+
+    def _locate(self, call: Call) -> Target:
+        layout, spec = self._table.layout, call.spec
+        call.is_cross_shard = False
+        if spec.routing is Routing.SHARD_NUMBER:
+            return self._locate_by_number(call)
+        has_position = spec is RANGE and call.parsed.range.HasField("position")
+        if len(layout.shards) == 1 and not has_position:
+            return layout.shards[0].group
+        bounds = call.bounds
+        if bounds is None and spec.routing is Routing.PLACEMENT_KEY:
+            return errors.invalid(
+                "key is empty, but the cluster has several shards: set key to any key of the shard that you want to use"
             )
-            call.respond(errors.too_large(f"{why} and exceeds paxos.window_bytes ({most}): use a smaller transaction"))
-        elif call.kind == "outcome" and self._the_transactions.may_commit(call.request.attempt, group):
+        shards = layout.shards if bounds is None else layout.within(*bounds)
+        if spec.cross_shard is CrossShard.TRANSACTION:
+            call.is_cross_shard = bounds is not None and len(shards) > 1
+            return shards[0].group
+        # A write with a session may be a retry from before a split. Each of its shards then knows the outcome.
+        if not has_position and (len(shards) == 1 or (call.parsed.client and not call.is_read)):
+            return shards[0].group
+        if spec.cross_shard is CrossShard.REPLAN or (call.forwarded and call.is_read):  # The sender's layout is old.
+            return errors.wrong_shard("the keys now span several shards: refresh the shard layout and try again")
+        return shards
+
+    def _locate_by_number(self, call: Call) -> Target:
+        table, number = self._table, call.request.shard
+        if number:
+            if table.shard(number) is None and self._clock.now() >= call.received_at + LAYOUT_LAG_S:
+                return errors.no_such_shard(number)
+            return cast(int, number)  # A data shard has the same number as its group.
+        if table.is_whole:
+            return table.layout.shards[0].group
+        if call.spec.cross_shard is CrossShard.BROADCAST:
+            return table.layout.shards
+        return errors.invalid(
+            "the request applies to one shard, but the cluster has several: pass a position (see `ostraka position`), "
+            "or set `shard` in the gRPC request"
+        )
+
+    def _dispatch(self, call: Call, target: Target) -> None:
+        if isinstance(target, int):
+            if not self._backend.shards.send(target, call, self._execute):
+                self._park(target, call, may_wait=self._table.descriptor(target) is None)
+        elif isinstance(target, Reply):
+            call.respond(target)
+        else:
+            self._backend.scatter.begin(call, target)
+
+    def _execute(self, group: Group, call: Call) -> None:
+        """Execute a call at the local replica that the shard client has chosen."""
+        if call.is_cross_shard:
+            self._backend.transactions.begin(call)
+        elif call.spec is OUTCOME and self._backend.transactions.may_commit(call.parsed.outcome.attempt, group):
             call.respond(Reply(outcome=OutcomeResponse(pending=True)))
         else:
             group.submit(call)
 
-    @property
-    def _the_transactions(self) -> Transactions:
-        assert self._transactions is not None, "it is open"
-        return self._transactions
+    # Parking
 
-    def reroute(self, group: Group, call: Call) -> None:
-        """Take a call that the group's replica here surely will not carry out: it waits for a leader, for the known one
-        to settle, or goes to the shard that has its keys now."""
-        call.expire(self._clock.now())
-        if call.is_long_poll and self.refusal is not None:
-            call.respond(self.refusal)
-        if group.id == SYSTEM_GROUP:  # whose calls go nowhere else
-            call.respond(errors.no_leader(group.shard))
-        if call.is_done:
-            return
-        present = self._group_of(call)
-        if present is not None and present is not group:
-            self._route(present, call)
-        elif present is not None and group.leader_node is None and not self._may_wait_for_leader(call):
-            call.respond(errors.no_leader(group.shard))
-        elif present is not None:
-            self._park(group.id, call)
+    def _park(self, group: int, call: Call, *, may_wait: bool) -> None:
+        """Keep a call until it is worth routing again, or reject it if its caller is better off elsewhere."""
+        if call.is_long_poll and self.rejection is not None:
+            call.respond(self.rejection)
+        elif not may_wait and not self._may_wait_for_leader(call):
+            call.respond(errors.no_leader(SHARDS.get(group, group)))
+        elif call.is_shared:
+            call.respond(errors.batch_would_wait())
+        else:
+            if group not in self._parked:
+                self._parked[group] = DeadlineQueue(self._clock, on_drop=lambda call, _: self._count_parked(call, -1))
+            self._parked[group].add(call, None, call.waits_until)
+            self._count_parked(call, 1)
+            if not self._is_retry_scheduled:
+                self._is_retry_scheduled = True
+                self._clock.call_at(self._clock.now() + PARKED_RETRY_S, self._retry_parked)
 
     def _may_wait_for_leader(self, call: Call) -> bool:
-        """Whether to park a call whose shard has no known leader. A call that can go to another node waits only long
-        enough to bridge a leader transfer, because this node may be cut off."""
-        if call in self._redirectable and not call.is_long_poll:
-            return self._clock.now() < call.received_at + self._limits.read_point_wait_ms / 1000
-        return not (call.forwarded or call.is_long_poll)
+        """Return whether a call may wait here although this node cannot reach a leader, and may itself be cut off.
 
-    def _park(self, group: int, call: Call) -> None:
-        if call.is_shared:
-            return call.respond(errors.batch_would_wait())
-        self._parked[group].append(call)
-        self._admission.parked += call.size
-        self._arm_retry()
+        A call that can go to another node waits only long enough to bridge a leader transfer. A long poll never waits,
+        because a leader that is unknown here keeps a lock waiter's place in the queue for only a few seconds.
+        """
+        if call.forwarded or call.is_long_poll:
+            return False
+        return not call.can_redirect or self._clock.now() < call.received_at + self._limits.read_point_wait_ms / 1000
 
-    def _arm_retry(self) -> None:
-        if not self._retry_armed:
-            self._retry_armed = True
-            self._clock.call_at(self._clock.now() + PARKED_RETRY_S, self._retry_parked)
+    def _count_parked(self, call: Call, sign: int) -> None:
+        if (shard := self._admitted.get(call)) is not None:
+            self._admission.park(shard, sign * call.size)
 
     def _retry_parked(self) -> None:
-        self._retry_armed = False
+        self._is_retry_scheduled = False
         for group in list(self._parked):
-            self._look_again(group)
+            self._unpark(group)
 
-    def _look_again(self, number: int) -> None:
-        assert self._router is not None
-        group = self._router.groups.get(number)
-        for call in self._parked.pop(number, []):
-            self._admission.parked -= call.size
-            if group is not None and group.leader_node is None:
-                self.reroute(group, call)
-                continue
-            if group is None:
-                call.expire(self._clock.now())
-            if not call.is_done:
-                self.begin(call)
-
-
-def _names_position(call: Call) -> bool:
-    """Return whether the call reads at a position, which scatter/gather translates into a revision per shard."""
-    return call.kind == "range" and call.request.HasField("position")
-
-
-def _may_be_done(call: Call) -> bool:
-    """Whether it is a write that may have been sent before, when what it names was in one shard: then all of these know
-    what came of it, and refuse it only if nothing did."""
-    return bool(call.parsed.client) and not call.is_read
-
-
-def _no_refusal() -> Reply | None:
-    return None
+    def _unpark(self, group: int) -> None:
+        if (queue := self._parked.get(group)) is None:
+            return
+        calls = queue.take()
+        for call in calls:
+            self._count_parked(call, -1)
+        for call in calls:
+            call.expire(self._clock.now())
+            self.begin(call)
+        if not queue:
+            self._parked.pop(group, None)

@@ -8,8 +8,9 @@ from functools import partial
 
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
-from ostraka_server.calls.call import BETWEEN_NODES, Call
+from ostraka_server.calls.call import Call
 from ostraka_server.calls.request_levels import missing_feature
+from ostraka_server.commands.table import COMMIT, STAGE
 from ostraka_server.gateway.routing import FIRST_LAYOUT, SYSTEM_GROUP, RoutingTable, Shard, ShardDescriptor
 from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import KeyRange
@@ -34,7 +35,7 @@ class LocalReplicas:
 
     def refresh(self) -> None:
         """Update the routing table. Call this whenever a replica has been opened or its key range may have changed."""
-        shards = shards_of({number: group.machine.domain for number, group in self.groups.items()})
+        shards = shards_of({number: group.machine.key_range for number, group in self.groups.items()})
         self.table.update(*map(self._describe, (Shard(0, SYSTEM_GROUP, b"", b""), *shards)))
         for number in sorted(self.groups.keys() - self._watched):
             self._watched.add(number)
@@ -48,7 +49,7 @@ class LocalReplicas:
         group = self.groups.get(number)
         if group is None:
             return False
-        is_replica_read = call.is_any_replicas and not group.lost
+        is_replica_read = call.spec.any_replica and not group.lost
         if is_replica_read and call.is_local_read and group.may_answer(call):
             group.read_locally(call)
         elif not (group.leads or (is_replica_read and reaches_leader)):
@@ -64,11 +65,11 @@ class LocalReplicas:
         level = group.machine.level
         if level < HIGHEST and (feature := missing_feature(call, level)) is not None:
             return errors.needs_upgrade(feature.description, feature.level)
-        if call.kind not in BETWEEN_NODES:
+        if not call.spec.internal:
             return None if call.is_read else self._write_rejection()
         # Nodes create the steps of two-phase commit, so `request_bytes_max` has not limited their size.
         size, limit = len(call.command), group.replica.config.window_bytes
-        if size > limit and call.kind in ("stage", "commit"):
+        if size > limit and call.spec in (STAGE, COMMIT):
             return errors.too_large(
                 f"the part of the transaction in shard {group.shard}, including what it read in other shards, has "
                 f"{size} bytes and exceeds paxos.window_bytes ({limit}): use a smaller transaction"

@@ -1,25 +1,24 @@
-"""From a key to its group, by what the replicas of this node have applied. Pure decisions, nothing awaited."""
+"""The former interface to the local replicas. Use `LocalReplicas` and its routing table instead."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
-from ostraka_server.gateway.layout import FIRST_LAYOUT, SYSTEM_GROUP, Shard, layout_of
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.gateway.local import LocalReplicas
+from ostraka_server.gateway.routing import SYSTEM_GROUP, Layout, RoutingTable, Shard
 from ostraka_server.shard.group import Group
 
 
-class Router:
-    """It may lag behind other nodes: then those that it leads to know better."""
+class Router(LocalReplicas):
+    """Finds local replicas by key and by shard number."""
 
-    def __init__(self, groups: Mapping[int, Group]) -> None:
-        """`groups`: those of this node, by number; later ones come into it."""
-        self.groups = groups
-        self.layout = FIRST_LAYOUT
-        self.refresh()
+    def __init__(self, groups: Mapping[int, Group], write_rejection: Callable[[], Reply | None] = lambda: None) -> None:
+        super().__init__(RoutingTable(), groups, write_rejection)
 
-    def refresh(self) -> None:
-        """Shards have been split, or their groups have come."""
-        self.layout = layout_of({number: group.machine.key_range for number, group in self.groups.items()})
+    @property
+    def layout(self) -> Layout:
+        return self.table.layout
 
     @property
     def is_whole(self) -> bool:

@@ -17,11 +17,10 @@ from math import inf
 from typing import Protocol
 
 from ostraka.clock import Clock
-from ostraka.errors import Status
-from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls import errors
-from ostraka_server.calls.call import BETWEEN_NODES, Call
+from ostraka_server.calls.call import Call
+from ostraka_server.calls.conditions import can_retry_elsewhere, named_leader
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.gateway.local import LocalReplicas, Submit
 from ostraka_server.gateway.routing import SHARDS
@@ -36,6 +35,11 @@ CHECK_INTERVAL_S = 0.25
 FORMER_LEADER_GRACE_S = 0.7
 """How long a former leader may take to respond. After a leader transfer it still reports the outcome of its writes."""
 
+OnReply = Callable[[Reply], None]
+
+Relays = Callable[[str | None], Sequence[str]]
+"""Returns the nodes through which to reach a node, or none if no relay is needed or available. See `peers/links.py`."""
+
 Cancel = Callable[[], bool]
 """Cancels a remote request, after which no reply is delivered. Returns whether the request may have been sent."""
 
@@ -43,7 +47,7 @@ Cancel = Callable[[], bool]
 class Remote(Protocol):
     """Carries requests to other nodes. See `peers/rpc.py`."""
 
-    def send(self, node: str, call: Call, on_reply: Callable[[Reply], None], *, relay: bool) -> Cancel | None:
+    def send(self, node: str, call: Call, on_reply: OnReply, *, relay: bool) -> Cancel | None:
         """Send a call at most once, or return None if there is no connection to the node.
 
         `on_reply` is called later with the node's reply, or with an error if the connection is lost. `relay` allows the
@@ -51,7 +55,7 @@ class Remote(Protocol):
         """
 
 
-class Router(Protocol):
+class KeyRouter(Protocol):
     """Finds the shard of a call by its keys. See `gateway.py`."""
 
     def begin(self, call: Call) -> None:
@@ -79,14 +83,14 @@ class ShardClient:
         self,
         node: str,
         local: LocalReplicas,
-        router: Router,
+        router: KeyRouter,
         *,
         remote: Remote,
-        relays: Callable[[str | None], Sequence[str]],
+        relays: Relays,
         addresses: Mapping[str, str],
         clock: Clock,
     ) -> None:
-        """`relays` is `Links.relays`. `addresses` has each node's client address, for errors that name a leader."""
+        """`addresses` has each node's client address, for errors that name a leader."""
         self.local = local
         self.table = local.table
         self.forwarded_calls = 0
@@ -150,20 +154,19 @@ class ShardClient:
         cancel = self._remote.send(node, call, partial(self._receive, call), relay=bool(relays))
         if cancel is None:
             return False
-        if len(leaders) == 1 and call.kind not in BETWEEN_NODES:
+        if len(leaders) == 1 and not call.spec.internal:
             self.forwarded_calls += call.size
         self._in_flight.add(call, _InFlight(group, node, leaders, cancel))
         self._schedule_check()
         return True
 
     def _receive(self, call: Call, reply: Reply) -> None:
-        sent, error = self._in_flight.remove(call), reply.error
-        if error.code != Status.UNAVAILABLE or not (error.detail.surely_not_done or call.is_read):
+        sent = self._in_flight.remove(call)
+        if not can_retry_elsewhere(reply, is_read=call.is_read):
             return call.respond(reply)
-        # The other node may know of a leader or a split that this node has not learned of yet.
-        is_redirect = error.detail.reason == Reason.NOT_LEADER and error.detail.leader_node in self._addresses
-        may_follow = is_redirect and len(sent.leaders) <= REDIRECTS_MAX
-        if not (may_follow and self._forward(sent.group, call, (*sent.leaders, error.detail.leader_node))):
+        leader = named_leader(reply)  # The other node may know of an election or a split that this node does not.
+        may_follow = leader in self._addresses and len(sent.leaders) <= REDIRECTS_MAX
+        if not (may_follow and self._forward(sent.group, call, (*sent.leaders, leader))):
             self._router.reroute(sent.group, call)
 
     def _cancel(self, call: Call, sent: _InFlight) -> None:

@@ -88,7 +88,7 @@ class Replicas:
         self.hosted: dict[int, HostedGroup] = {}
         self.digest_checks: dict[int, DigestCheck] = {}
         """Like `hosted`, keyed by group number."""
-        self.router = Router(self.groups)
+        self.router = Router(self.groups, lambda: self.reserve.refusal)
         self.listeners: list[Callable[[], None]] = []
         """Called when the key range of a replica may have changed."""
         self._births = Births(self._host, clock)
@@ -107,7 +107,7 @@ class Replicas:
 
     async def open(self) -> None:
         """Open the initial groups and every group in the log. Raises StoreError if a store cannot be opened."""
-        self._gateway.refusal = errors.loading()
+        self._gateway.reject_all(errors.loading())
         for number in sorted({*SHARDS, *self.log.groups}):
             await self._open(number)
         self.router.refresh()
@@ -160,7 +160,7 @@ class Replicas:
 
     async def _end_calls(self) -> None:
         """Reject new requests and time out the others while the node waits for its disk, which may take long."""
-        self._gateway.refusal = errors.shutting_down(self._members.identity.node)
+        self._gateway.reject_all(errors.shutting_down(self._members.identity.node))
         while True:
             await self._clock.sleep(EXPIRY_STEP_S)
             for group in list(self.groups.values()):
@@ -169,7 +169,7 @@ class Replicas:
     # The groups call these methods. See `hosted_group.Others`.
 
     def reroute(self, group: Group, call: Call) -> None:
-        self._gateway.reroute(group, call)
+        self._gateway.reroute(group.id, call)
 
     def has_split(self, parent: HostedGroup) -> None:
         assert self._tasks is not None, "no entry is applied before `run`"
@@ -193,7 +193,7 @@ class Replicas:
                 await self.driver.truncated(child.group, child.slot)
                 hosted = await self._open(child.group)
                 self._tasks.create_task(hosted.run())
-                self._gateway.follow(hosted.group)
+                self.router.refresh()
         return self.hosted[child.group]
 
     async def _host_all(self, children: Sequence[ChildShard]) -> None:

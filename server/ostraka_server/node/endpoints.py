@@ -48,7 +48,6 @@ class MachinePorts:
             node=node.status,
             gateway=node.gateway,
             exchange=node.services.exchange,
-            forwarder=node.forwarder,
             peers=node.peers,
             methods=self._rpcs,
         )

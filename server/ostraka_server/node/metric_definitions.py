@@ -25,7 +25,6 @@ from ostraka_server.coordination.txn.coordinator import Coordinator
 from ostraka_server.disk.directory.disk_reserve import DiskReserve
 from ostraka_server.disk.log import AcceptorLog
 from ostraka_server.driver.driver import Driver
-from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.levels import HIGHEST
@@ -302,6 +301,7 @@ OF_DISK: tuple[Metric[DiskReserve], ...] = (
     Metric(G, "ostraka_disk_reserve_bytes", "Free space below which writes are rejected.", lambda d: d.needed_bytes),
 )
 OF_GATEWAY: tuple[Metric[Gateway], ...] = (
+    Metric(C, "ostraka_calls_forwarded_total", "Requests forwarded to the leader's node.", lambda g: g.forwarded_calls),
     Metric(
         G, "ostraka_calls_in_flight", "Requests that were admitted and have no response yet.", lambda g: g.in_flight
     ),
@@ -344,9 +344,6 @@ OF_TRANSACTIONS: tuple[Metric[Coordinator], ...] = (
         "Age of the oldest unfinished cross-shard transaction.",
         lambda c: c.oldest_s,
     ),
-)
-OF_FORWARDER: tuple[Metric[Forwarder], ...] = (
-    Metric(C, "ostraka_calls_forwarded_total", "Requests forwarded to the leader's node.", lambda f: f.calls),
 )
 OF_EXCHANGE: tuple[Metric[ExchangeService], ...] = (
     Metric(G, "ostraka_exchange_streams", "Open Exchange streams.", lambda e: e.streams),
@@ -435,7 +432,6 @@ def show_node(
     node: NodeStatus,
     gateway: Gateway,
     exchange: ExchangeService,
-    forwarder: Forwarder,
     peers: Peers,
     methods: Mapping[str, MethodStats],
 ) -> None:
@@ -447,7 +443,6 @@ def show_node(
     metrics.show(OF_NODE, node)
     metrics.show(OF_GATEWAY, gateway)
     metrics.show(OF_EXCHANGE, exchange)
-    metrics.show(OF_FORWARDER, forwarder)
     metrics.show(OF_PEERS, peers)
     metrics.show_each(OF_METHOD, ("grpc_type", "grpc_service", "grpc_method"), called)
 

@@ -9,25 +9,27 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable
-from random import Random
+from functools import partial
 from typing import Protocol
 
 from ostraka.background import Background
 from ostraka.clock import Clock
 from ostraka_server.api.v1.services import Services
 from ostraka_server.cluster.control_plane import ControlPlane
-from ostraka_server.config import Config, Limits
+from ostraka_server.config import Config
 from ostraka_server.coordination.merges import MERGES
 from ostraka_server.coordination.scatter import ScatterGather
 from ostraka_server.coordination.txn.asking import Asking
 from ostraka_server.coordination.txn.coordinator import Coordinator
-from ostraka_server.gateway.forwarder import Forwarder
-from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.gateway.gateway import Backend, Gateway
+from ostraka_server.gateway.router import Router
+from ostraka_server.gateway.shard_client import Relays, Remote, ShardClient
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.logging_setup import fields
 from ostraka_server.node.surroundings import Surroundings
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.handshake import Handshake
+from ostraka_server.peers.legacy import LegacyAdapter
 from ostraka_server.peers.links import Links
 from ostraka_server.status.call_samples import CallSamples
 from ostraka_server.status.node_load import NodeLoad
@@ -75,8 +77,7 @@ class Node:
         self._failed = asyncio.Event()
         self._failure: BaseException | None = None
         addresses = {member.node: str(member.client_address) for member in config.members}
-        self.forwarder = Forwarder(clients, addresses, clock)
-        self.gateway = Gateway(node=config.node, limits=config.limits, forwarder=self.forwarder, clock=clock)
+        self.gateway = Gateway(node=config.node, limits=config.limits, clock=clock)
         self.handshake = Handshake(
             config,
             surroundings.storage,
@@ -87,7 +88,8 @@ class Node:
             say_hello=lambda: self.peers.say_hello(),
         )
         replica_addresses = {node: member.replica_address for node, member in others.items()}
-        self.peers = Peers(self.handshake, replica_addresses, clock, surroundings.sockets)
+        self.peers = Peers(self.handshake, self.gateway.serve, replica_addresses, clock, surroundings.sockets)
+        self.remote = LegacyAdapter(self.peers, self.handshake, clients, addresses, clock, surroundings.random)
         self.links = Links(config.node, others, surroundings.wall.unix_ms(), self.peers, clock)
         self._samples = CallSamples(self.gateway.tally, clock, surroundings.cpu_seconds)
         self.status = NodeStatus(
@@ -101,7 +103,9 @@ class Node:
         clock, clients = self.surroundings.clock, self.surroundings.clients
         return Serving(
             replicas=replicas,
-            transactions=open_gateway(self.gateway, replicas, self.config.limits, clock, self.surroundings.random),
+            transactions=open_gateway(
+                self.gateway, replicas.router, self.config, self.remote, self.links.relays, clock
+            ),
             control=ControlPlane(self.config, replicas, self.peers, self.handshake.levels, clients, clock),
             reporter=Reporter(self.peers, self.links, replicas.digest_checks, clock),
         )
@@ -128,7 +132,7 @@ class Node:
         finally:
             await background.cancel()
             await ports.close()
-            await self.forwarder.close()
+            await self.remote.close()
             await self.surroundings.clients.close()
             await self.peers.close()
             self.handshake.close()
@@ -147,7 +151,8 @@ class Node:
             random=self.surroundings.random,
         )
         await replicas.open()
-        self.handshake.serve(replicas.log, replicas.driver)
+        deliver = partial(self.remote.receive, replicas.driver.receive)
+        self.handshake.serve(replicas.log, replicas.groups.values(), deliver)
         return replicas
 
     async def _serve(self, replicas: Replicas, ports: Ports) -> None:
@@ -197,12 +202,13 @@ class Node:
             stopping.cancel()
 
 
-def open_gateway(gateway: Gateway, replicas: Replicas, limits: Limits, clock: Clock, random: Random) -> Coordinator:
+def open_gateway(
+    gateway: Gateway, local: Router, config: Config, remote: Remote, relays: Relays, clock: Clock
+) -> Coordinator:
     """Connect the gateway to the open replicas. Return the coordinator of cross-shard transactions, to be run."""
-    router = replicas.router
-    asking = Asking(gateway.begin, router, replicas.driver.tell, random.getrandbits(62), clock)
-    replicas.driver.on_errand = asking.hear
-    transactions = Coordinator(asking, router, clock)
-    scatter = ScatterGather(MERGES, gateway, limits.range_response_bytes_max, clock)
-    gateway.open(router, lambda: replicas.reserve.refusal, transactions, scatter)
+    addresses = {member.node: str(member.client_address) for member in config.members}
+    shards = ShardClient(config.node, local, gateway, remote=remote, relays=relays, addresses=addresses, clock=clock)
+    transactions = Coordinator(Asking(gateway.begin, shards), local, clock)
+    scatter = ScatterGather(MERGES, gateway, config.limits.range_response_bytes_max, clock)
+    gateway.open(Backend(shards, transactions, scatter))
     return transactions

@@ -1,10 +1,8 @@
-"""The replica transport: one TCP connection from each node to each other node, for what the first sends the second.
+"""The replica transport. Each node opens one TCP connection to every other node, and sends its messages over it.
 
-Each begins with a Hello, repeated whenever the formation moves on. What a peer's Hello is worth is decided by
-`on_hello`; until it was taken, nothing else is. A connection that carries anything malformed is closed and made anew;
-the node is not disturbed.
-
-Length-prefixed frames over asyncio were measured at less than half a gRPC stream's processor time per message.
+A connection starts with a Hello, which is repeated whenever its contents change. Nothing else is accepted until the
+handler has accepted a Hello. The opposite direction carries only the responses to requests (`rpc.py`). A connection
+that carries anything malformed is closed and opened again, without affecting the rest of the node.
 """
 
 from __future__ import annotations
@@ -13,27 +11,31 @@ import asyncio
 import logging
 import os
 import ssl
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol, cast
 
 from ostraka.clock import Clock
+from ostraka_server.calls.call import Call
 from ostraka_server.config import Address
+from ostraka_server.gateway.shard_client import Cancel, OnReply
 from ostraka_server.logging_setup import Told, fields
 from ostraka_server.paxos.formation import Stranger
 from ostraka_server.peers.frames import FrameReader, MalformedFrame, encode
+from ostraka_server.peers.rpc import RpcClient, RpcServer, Serve
 from ostraka_server.peers.sockets import Listener, Sockets, TcpSockets
 from ostraka_server.tls.certificates import names_in
 from ostraka_server.tls.listening import reason
 from ostraka_server.wire.replica_pb2 import Frame, Hello, Report
 
 UNSENT_BYTES_MAX = 64 << 20
-"""Bytes that may wait for a slow peer; what comes on top is dropped, and sent again by consensus."""
+"""The limit for the bytes that wait for a slow peer. Further frames are dropped, and consensus sends them again."""
 
 MESSAGES_BYTES_MAX = 1 << 20
-"""Messages are gathered into frames up to so many bytes; a single larger one gets a frame of its own."""
+"""Messages share a frame up to this size. A larger message gets a frame of its own."""
 
 TLS_HANDSHAKE = b"\x16\x03"
-"""Begins the connections of a node with TLS."""
+"""The first bytes that a node with TLS sends."""
 
 RECONNECT_FIRST_S = 0.05
 RECONNECT_MAX_S = 1.0
@@ -42,131 +44,160 @@ log = logging.getLogger("ostraka.peers")
 
 
 class Handler(Protocol):
-    """What the node does with what arrives."""
+    """Decides which peers to accept, and receives their messages. See `handshake.Handshake`."""
 
     def hello(self) -> Hello:
-        """What to tell a peer first."""
+        """Return this node's current Hello."""
 
     def on_hello(self, hello: Hello) -> str:
-        """Take a peer's Hello; its node. Raises Stranger to refuse it."""
+        """Accept a peer's Hello and return the peer's name. Raises Stranger to reject it."""
 
     def takes_part(self, node: str) -> bool:
-        """Whether messages may be sent to the node."""
+        """Return whether replica messages may be sent to the node."""
 
     def sequence(self, node: str) -> int:
-        """How far `node` is told that this node's log is durable."""
+        """Return the durable position of this node's log, as it is reported to `node`."""
 
     def on_messages(self, node: str, messages: Sequence[bytes], sequence: int) -> None:
-        """Replica messages from a peer whose Hello was taken, and how far its log is durable. Raises Stranger."""
+        """Receive replica messages from an accepted peer, with the durable position of its log. Raises Stranger."""
 
 
-class _Link(asyncio.Protocol):
-    """The outgoing connection to one peer."""
-
-    def __init__(self, on_lost: Callable[[], None]) -> None:
-        self._on_lost = on_lost
-        self.error: Exception | None = None
-        """The error that ended the connection, if any."""
-        self._transport: asyncio.Transport | None = None
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is none by inheritance
-
-    def connection_lost(self, error: Exception | None) -> None:
-        self._transport, self.error = None, error
-        self._on_lost()
-
-    def check_name(self, node: str) -> None:
-        """Raises Stranger, and closes the connection, where a certificate says that it is another node."""
-        try:
-            check_name(self._transport, node)
-        except Stranger:
-            self.close()
-            raise
-
-    def write(self, frame: bytes) -> bool:
-        if self._transport is None or self.unsent_bytes > UNSENT_BYTES_MAX:
-            return False
-        self._transport.write(frame)
-        return True
-
-    @property
-    def unsent_bytes(self) -> int:
-        return 0 if self._transport is None else self._transport.get_write_buffer_size()
-
-    def close(self) -> None:
-        if self._transport is not None:
-            self._transport.abort()
-
-
-class _Incoming(asyncio.Protocol):
-    """A connection that a peer made."""
+class _Connection(asyncio.Protocol, ABC):
+    """One end of a connection, which reads and writes frames."""
 
     def __init__(self, peers: Peers) -> None:
+        self.written_bytes = 0
         self._peers = peers
         self._reader = FrameReader()
-        self.node: str | None = None
-        """Whose it is, once its Hello was taken."""
-        self.sends_reports = False
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is none by inheritance
-        self._peers.incoming[self] = None
-
-    def connection_lost(self, error: Exception | None) -> None:
-        self._peers.incoming.pop(self, None)
+        self._transport = cast(asyncio.Transport, transport)  # The transports of uvloop do not inherit from it.
 
     def data_received(self, data: bytes) -> None:
-        self._peers.bytes_received += len(data)
+        peers = self._peers
+        peers.bytes_received += len(data)
         try:
             for frame in self._reader.feed(data):
-                self._take(frame)
-        except (MalformedFrame, Stranger) as refusal:
-            self._peers.refused += 1
+                peers.frames_received += 1
+                self._receive(frame)
+        except (MalformedFrame, Stranger) as error:
+            peers.refused += 1
             assert self._transport is not None
             peer = self._transport.get_extra_info("peername")
             why = (
                 "the peer uses TLS, but this node does not: configure TLS on all nodes or on none"
                 if data.startswith(TLS_HANDSHAKE)
-                else str(refusal)
+                else str(error)
             )
-            if self._peers.told.is_due(str(peer[0] if peer else ""), why):
+            if peers.log_limiter.is_due(str(peer[0] if peer else ""), why):
                 log.warning("replica connection refused", extra=fields(peer=str(peer), why=why))
             self.close()
 
-    def _take(self, frame: Frame) -> None:
-        self._peers.frames_received += 1
-        if frame.HasField("hello"):
-            check_name(self._transport, frame.hello.self.node)
-            self.node = self._peers.handler.on_hello(frame.hello)
-            self.sends_reports = frame.hello.sends_reports
-        elif self.node is None:
-            raise MalformedFrame("the peer sent messages before a hello: check that it is an Ostraka node")
-        if frame.messages:
-            assert self.node is not None
-            self._peers.handler.on_messages(self.node, frame.messages, frame.sequence)
-        elif frame.HasField("report"):
-            self._peers.on_report(self.node, frame.report)
+    @abstractmethod
+    def _receive(self, frame: Frame) -> None:
+        """Handle one frame. Raises MalformedFrame or Stranger."""
+
+    @property
+    def unsent_bytes(self) -> int:
+        return 0 if self._transport is None else self._transport.get_write_buffer_size()
+
+    def write(self, frame: bytes) -> bool:
+        """Write a frame. Return False if it was dropped, because the connection has ended or the peer does not read."""
+        if self._transport is None or self._transport.is_closing() or self.unsent_bytes > UNSENT_BYTES_MAX:
+            return False
+        self._transport.write(frame)
+        self.written_bytes += len(frame)
+        self._peers.frames_sent += 1
+        self._peers.bytes_sent += len(frame)
+        return True
 
     def close(self) -> None:
         if self._transport is not None:
             self._transport.abort()
 
+    def check_name(self, node: str) -> None:
+        """Raise Stranger if the peer has a certificate that is not for `node`."""
+        certificate = None if self._transport is None else self._transport.get_extra_info("peercert")
+        if certificate is not None and node not in (names := names_in(certificate)):
+            raise Stranger(
+                f"the peer's certificate is for {', '.join(sorted(names)) or 'no name'}, not for {node}: "
+                "install a certificate that includes the node's name"
+            )
+
+
+class _Outgoing(_Connection):
+    """The connection that this node opened to a peer."""
+
+    def __init__(self, peers: Peers, node: str, clock: Clock, on_lost: Callable[[], None]) -> None:
+        super().__init__(peers)
+        self.rpc = RpcClient(node, self, clock)
+        self.error: Exception | None = None
+        """The error that ended the connection, if any."""
+        self._on_lost = on_lost
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._transport, self.error = None, error
+        self._on_lost()
+
+    def _receive(self, frame: Frame) -> None:
+        self.rpc.receive(frame)
+
+
+class _Incoming(_Connection):
+    """A connection that a peer opened."""
+
+    def __init__(self, peers: Peers) -> None:
+        super().__init__(peers)
+        self.node: str | None = None
+        """The peer's name, once its Hello has been accepted."""
+        self.sends_reports = False
+        self._rpc = RpcServer(peers.serve, self)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self._peers.incoming[self] = None
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._transport = None
+        self._peers.incoming.pop(self, None)
+        self._rpc.close()
+
+    def _receive(self, frame: Frame) -> None:
+        if frame.HasField("hello"):
+            self.check_name(frame.hello.self.node)
+            self.node = self._peers.handler.on_hello(frame.hello)
+            self.sends_reports = frame.hello.sends_reports
+        if self.node is None:
+            raise MalformedFrame("the peer sent messages before a hello: check that it is an Ostraka node")
+        if frame.messages:
+            self._peers.handler.on_messages(self.node, frame.messages, frame.sequence)
+        elif frame.HasField("report"):
+            for listener in self._peers.report_listeners:
+                listener(self.node, frame.report)
+        else:
+            self._rpc.receive(frame)
+
 
 class Peers:
-    """All connections of a node to its peers. The `Transport` of `replication/`."""
+    """All connections between this node and its peers."""
 
     def __init__(
-        self, handler: Handler, addresses: dict[str, Address], clock: Clock, sockets: Sockets | None = None
+        self,
+        handler: Handler,
+        serve: Serve,
+        addresses: dict[str, Address],
+        clock: Clock,
+        sockets: Sockets | None = None,
     ) -> None:
-        """`addresses`: of the other nodes. `sockets`: by default the operating system's."""
+        """`serve` executes the requests of peers. `addresses` has the replica address of every other node."""
         self.handler = handler
-        self.on_report: Callable[[str, Report], None] = lambda node, report: None
+        self.serve = serve
+        self.report_listeners: list[Callable[[str, Report], None]] = []
         """Called with each report from a node whose Hello was accepted."""
-        self.incoming: dict[_Incoming, None] = {}  # in order, as a set would not be
+        self.incoming: dict[_Incoming, None] = {}  # A set would have no deterministic order.
         self.refused = 0
-        self.told = Told(clock)
+        self.log_limiter = Told(clock)
         self.frames_sent = 0
         self.frames_received = 0
         self.frames_dropped = 0
@@ -175,39 +206,39 @@ class Peers:
         self._addresses = addresses
         self._clock = clock
         self._sockets = sockets or TcpSockets(clock)
-        self._links: dict[str, _Link] = {}
+        self._links: dict[str, _Outgoing] = {}
         self._listener: Listener | None = None
         self._tasks: list[asyncio.Task[None]] = []
 
     async def listen(self, address: Address) -> Address:
-        """Take connections. Returns the address with the port that was taken. Raises OSError."""
+        """Accept connections, and return the address with the port that was bound. Raises OSError."""
         self._listener = await self._sockets.listen(lambda: _Incoming(self), address)
         return self._listener.address
 
     def connect(self) -> None:
-        """Keep a connection to every peer from now on."""
-        self._tasks = [asyncio.create_task(self._keep(node)) for node in self._addresses]
+        """Start to maintain a connection to every peer."""
+        self._tasks = [asyncio.create_task(self._maintain(node)) for node in self._addresses]
 
     def is_reachable(self, node: str) -> bool:
-        """Whether there is a connection to `node` at present."""
+        """Return whether there is a connection to `node`."""
         return node in self._links
 
     def hears(self, node: str) -> bool:
-        """Whether there is a connection from `node` at present, and its Hello was taken."""
+        """Return whether there is a connection from `node` whose Hello was accepted."""
         return any(incoming.node == node for incoming in self.incoming)
 
     def sends_reports(self, node: str) -> bool:
-        """Whether `node` is connected and runs a release that sends reports."""
+        """Return whether `node` is connected and runs a release that sends reports."""
         return any(incoming.node == node and incoming.sends_reports for incoming in self.incoming)
 
     @property
     def unsent_bytes(self) -> dict[str, int]:
-        """What waits to be sent, by node."""
+        """The bytes that wait to be sent, by node."""
         links = ((node, self._links.get(node)) for node in self._addresses)
         return {node: link.unsent_bytes if link else 0 for node, link in links}
 
     def say_hello(self) -> None:
-        """Something that a Hello tells has changed: tell everyone."""
+        """Send a new Hello to every connected node, because its contents have changed."""
         for node, link in self._links.items():
             link.write(self._hello(node))
 
@@ -218,25 +249,28 @@ class Peers:
             link.write(frame)
 
     def send(self, node: str, messages: Sequence[bytes]) -> None:
-        """See `replication.driver.Transport`."""
+        """Send replica messages. They are dropped if there is no connection or the peer does not read."""
         link = self._links.get(node) if self.handler.takes_part(node) else None
-        for share in _shares(messages):
-            frame = encode(Frame(messages=share, sequence=self.handler.sequence(node)))
-            if link is not None and link.write(frame):
-                self.frames_sent += 1
-                self.bytes_sent += len(frame)
-            else:
+        for batch in _batches(messages):
+            frame = encode(Frame(messages=batch, sequence=self.handler.sequence(node)))
+            if link is None or not link.write(frame):
                 self.frames_dropped += 1
 
+    def request(self, node: str, call: Call, on_reply: OnReply, *, relay: bool) -> Cancel | None:
+        """Send a request. See `gateway.shard_client.Remote`.
+
+        This also requires a connection from the node, whose Hello shows which release the node currently runs.
+        """
+        link = self._links.get(node)
+        return link.rpc.send(call, on_reply, relay=relay) if link is not None and self.hears(node) else None
+
     async def close(self) -> None:
-        """Drop everything."""
+        """Stop listening and close all connections."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         if self._listener is not None:
             self._listener.close()
-        for link in self._links.values():
-            link.close()
         for incoming in tuple(self.incoming):
             incoming.close()
 
@@ -245,7 +279,7 @@ class Peers:
         frame.hello.receiver = node
         return encode(frame)
 
-    async def _keep(self, node: str) -> None:
+    async def _maintain(self, node: str) -> None:
         """Connect to `node`, and reconnect with exponential backoff whenever that fails or the connection is lost."""
         delay = RECONNECT_FIRST_S
         while True:
@@ -265,13 +299,17 @@ class Peers:
         Raises OSError or Stranger if no connection is made, or if the peer closes it immediately.
         """
         lost = asyncio.Event()
-        link = await self._sockets.connect(lambda: _Link(lost.set), self._addresses[node])
-        link.check_name(node)
+        link = await self._sockets.connect(lambda: _Outgoing(self, node, self._clock, lost.set), self._addresses[node])
         made = self._clock.now()
-        link.write(self._hello(node))
-        self._links[node] = link
-        await lost.wait()
-        del self._links[node]
+        try:
+            link.check_name(node)
+            link.write(self._hello(node))
+            self._links[node] = link
+            await lost.wait()
+        finally:
+            self._links.pop(node, None)
+            link.close()
+            link.rpc.close()
         if self._clock.now() - made <= RECONNECT_MAX_S:
             if isinstance(link.error, ssl.SSLError):
                 raise link.error
@@ -284,7 +322,7 @@ class Peers:
             why = os.strerror(error.errno)
         else:
             why = str(error) or type(error).__name__
-        if self.told.is_due(node, why):
+        if self.log_limiter.is_due(node, why):
             address = str(self._addresses[node])
             log.warning(
                 "cannot connect to a replica: check that its node is running and reachable",
@@ -292,18 +330,8 @@ class Peers:
             )
 
 
-def check_name(transport: asyncio.Transport | None, node: str) -> None:
-    """Raises Stranger where the other side has a certificate, and it is not this node's."""
-    certificate = None if transport is None else transport.get_extra_info("peercert")
-    if certificate is not None and node not in (names := names_in(certificate)):
-        raise Stranger(
-            f"the peer's certificate is for {', '.join(sorted(names)) or 'no name'}, not for {node}: "
-            "install a certificate that includes the node's name"
-        )
-
-
-def _shares(messages: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
-    """All of them, in order, by frames."""
+def _batches(messages: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
+    """Divide messages into frames, preserving their order."""
     first = size = 0
     for end, message in enumerate(messages):
         if end > first and size + len(message) > MESSAGES_BYTES_MAX:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from random import Random
@@ -23,18 +23,21 @@ from ostraka_server.disk.directory.data_directory import DirectoryRefused, clust
 from ostraka_server.disk.directory.rollback_guard import RollbackGuard
 from ostraka_server.disk.directory.storage import Storage, open_log
 from ostraka_server.disk.log import AcceptorLog, LogError
-from ostraka_server.driver.driver import Driver
-from ostraka_server.gateway.layout import SHARDS
+from ostraka_server.gateway.routing import SHARDS
 from ostraka_server.levels import HIGHEST, UnknownLevel
 from ostraka_server.logging_setup import fields
 from ostraka_server.paxos.formation import Announcement, Formation, FormationError, Identity, Stage, Stranger
 from ostraka_server.peers.member_levels import MemberLevels
+from ostraka_server.shard.group import Group
 from ostraka_server.wire import replica_pb2 as wire
 
 WIRE_FORMAT = 1
 
 SEEN_LOGS_SAVED_S = 60.0
 """How far the others' logs were seen is written down this often."""
+
+Deliver = Callable[[str, Sequence[bytes]], None]
+"""Receives the replica messages from a node."""
 
 log = logging.getLogger("ostraka.node")
 
@@ -63,7 +66,7 @@ class Handshake:
         self._rollback_guard = RollbackGuard(config.node, storage.seen_logs())
         self.levels = MemberLevels(config.node, clock)
         self._log: AcceptorLog | None = None
-        self._driver: Driver | None = None
+        self._deliver: Deliver = lambda node, messages: None
         self.known: dict[str, wire.Hello] = {}
         """What the others told last, by node."""
         self.formed = asyncio.Event()
@@ -97,10 +100,10 @@ class Handshake:
         else:
             self._on_waiting(self._formation.missing)
 
-    def serve(self, log: AcceptorLog, driver: Driver) -> None:
+    def serve(self, log: AcceptorLog, groups: Iterable[Group], deliver: Deliver) -> None:
         """The groups are there: their messages are taken from now on, unless this node must not go on."""
-        self._log, self._driver = log, driver
-        for group in driver.groups.values():
+        self._log, self._deliver = log, deliver
+        for group in groups:
             self.levels.notice(group.machine.level)
         with suppress(Stranger):
             self._check_own_log()
@@ -199,8 +202,7 @@ class Handshake:
         except Stranger:
             self._say_hello()  # which tells it what it was seen at
             raise
-        if self._driver is not None:
-            self._driver.receive(node, messages)
+        self._deliver(node, messages)
 
     def _check_own_log(self) -> None:
         if self._log is not None:

@@ -1,4 +1,4 @@
-"""Decides whether this node's links to the other nodes are good enough for it to be ready.
+"""Tracks the links between the nodes, to decide whether this node is ready and through which nodes it must relay.
 
 Two nodes are *linked* if messages flow in both directions. Each node learns this from the reports of its peers.
 
@@ -12,7 +12,7 @@ and becomes unready only if a problem lasts for `GRACE_S`. So a restart or a cra
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -60,10 +60,18 @@ class Links:
         self._received: dict[str, _Received] = {}
         self._has_joined = False
         self._failing_since: float | None = None
+        self._relays: dict[str | None, list[str]] = {}
 
     def receive(self, node: str, report: Report) -> None:
         """Record a report from another node."""
         self._received[node] = _Received(report, self._clock.now())
+
+    def relays(self, node: str | None) -> Sequence[str]:
+        """Return the linked peers that are linked to `node`, if this node is not linked to it. Otherwise return none.
+
+        For None, which stands for an unknown node, return the relays to all nodes.
+        """
+        return self._relays.get(node, ())
 
     def report(self) -> Report:
         """Return this node's view of its links, to be sent to the other nodes."""
@@ -79,8 +87,13 @@ class Links:
         return report
 
     def problems(self) -> list[str]:
-        """Return the reasons why the links make this node unready. Call this regularly: it also applies rule 4."""
-        found, now = self._find_problems(), self._clock.now()
+        """Return the reasons why the links make this node unready.
+
+        Call this regularly and after each report, because it also applies rule 4 and updates the relays.
+        """
+        linked = [node for node in self._others if self._is_linked(node)]
+        self._relays = self._find_relays(linked)
+        found, now = self._find_problems(linked), self._clock.now()
         if not found:
             self._has_joined, self._failing_since = True, None
         elif self._failing_since is None:
@@ -88,8 +101,16 @@ class Links:
         is_tolerated = self._has_joined and (self._failing_since is None or now < self._failing_since + GRACE_S)
         return [] if is_tolerated else found
 
-    def _find_problems(self) -> list[str]:
-        linked = [node for node in self._others if self._is_linked(node)]
+    def _find_relays(self, linked: Sequence[str]) -> dict[str | None, list[str]]:
+        relays: dict[str | None, list[str]] = {}
+        for relay in linked:
+            peers = report.peers if (report := self._latest(relay)) is not None else ()
+            targets = [peer.node for peer in peers if peer.is_linked and peer.node not in (self._node, *linked)]
+            for target in (*targets, None) if targets else ():
+                relays.setdefault(target, []).append(relay)
+        return relays
+
+    def _find_problems(self, linked: Sequence[str]) -> list[str]:
         spare = len(linked) - (len(self._others) + 1) // 2
         if spare > 0:
             return []

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 
 from ostraka.clock import Clock
 from ostraka.v1.cluster_pb2 import CallSample
-from ostraka_server.gateway.call_stats import Tally
+from ostraka_server.gateway.admission import Tally
 from ostraka_server.metrics.histogram import quantile
 from ostraka_server.status.node_load import NODE_ERRORS
 

@@ -43,7 +43,7 @@ class Reporter:
 
     async def run(self) -> None:
         """Send and receive reports until cancelled."""
-        self._peers.on_report = self._receive
+        self._peers.report_listeners.append(self._receive)
         compare_at = self._clock.now() + COMPARE_INTERVAL_S
         while True:
             now = self._clock.now()

@@ -360,7 +360,7 @@ Global___TakeOver: _TypeAlias = TakeOver  # noqa: Y015
 
 @_typing.final
 class WantSnapshot(_message.Message):
-    """The next four messages transfer snapshots. See replication/snapshots/messages.py."""
+    """The next four messages transfer snapshots. See shard/snapshots/messages.py."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -453,7 +453,7 @@ Global___Chunk: _TypeAlias = Chunk  # noqa: Y015
 
 @_typing.final
 class AskReadPoint(_message.Message):
-    """The next two messages request and return a read index. See replication/read_index.py."""
+    """The next two messages request and return a read index. See shard/reads/read_index.py."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -500,7 +500,7 @@ Global___ReadPoint: _TypeAlias = ReadPoint  # noqa: Y015
 
 @_typing.final
 class AskHighest(_message.Message):
-    """The next two messages implement quorum reads. See replication/quorum_reads.py. Older nodes ignore the request."""
+    """The next two messages implement quorum reads. See shard/reads/quorum_reads.py. Older nodes ignore the request."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -597,7 +597,9 @@ Global___Beats: _TypeAlias = Beats  # noqa: Y015
 
 @_typing.final
 class Errand(_message.Message):
-    """The next two messages are an internal RPC and its response. They require feature level 8. See replication/errands.py."""
+    """The next two messages carry a step of two-phase commit and its reply. They are exchanged only with the release of
+    feature level 9. See peers/legacy.py.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -779,6 +781,9 @@ class Frame(_message.Message):
     MESSAGES_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
     REPORT_FIELD_NUMBER: _builtins.int
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    CANCELLATIONS_FIELD_NUMBER: _builtins.int
+    RESPONSES_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     """The durable position of the sender's log. Every frame with messages includes it."""
     @_builtins.property
@@ -793,6 +798,18 @@ class Frame(_message.Message):
     def report(self) -> Global___Report:
         """It is sent in a separate frame, which older releases ignore."""
 
+    @_builtins.property
+    def requests(self) -> _containers.RepeatedCompositeFieldContainer[Global___Request]:
+        """The remaining fields carry requests to shards, and are sent only to nodes that support feature level 10. The node
+        that opened the connection sends requests and cancellations. Responses return on the same connection.
+        """
+
+    @_builtins.property
+    def cancellations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The ids of the requests whose responses are no longer needed."""
+
+    @_builtins.property
+    def responses(self) -> _containers.RepeatedCompositeFieldContainer[Global___Response]: ...
     def __init__(
         self,
         *,
@@ -800,18 +817,82 @@ class Frame(_message.Message):
         messages: _abc.Iterable[_builtins.bytes] | None = ...,
         sequence: _builtins.int = ...,
         report: Global___Report | None = ...,
+        requests: _abc.Iterable[Global___Request] | None = ...,
+        cancellations: _abc.Iterable[_builtins.int] | None = ...,
+        responses: _abc.Iterable[Global___Response] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello", "report", b"report"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello", "messages", b"messages", "report", b"report", "sequence", b"sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancellations", b"cancellations", "hello", b"hello", "messages", b"messages", "report", b"report", "requests", b"requests", "responses", b"responses", "sequence", b"sequence"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Frame: _TypeAlias = Frame  # noqa: Y015
 
 @_typing.final
+class Request(_message.Message):
+    """A command that one node asks another to execute. See peers/rpc.py."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    COMMAND_FIELD_NUMBER: _builtins.int
+    TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    INTERNAL_FIELD_NUMBER: _builtins.int
+    RELAY_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    """It increases with each request on a connection."""
+    command: _builtins.bytes
+    """A serialized ostraka.v1.Command."""
+    timeout_ms: _builtins.int
+    internal: _builtins.bool
+    """True for a step of two-phase commit, which clients cannot send and admission control does not reject."""
+    relay: _builtins.bool
+    """True if the sender cannot reach the shard's leader. The receiver may then forward the command to the leader."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        command: _builtins.bytes = ...,
+        timeout_ms: _builtins.int = ...,
+        internal: _builtins.bool = ...,
+        relay: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "id", b"id", "internal", b"internal", "relay", b"relay", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Request: _TypeAlias = Request  # noqa: Y015
+
+@_typing.final
+class Response(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    REPLY_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    """The id of the request."""
+    reply: _builtins.bytes
+    """A serialized ostraka.v1.Reply."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        reply: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "reply", b"reply"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Response: _TypeAlias = Response  # noqa: Y015
+
+@_typing.final
 class Report(_message.Message):
-    """Sent every second by a node whose groups are open. See node/reporter.py."""
+    """Sent every second by a node whose groups are open. See status/reporter.py."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

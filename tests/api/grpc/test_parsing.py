@@ -10,12 +10,10 @@ import grpc
 import pytest
 
 from ostraka.clock import BootClock
-from ostraka.transport.grpc import GrpcTransport
 from ostraka.v1.kv_pb2_grpc import add_KVServicer_to_server
 from ostraka_server.api.v1.command_services import KvService
 from ostraka_server.api.v1.exchange_service import ExchangeService
 from ostraka_server.config import Limits
-from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import Gateway
 from tests.api.loads import SteadyLoad
 from tests.api.serving import serving
@@ -26,8 +24,7 @@ GARBAGE = b"\xff\xff\xff"
 def test_malformed_requests_are_refused_by_name(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         clock = BootClock()
-        forwarder = Forwarder(GrpcTransport(), {}, clock)
-        gateway = Gateway(node="n1", limits=Limits(), forwarder=forwarder, clock=clock)
+        gateway = Gateway(node="n1", limits=Limits(), clock=clock)
 
         def add(server: grpc.aio.Server) -> None:
             add_KVServicer_to_server(KvService(gateway, clock), server)

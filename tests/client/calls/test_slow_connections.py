@@ -8,11 +8,8 @@ import pytest
 
 from ostraka import errors
 from ostraka.transport import CONNECT_ATTEMPT_S
-from ostraka.v1.exchange_pb2 import Command
-from ostraka_server.gateway.forwarder import Forwarder
 from tests.client.fake_cluster import FakeCluster, FakeStream, client_of
 from tests.client.virtual_time import VirtualClock, virtual_time
-from tests.shard.asking import Asked, put
 
 
 class Distant(FakeCluster):
@@ -64,19 +61,3 @@ def test_an_attempt_that_never_completes_is_explained_and_replaced(caplog: pytes
     caplog.set_level(logging.INFO, "ostraka")
     check()
     assert any(text.startswith("cannot use a1:1: no connection within 20 s") for text in caplog.messages)
-
-
-@virtual_time
-async def test_a_node_forwards_over_a_slow_connection(clock: VirtualClock) -> None:
-    cluster = Distant(clock, 1, 5.0)
-    forwarder = Forwarder(cluster, {"n1": "a1:1"}, clock)
-    call = Asked(put(), 10.0)
-
-    def forward(_: object = None) -> None:
-        forwarder.forward(call, "n1", forward, lambda: "n1")
-
-    forward()
-    await clock.sleep(5.5)
-    assert call.reply.HasField("put")
-    assert cluster.commands == [Command.FromString(call.command)]
-    await forwarder.close()

@@ -14,9 +14,8 @@ from google.protobuf.message_factory import GetMessageClass
 
 from ostraka.v1 import cluster_pb2, kv_pb2
 from ostraka_server.config import Config
-from ostraka_server.gateway.forwarder import Forwarder
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.layout import FIRST_GROUP
+from ostraka_server.gateway.routing import FIRST_GROUP
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.node.node import Node
 from ostraka_server.node.surroundings import Surroundings
@@ -268,10 +267,6 @@ class Life:
     @property
     def gateway(self) -> Gateway:
         return self.node.gateway
-
-    @property
-    def forwarder(self) -> Forwarder:
-        return self.node.forwarder
 
     async def unary(self, method: str, request: bytes, context: UnaryContext) -> None:
         """Carry out a unary call of `ostraka.v1`."""

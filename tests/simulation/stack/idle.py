@@ -14,8 +14,15 @@ from tests.simulation.stack.cluster import Cluster
 
 KEPT: Mapping[str, Set[str]] = {
     # on nodes
-    "admission.Admission": {"_answered", "_window_began", "_rates", "_soon", "_long_since", "_refused_at"},
-    "forwarder.Forwarder": {"calls", "_addresses"},
+    "admission.Admission": {
+        *("_completed", "_decoded_rejections", "_window_began", "_rates", "_target_calls"),
+        *("_congested_since", "_rejected_at"),
+    },
+    "gateway.Gateway": {"_node", "backend"},
+    "shard_client.ShardClient": {"forwarded_calls", "_node", "_addresses", "_relayed"},
+    "rpc.RpcClient": {"_node", "_last_id", "_buffered_bytes", "_last_frame_end"},
+    "rpc.RpcServer": {"_last_id"},
+    "legacy.LegacyAdapter": {"_levels", "_addresses", "_nonce"},
     "exchange_service.ExchangeService": {"streams", "streams_cut", "replies_dropped"},
     "proposals.Proposals": {"_number", "_proposer", "_entry_bytes_max", "due"},
     "read_index.PendingReads": {"_next_number", "_fresh_at", "_fresh_slot"},
@@ -51,7 +58,7 @@ def left_over(cluster: Cluster) -> list[str]:
     roots: list[Any] = [client for client in cluster.clients if client.process.alive]
     for host in cluster.alive:
         node, groups, hosted = host.up.node, host.up.replicas.groups.values(), host.up.replicas.hosted.values()
-        roots += (node.gateway._admission, node.forwarder, node.services.exchange)
+        roots += (node.gateway._admission, node.gateway, node.remote, node.services.exchange)
         roots += (host.up.serving.transactions,)
         roots += (each for one in hosted for each in (one.source, one.sink))
         for group in groups:

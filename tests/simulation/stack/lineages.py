@@ -22,7 +22,7 @@ from ostraka.checking.witness import (
     just_after,
 )
 from ostraka.v1.exchange_pb2 import Command
-from ostraka_server.gateway.layout import FIRST_GROUP
+from ostraka_server.gateway.routing import FIRST_GROUP
 from ostraka_server.machine.entry import decode_entry
 from tests.simulation.stack.judgement import Seen
 from tests.simulation.stack.once import Once

@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from ostraka.errors import NotUpgraded, OutcomeUnknown, Retryable
-from ostraka_server.gateway.layout import FIRST_GROUP
+from ostraka_server.gateway.routing import FIRST_GROUP
 from tests.simulation.coverage import MET
 from tests.simulation.faults import Fault
 from tests.simulation.nemesis import Nemesis

@@ -23,7 +23,7 @@ from ostraka.checking.witness import (
 )
 from ostraka.errors import AnswerLost, OstrakaError, OutcomeUnknown
 from ostraka.v1.exchange_pb2 import Command
-from ostraka_server.gateway.layout import FIRST_GROUP
+from ostraka_server.gateway.routing import FIRST_GROUP
 from ostraka_server.machine.entry import decode_entry
 from tests.simulation.faults import Fault
 from tests.simulation.stack import judgement, transactions

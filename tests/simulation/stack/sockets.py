@@ -59,6 +59,9 @@ class End(asyncio.Transport):
         if not self._over:
             self._protocol.data_received(data)
 
+    def is_closing(self) -> bool:
+        return self._over
+
     def get_write_buffer_size(self) -> int:
         return self._line.unsent
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from google.protobuf.message import DecodeError
 
-from ostraka.v1.exchange_pb2 import ExchangeRequest, ExchangeResponse
+from ostraka.v1.exchange_pb2 import Command, ExchangeRequest, ExchangeResponse, Reply
 from ostraka_server.driver.codec import MalformedMessage, decode
 from ostraka_server.peers.frames import FrameReader, MalformedFrame
 
@@ -32,6 +32,11 @@ def _messages(data: bytes) -> Iterator[str]:
         for message in frame.messages:
             group, _, _, said = decode(message)
             yield f"{said} of group {group}"
+        for request in frame.requests:
+            kind = Command.FromString(request.command).WhichOneof("request")
+            yield f"{kind} {request.id}{' to relay' * request.relay}"
+        yield from (f"cancel {number}" for number in frame.cancellations)
+        yield from (_reply(each.id, Reply.FromString(each.reply)) for each in frame.responses)
 
 
 def _calls(data: bytes) -> Iterator[str]:
@@ -43,9 +48,12 @@ def _calls(data: bytes) -> Iterator[str]:
 
 def _replies(data: bytes) -> Iterator[str]:
     response = ExchangeResponse.FromString(data)
-    for reply in response.replies:
-        yield f"reply {reply.id}: {reply.error.message if reply.HasField('error') else reply.WhichOneof('result')}"
+    yield from (_reply(reply.id, reply) for reply in response.replies)
     yield from ["retire"] * response.retire
+
+
+def _reply(number: int, reply: Reply) -> str:
+    return f"reply {number}: {reply.error.message if reply.HasField('error') else reply.WhichOneof('result')}"
 
 
 def _cut(line: str) -> str:

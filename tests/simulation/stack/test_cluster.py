@@ -10,7 +10,7 @@ import pytest
 from ostraka.errors import InvalidRequest, OutcomeUnknown, Overloaded, TooLarge
 from ostraka.v1.kv_pb2 import GetRequest, GetResponse, PutRequest, PutResponse
 from ostraka_server.config import Store
-from ostraka_server.gateway.layout import FIRST_LAYOUT, LAYOUT_KEY, SYSTEM_GROUP, Layout, allot
+from ostraka_server.gateway.routing import FIRST_LAYOUT, LAYOUT_KEY, SYSTEM_GROUP, Layout, allot
 from tests.simulation.stack.callers import Load
 from tests.simulation.stack.cluster import LIMITS, ROUGH, Cluster, run
 from tests.simulation.stack.elsewhere import digest_elsewhere

@@ -6,7 +6,7 @@ import pytest
 
 from ostraka.errors import Compacted
 from ostraka_server.config import History
-from ostraka_server.gateway.layout import FIRST_GROUP
+from ostraka_server.gateway.routing import FIRST_GROUP
 from ostraka_server.shard.checkpoint.compaction import LOOK_S
 from tests.simulation.stack.cluster import Cluster, run
 

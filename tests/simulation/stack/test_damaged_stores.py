@@ -8,7 +8,7 @@ import pytest
 
 from ostraka.errors import OutcomeUnknown
 from ostraka_server.config import Log, Store
-from ostraka_server.gateway.layout import FIRST_GROUP, SYSTEM_GROUP
+from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from tests.simulation.stack.callers import Load
 from tests.simulation.stack.cluster import Cluster, KiB, run
 from tests.simulation.stack.host import Host

@@ -10,7 +10,7 @@ import pytest
 from ostraka.checking import longest_gap
 from ostraka.errors import OutcomeUnknown, Retryable
 from ostraka_server.disk.log import LogFailed
-from ostraka_server.gateway.layout import FIRST_SHARD
+from ostraka_server.gateway.routing import FIRST_SHARD
 from tests.simulation.network import Conditions
 from tests.simulation.stack.callers import Load
 from tests.simulation.stack.cluster import ROUGH, Cluster, run
@@ -222,7 +222,7 @@ def test_clients_that_give_up_leave_nothing_behind() -> None:
         await cluster.sleep(2.0)
         for node in cluster.nodes:
             assert node.up.gateway.in_flight == 0
-            assert not node.up.forwarder._background._tasks
+            assert not node.up.gateway.backend.shards._in_flight
             assert not node.up.group.waiting
         for client in clients:
             await client.close()
@@ -278,7 +278,7 @@ def test_misfortunes_over_a_rough_network(seed: int) -> None:
         await load.check()
         for node in cluster.nodes:
             assert node.ended_by is None
-            assert not node.up.forwarder._background._tasks
+            assert not node.up.gateway.backend.shards._in_flight
             assert not node.up.group.waiting
 
     run(scenario, seed=seed)

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 from ostraka.v1.cluster_pb2 import StatusResponse
 from ostraka_server.cluster import leader_balancer
-from ostraka_server.gateway.layout import SYSTEM_GROUP
+from ostraka_server.gateway.routing import SYSTEM_GROUP
 from tests.simulation.stack.cluster import Cluster, run
 
 

@@ -31,7 +31,7 @@ async def keys_of(scan):
 
 def test_splits_at_once_make_no_more_groups_than_a_log_takes(monkeypatch) -> None:
     monkeypatch.setattr("ostraka_server.disk.log.acceptor.MAX_GROUPS", 8)
-    monkeypatch.setattr("ostraka_server.gateway.layout.MAX_GROUPS", 8)
+    monkeypatch.setattr("ostraka_server.gateway.routing.MAX_GROUPS", 8)
     monkeypatch.setattr("ostraka_server.cluster.splitter.SHARDS_MAX", 7)  # which each node checks by what it knows
 
     async def scenario(cluster: Cluster) -> None:

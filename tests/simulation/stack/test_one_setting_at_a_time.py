@@ -9,7 +9,7 @@ import pytest
 
 from ostraka.txn import Put
 from ostraka_server.config import History, Store
-from ostraka_server.gateway.layout import FIRST_GROUP
+from ostraka_server.gateway.routing import FIRST_GROUP
 from ostraka_server.node.metric_definitions import checkpoint_slot
 from tests.simulation.stack.cluster import LOG, Cluster, run
 from tests.simulation.stack.host import Host

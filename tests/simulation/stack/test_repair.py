@@ -8,7 +8,7 @@ import pytest
 
 from ostraka_server.disk.log import LogCorrupt
 from ostraka_server.disk.log.format import SECTOR
-from ostraka_server.gateway.layout import FIRST_GROUP
+from ostraka_server.gateway.routing import FIRST_GROUP
 from tests.simulation.stack.callers import Load
 from tests.simulation.stack.cluster import Cluster, run
 from tests.simulation.stack.host import Host

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from ostraka_server.config import Log
-from ostraka_server.gateway.layout import FIRST_GROUP, SYSTEM_GROUP
+from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from tests.simulation.stack.cluster import LIMITS, Cluster, KiB, run
 from tests.simulation.stack.leaderless import without_a_leader
 

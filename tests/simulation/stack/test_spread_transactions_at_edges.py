@@ -11,7 +11,7 @@ from ostraka.errors import Fenced, FutureRevision, NoSuchLease, TooLarge
 from ostraka.txn import Get, Put, Range, absent, exists
 from ostraka_server.coordination.txn.asking import Asking
 from ostraka_server.coordination.txn.attempt import Try
-from ostraka_server.gateway.layout import SYSTEM_GROUP
+from ostraka_server.gateway.routing import SYSTEM_GROUP
 from tests.simulation.stack.cluster import Cluster, run
 from tests.simulation.stack.test_spread_transactions import nothing_is_left, three_shards
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ostraka.errors import NotUpgraded
-from ostraka_server.gateway.layout import SHARDS
+from ostraka_server.gateway.routing import SHARDS
 from ostraka_server.levels import HIGHEST, UnknownLevel
 from tests.simulation.stack import loop
 from tests.simulation.stack.cluster import LIMITS, LOG, PAXOS, STORE, Cluster, Scenario, configs, run

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 from ostraka_server.driver.codec import ReplicaMessage
-from ostraka_server.gateway.layout import SHARDS
+from ostraka_server.gateway.routing import SHARDS
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.machine import ChildShard, Machine
 from ostraka_server.paxos import Ready

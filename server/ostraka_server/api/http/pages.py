@@ -32,8 +32,8 @@ def healthy() -> Page:
 def readiness(gateway: Gateway, link_problems: Callable[[], Sequence[str]]) -> Page:
     """Return 200 if every group can serve here and the links to the other nodes work, or 503 with the reasons."""
     router = gateway.router
-    if gateway.refusal is not None:
-        missing = [gateway.refusal.error.message]
+    if gateway.rejection is not None:
+        missing = [gateway.rejection.error.message]
     else:
         assert router is not None, "only a gateway with a router refuses nothing"
         missing = [*shard_problems(router.groups), *link_problems()]

@@ -53,7 +53,7 @@ class ClusterService(ClusterServicer):
         """Return the parts of a serving node, or reject the RPC if the node is still starting."""
         serving = self._status.serving()
         if serving is None:
-            await abort(context, (self._gateway.refusal or errors.not_ready("the first epoch")).error)
+            await abort(context, (self._gateway.rejection or errors.not_ready("the first epoch")).error)
         return serving
 
     async def _respond(self, context: Context, result: Response | Reply) -> Response:

@@ -8,7 +8,7 @@ from random import Random
 
 from ostraka_server.disk.log.format import SECTOR
 from ostraka_server.disk.log.memory import LOST
-from ostraka_server.gateway.layout import SHARDS
+from ostraka_server.gateway.routing import SHARDS
 from tests.simulation.faults import Fault
 from tests.simulation.nemesis import Injector
 from tests.simulation.stack.disk import PLENTY, Disk

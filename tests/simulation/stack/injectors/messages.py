@@ -12,19 +12,24 @@ from random import Random
 
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
-from ostraka_server.calls.call import BETWEEN_NODES, Call
-from ostraka_server.coordination.txn import asking, resolver
-from ostraka_server.machine import reach
+from ostraka_server.calls.call import Call
+from ostraka_server.commands.table import COMMIT, RESOLVE, SPECS
+from ostraka_server.coordination.txn import resolver
+from ostraka_server.gateway.local import Submit
+from ostraka_server.shard.group import Group
 from tests.simulation.faults import Fault
 from tests.simulation.stack.cluster import Cluster
 from tests.simulation.stack.host import Host
 from tests.simulation.stack.injectors.scene import Scene
 from tests.simulation.stack.process import Process
 
-KINDS = tuple(sorted({*BETWEEN_NODES, "abort"}))
+KINDS = tuple(sorted({"abort", *(name for name, spec in SPECS.items() if spec.internal)}))
 """An abort is a resolve request that names no committed part."""
 
-CLEANUP_S = asking.PATIENCE_S + resolver.ORPHANED_S + resolver.ANSWER_S + resolver.FORGET_S + 2 * resolver.LOOK_S
+LOST_AFTER_S = 2.0
+"""The sender of a lost message gets an unknown outcome after this time, as it does when its connection breaks."""
+
+CLEANUP_S = LOST_AFTER_S + resolver.ORPHANED_S + resolver.ANSWER_S + resolver.FORGET_S + 2 * resolver.LOOK_S
 """The time in which all timers of two-phase commit expire, one after the other."""
 
 
@@ -42,8 +47,12 @@ class Withheld:
     """For each withheld message, the function that loses it."""
 
 
+class _Released(Call):
+    """A request that has passed the withholder, and must not be intercepted again."""
+
+
 class Withholder:
-    """Intercepts two-phase commit requests where they enter the gateway of the shard's leader.
+    """Intercepts two-phase commit requests just before the shard's leader executes them.
 
     A request takes this path whether its sender is another node or the same one. The sender of a withheld message gets
     an unknown outcome at its deadline, as it does if a connection loses the message.
@@ -75,57 +84,49 @@ class Withholder:
 
     def tap(self, host: Host) -> None:
         """Intercept the requests of the host's current process. Call this again after a restart."""
-        coordinator, process = host.up.serving.transactions if host.serves else None, host.process
-        if (
-            self._rules
-            and coordinator is not None
-            and process is not None
-            and self._tapped.get(host.name) is not process
-        ):
-            self._tapped[host.name] = process
-            requests = coordinator._asking
-            requests.begin = partial(self._intercept, host, process, requests.begin)
+        if self._rules and host.serves and self._tapped.get(host.name) is not host.process:
+            self._tapped[host.name], gateway = host.process, host.up.gateway
+            gateway._execute = partial(self._intercept, host, host.process, gateway._execute)
 
-    def _intercept(self, host: Host, process: Process, begin: Callable[[Call], None], call: Call) -> None:
+    def _intercept(self, host: Host, process: Process, execute: Submit, group: Group, call: Call) -> None:
         rule = next((each for each in self._rules if process.alive and _matches(each, host, call)), None)
-        if rule is None:
-            return begin(call)
+        if rule is None or isinstance(call, _Released):
+            return execute(group, call)
+        begin = host.up.gateway.begin
         clock, timeout_s = process.clock, call.deadline - process.clock.now()
 
         def hold(deliver: Callable[[], None]) -> None:
             self._cluster.trace.count(Fault.WITHHELD)
             self._cluster.trace.count(f"withheld {rule.kind}{' reply' * rule.replies}")
             rule.held.append(partial(process.happen, "withheld", deliver))
-            time_out = partial(call.answer, errors.deadline(surely_not_done=False))
+            time_out = partial(call.respond, errors.deadline(surely_not_done=False))
             clock.call_at(call.deadline, time_out)
-            # Only a connection can really lose a message, and its sender then times out after PATIENCE_S. A call within
-            # one process has no such timer, so it must not keep waiting for longer than that once the fault has ended.
-            lose = partial(clock.call_at, clock.now() + asking.PATIENCE_S, time_out)
+            lose = partial(clock.call_at, clock.now() + LOST_AFTER_S, time_out)
             rule.losses.append(partial(process.happen, "withheld", lose))
 
         def arrive(answer: Callable[[Reply], None]) -> None:
             now = clock.now()
-            begin(Call(call.command, call.parsed, now + timeout_s, answer, received_at=now, forwarded=True))
+            begin(_Released(call.command, call.parsed, now + timeout_s, answer, received_at=now, forwarded=True))
 
         def hold_reply(reply: Reply) -> None:
-            return hold(partial(call.answer, reply)) if rule in self._rules else call.respond(reply)
+            return hold(partial(call.respond, reply)) if rule in self._rules else call.respond(reply)
 
         def arrive_late() -> None:
             # A commit never crosses the network under its own ballot, so it cannot outlive its sender's wait (X4).
-            if not (call.kind == "commit" and call.is_done):
-                arrive(call.answer)
+            if not (call.spec is COMMIT and call.is_done):
+                arrive(call.respond)
 
         return arrive(hold_reply) if rule.replies else hold(arrive_late)
 
 
 def _matches(rule: Withheld, host: Host, call: Call) -> bool:
-    router = host.up.replicas.router
-    kind = "abort" if call.kind == "resolve" and not call.request.staged else call.kind
-    if kind != rule.kind or router is None or (about := reach(call.kind or "", call.request)) is None:
+    layout = host.up.gateway.backend.shards.table.layout
+    kind = "abort" if call.spec is RESOLVE and not call.parsed.resolve.staged else call.spec.name
+    if kind != rule.kind or (bounds := call.bounds) is None:
         return False
     if rule.key is None:
-        rule.key = about.start
-    return router.layout.shard_of(about.start).group == router.layout.shard_of(rule.key).group
+        rule.key = bounds.start
+    return layout.shard_of(bounds.start).group == layout.shard_of(rule.key).group
 
 
 class MessageInjectors:

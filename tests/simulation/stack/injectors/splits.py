@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from random import Random
 
-from ostraka_server.gateway.layout import FIRST_GROUP
+from ostraka_server.gateway.routing import FIRST_GROUP
 from ostraka_server.hosting.replicas import STOP_GRACE_S
 from tests.simulation.faults import Fault
 from tests.simulation.stack.host import Host

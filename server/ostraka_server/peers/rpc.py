@@ -1,0 +1,206 @@
+"""Requests from one node to another, multiplexed over a replica connection without passing through the driver.
+
+Rule 1. A response returns on the connection that carried its request. When the connection ends, so do all of its
+requests, on both sides. A response from an earlier process can therefore never be mistaken for a current one.
+Rule 2. A request is written once. It is reported as definitely not applied only if it was never written.
+Rule 3. Nothing is dropped silently. A request waits in a queue, and a response is sent, replaced by an error, or lost
+together with the connection.
+Rule 4. Requests do not delay consensus messages by more than `UNSENT_REQUEST_BYTES_MAX` plus one frame. Responses
+travel in the direction that carries no consensus messages.
+Rule 5. Everything that is queued during one iteration of the event loop shares a frame, up to `BATCH_BYTES_MAX`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Protocol
+
+from google.protobuf.message import DecodeError
+
+from ostraka.clock import Clock
+from ostraka.transport.connection import NODE_TIMEOUT_SHARE, TIMEOUT_MS_MAX
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.calls import errors
+from ostraka_server.calls.call import Call
+from ostraka_server.gateway.shard_client import Cancel, OnReply
+from ostraka_server.peers.frames import FRAME_BYTES_MAX, MalformedFrame, encode
+from ostraka_server.wire.replica_pb2 import Frame, Request
+
+BATCH_BYTES_MAX = 256 << 10
+"""A frame is closed once its commands or replies have reached this size."""
+
+PAYLOAD_BYTES_MAX = FRAME_BYTES_MAX // 2
+"""The largest command or reply. Only limits far above their defaults allow a larger one."""
+
+UNSENT_REQUEST_BYTES_MAX = 256 << 10
+"""While this many bytes of requests wait in the connection's write buffer, further requests stay in the queue."""
+
+BACKLOG_RETRY_S = 0.002
+"""How often the queue checks whether the write buffer has drained."""
+
+UNSENT_READ_BYTES_MAX = 32 << 20
+"""While this many bytes wait for a peer that reads slowly, the results of its reads are replaced by errors."""
+
+Serve = Callable[[Request, OnReply], Call | None]
+"""Executes a request and replies exactly once. Returns the call unless it was rejected. See `Gateway.serve`."""
+
+
+class Stream(Protocol):
+    """The writing side of a connection."""
+
+    written_bytes: int
+
+    @property
+    def unsent_bytes(self) -> int: ...
+    def write(self, frame: bytes) -> bool: ...
+    def close(self) -> None: ...
+
+
+class RpcClient:
+    """Sends requests over the connection that this node opened to a peer."""
+
+    def __init__(self, node: str, stream: Stream, clock: Clock) -> None:
+        self._node = node
+        self._stream = stream
+        self._clock = clock
+        self._last_id = 0
+        self._pending: dict[int, OnReply] = {}
+        self._unsent: dict[int, tuple[Call, bool]] = {}
+        self._cancellations: list[int] = []
+        self._is_flush_scheduled = False
+        self._buffered_bytes = 0
+        """An upper bound for the bytes of requests in the write buffer."""
+        self._last_frame_end = 0
+
+    def send(self, call: Call, on_reply: OnReply, *, relay: bool) -> Cancel:
+        """Queue a request. See `gateway.shard_client.Remote`."""
+        self._last_id += 1
+        self._pending[self._last_id] = on_reply
+        if len(call.command) > PAYLOAD_BYTES_MAX:
+            asyncio.get_running_loop().call_soon(self._deliver, self._last_id, _too_large("request"))
+        else:
+            self._unsent[self._last_id] = call, relay
+            self._flush_soon()
+        return partial(self._cancel, self._last_id)
+
+    def receive(self, frame: Frame) -> None:
+        """Deliver the responses in a frame. Raises MalformedFrame."""
+        for response in frame.responses:
+            try:
+                self._deliver(response.id, Reply.FromString(response.reply))
+            except DecodeError as error:
+                raise MalformedFrame("a response is malformed: check that the peer is an Ostraka node") from error
+
+    def close(self) -> None:
+        """Fail all requests, because the connection has ended (rules 1 and 2)."""
+        for id_ in list(self._pending):
+            self._deliver(id_, errors.connection_lost(self._node, surely_not_done=id_ in self._unsent))
+
+    def _deliver(self, id_: int, reply: Reply) -> None:
+        self._unsent.pop(id_, None)
+        if (on_reply := self._pending.pop(id_, None)) is not None:
+            on_reply(reply)
+
+    def _cancel(self, id_: int) -> bool:
+        was_sent = self._unsent.pop(id_, None) is None
+        if self._pending.pop(id_, None) is not None and was_sent:
+            self._cancellations.append(id_)
+            self._flush_soon()
+        return was_sent
+
+    def _flush_soon(self) -> None:
+        if not self._is_flush_scheduled:
+            self._is_flush_scheduled = True
+            asyncio.get_running_loop().call_soon(self._flush)
+
+    def _flush(self) -> None:
+        stream = self._stream
+        while self._unsent or self._cancellations:
+            if stream.written_bytes - stream.unsent_bytes >= self._last_frame_end:
+                self._buffered_bytes = 0
+            if self._buffered_bytes >= UNSENT_REQUEST_BYTES_MAX:
+                self._clock.call_at(self._clock.now() + BACKLOG_RETRY_S, self._flush)
+                return
+            frame = encode(self._next_frame())
+            if not stream.write(frame):
+                stream.close()  # The peer has stopped reading.
+                break
+            self._buffered_bytes += len(frame)
+            self._last_frame_end = stream.written_bytes
+        self._is_flush_scheduled = False
+
+    def _next_frame(self) -> Frame:
+        frame, size, now = Frame(cancellations=self._cancellations), 0, self._clock.now()
+        self._cancellations.clear()
+        for id_, (call, relay) in self._unsent.items():
+            timeout_ms = min(max(1, int((call.deadline - now) * 1000 * NODE_TIMEOUT_SHARE)), TIMEOUT_MS_MAX)
+            internal = call.spec.internal
+            frame.requests.add(id=id_, command=call.command, timeout_ms=timeout_ms, internal=internal, relay=relay)
+            size += len(call.command)
+            if size >= BATCH_BYTES_MAX:
+                break
+        for request in frame.requests:
+            del self._unsent[request.id]
+        return frame
+
+
+class RpcServer:
+    """Serves the requests on a connection that a peer opened."""
+
+    def __init__(self, serve: Serve, stream: Stream) -> None:
+        self._serve = serve
+        self._stream = stream
+        self._last_id = 0
+        self._calls: dict[int, Call | None] = {}
+        self._batch = Frame()
+        self._batch_bytes = 0
+
+    def receive(self, frame: Frame) -> None:
+        """Start the requests in a frame, and cancel those that it cancels."""
+        for request in frame.requests:
+            if (id_ := request.id) > self._last_id:  # A repeated request is never executed again.
+                self._last_id, self._calls[id_] = id_, None
+                call = self._serve(request, partial(self._respond, id_))
+                if id_ in self._calls:
+                    self._calls[id_] = call
+        for id_ in frame.cancellations:
+            self._cancel(id_)
+
+    def close(self) -> None:
+        """Cancel all requests, because the connection has ended (rule 1)."""
+        for id_ in list(self._calls):
+            self._cancel(id_)
+
+    def _cancel(self, id_: int) -> None:
+        if (call := self._calls.pop(id_, None)) is not None:
+            call.respond(errors.cancelled())
+
+    def _respond(self, id_: int, reply: Reply) -> None:
+        if id_ not in self._calls:
+            return
+        del self._calls[id_]
+        data = reply.SerializeToString()
+        if reply.HasField("get") or reply.HasField("range"):
+            if len(data) > PAYLOAD_BYTES_MAX:
+                data = _too_large("response").SerializeToString()
+            elif self._stream.unsent_bytes > UNSENT_READ_BYTES_MAX:
+                data = errors.overloaded("the buffer for responses to the forwarding node").SerializeToString()
+        if not self._batch.responses:
+            asyncio.get_running_loop().call_soon(self._flush)
+        self._batch.responses.add(id=id_, reply=data)
+        self._batch_bytes += len(data)
+        if self._batch_bytes >= BATCH_BYTES_MAX:
+            self._flush()
+
+    def _flush(self) -> None:
+        batch, self._batch, self._batch_bytes = self._batch, Frame(), 0
+        if batch.responses and not self._stream.write(encode(batch)):
+            self._stream.close()  # The peer has stopped reading.
+
+
+def _too_large(what: str) -> Reply:
+    return errors.too_large(
+        f"the {what} exceeds {PAYLOAD_BYTES_MAX} bytes, the limit between nodes: send the request to the shard's leader"
+    )

@@ -1,0 +1,177 @@
+"""Requests over a replica connection: batching, truthful outcomes, cancellation and flow control."""
+
+from __future__ import annotations
+
+import pytest
+
+from ostraka.v1.common_pb2 import Reason
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka_server.calls.call import Call
+from ostraka_server.gateway.shard_client import Cancel, OnReply
+from ostraka_server.peers import rpc
+from ostraka_server.peers.frames import FrameReader
+from ostraka_server.peers.rpc import RpcClient, RpcServer
+from ostraka_server.wire.replica_pb2 import Frame, Request
+from tests.client.virtual_time import VirtualClock, turns, virtual_time
+from tests.shard.asking import Asked, get, put
+
+DONE = Reply(put={})
+
+
+class Buffer:
+    """One direction of a connection. It holds the frames until the test takes them."""
+
+    def __init__(self) -> None:
+        self.written_bytes = self.unsent_bytes = 0
+        self.is_full = self.is_closed = False
+        self.frames: list[Frame] = []
+
+    def write(self, frame: bytes) -> bool:
+        if not self.is_full:
+            self.frames += FrameReader().feed(frame)
+            self.written_bytes += len(frame)
+            self.unsent_bytes += len(frame)
+        return not self.is_full
+
+    def close(self) -> None:
+        self.is_closed = True
+
+    def take(self) -> list[Frame]:
+        frames, self.frames, self.unsent_bytes = self.frames, [], 0
+        return frames
+
+
+class Connection:
+    """Both ends of a connection. The test replies to the calls in `served`."""
+
+    def __init__(self, clock: VirtualClock) -> None:
+        self.there, self.back = Buffer(), Buffer()
+        self.client, self.server = RpcClient("n2", self.there, clock), RpcServer(self._serve, self.back)
+        self.served: list[Call] = []
+
+    def _serve(self, request: Request, on_reply: OnReply) -> Call:
+        self.served.append(Call(request.command, Command.FromString(request.command), 10.0, on_reply))
+        return self.served[-1]
+
+    def send(self, command: Command) -> tuple[list[Reply], Cancel]:
+        replies: list[Reply] = []
+        return replies, self.client.send(Asked(command), replies.append, relay=False)
+
+    async def exchange(self) -> None:
+        await turns()
+        for frame in self.there.take():
+            self.server.receive(frame)
+        await turns()
+        for frame in self.back.take():
+            self.client.receive(frame)
+
+
+@virtual_time
+async def test_the_requests_and_responses_of_one_iteration_share_a_frame(clock: VirtualClock) -> None:
+    connection = Connection(clock)
+    (write, _), (read, _) = connection.send(put()), connection.send(get())
+    await turns()
+    assert [[each.timeout_ms for each in frame.requests] for frame in connection.there.frames] == [[9500, 9500]]
+    await connection.exchange()
+    connection.served[1].respond(Reply(get={}))
+    connection.served[0].respond(DONE)
+    await turns()
+    assert len(connection.back.frames) == 1
+    await connection.exchange()
+    assert (write, read) == ([DONE], [Reply(get={})])
+
+
+@virtual_time
+async def test_a_lost_connection_fails_written_requests_as_unknown_and_cancels_them(clock: VirtualClock) -> None:
+    connection = Connection(clock)
+    written, _ = connection.send(put())
+    await connection.exchange()
+    queued, _ = connection.send(put())
+    connection.client.close()
+    connection.server.close()
+    await turns()
+    assert [reply.error.detail.surely_not_done for reply in written + queued] == [False, True]
+    assert [call.is_done for call in connection.served] == [True]
+    assert not connection.there.frames and not connection.back.frames
+
+
+@virtual_time
+async def test_a_cancelled_request_is_not_written_or_is_cancelled_at_the_peer(clock: VirtualClock) -> None:
+    connection = Connection(clock)
+    written, cancel_written = connection.send(put())
+    await connection.exchange()
+    queued, cancel_queued = connection.send(put())
+    assert (cancel_written(), cancel_queued()) == (True, False)
+    await connection.exchange()
+    assert [call.is_done for call in connection.served] == [True]
+    assert not written and not queued
+
+
+@virtual_time
+async def test_a_repeated_frame_executes_nothing_twice(clock: VirtualClock) -> None:
+    connection = Connection(clock)
+    connection.send(put())
+    await turns()
+    connection.there.frames *= 2
+    await connection.exchange()
+    assert len(connection.served) == 1
+
+
+@virtual_time
+async def test_large_requests_wait_in_the_queue_instead_of_delaying_heartbeats(clock: VirtualClock) -> None:
+    connection = Connection(clock)
+    for _ in range(5):
+        connection.send(put(value=bytes(rpc.UNSENT_REQUEST_BYTES_MAX)))
+    for written in range(1, 6):
+        await clock.sleep(0.1)
+        assert len(connection.there.frames) == 1
+        await connection.exchange()
+        assert len(connection.served) == written
+
+
+@virtual_time
+async def test_a_backlog_of_consensus_messages_does_not_starve_requests(clock: VirtualClock) -> None:
+    connection = Connection(clock)
+    connection.there.written_bytes = connection.there.unsent_bytes = 8 << 20
+    connection.send(put())
+    await turns()
+    assert len(connection.there.frames) == 1
+
+
+@virtual_time
+async def test_a_slow_reader_gets_errors_for_reads_and_all_results_of_writes(clock: VirtualClock) -> None:
+    connection = Connection(clock)
+    (write, _), (read, _) = connection.send(put()), connection.send(get())
+    await connection.exchange()
+    connection.back.unsent_bytes = rpc.UNSENT_READ_BYTES_MAX + 1
+    connection.served[0].respond(DONE)
+    connection.served[1].respond(Reply(get={}))
+    await connection.exchange()
+    assert (write, read[0].error.detail.reason) == ([DONE], Reason.OVERLOADED)
+
+
+@virtual_time
+async def test_a_frame_that_cannot_be_written_closes_the_connection(clock: VirtualClock) -> None:
+    connection = Connection(clock)
+    connection.send(put())
+    await connection.exchange()
+    connection.there.is_full = connection.back.is_full = True
+    connection.served[0].respond(DONE)
+    connection.send(put())
+    await turns()
+    assert connection.there.is_closed and connection.back.is_closed
+
+
+def test_a_request_or_response_that_exceeds_a_frame_fails_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
+    @virtual_time
+    async def check(clock: VirtualClock) -> None:
+        connection = Connection(clock)
+        (write, _), (read, _) = connection.send(put(value=bytes(101))), connection.send(get())
+        await connection.exchange()
+        (served,) = connection.served
+        served.respond(Reply(get={"kv": {"value": bytes(101)}}))
+        await connection.exchange()
+        assert [reply.error.detail.reason for reply in write + read] == [Reason.TOO_LARGE] * 2
+
+    monkeypatch.setattr(rpc, "PAYLOAD_BYTES_MAX", 100)
+    check()
