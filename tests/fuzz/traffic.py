@@ -68,14 +68,17 @@ class Traffic:
     def missing(self) -> set[str]:
         """The messages of consensus that nobody sent."""
         sent = {str(Message.FromString(data).WhichOneof("body")) for data in self.samples("replica")}
-        return {field.name for field in Message.DESCRIPTOR.oneofs_by_name["body"].fields} - _OF_SNAPSHOTS - sent
+        return {field.name for field in Message.DESCRIPTOR.oneofs_by_name["body"].fields} - _NOT_SAMPLED - sent
 
 
-_OF_SNAPSHOTS = {"want_snapshot", "offer_snapshot", "request_chunk", "chunk"}
-"""Too large to be samples."""
+_NOT_SAMPLED = {
+    *("want_snapshot", "offer_snapshot", "request_chunk", "chunk"),
+    *("errand", "errand_done", "ask_highest", "highest"),
+}
+"""Snapshot messages are too large to be samples, and the others are exchanged only with older releases."""
 
 
-_OF_SHARDS = {"beats", "errand", "errand_done", "ask_highest", "highest"}
+_OF_SHARDS = {"beats"}
 """Is said once there are several."""
 
 

@@ -110,6 +110,11 @@ class Letter:
         return describe("frame", self.data)
 
     @property
+    def is_rpc(self) -> bool:
+        """Whether the frame carries requests, cancellations or responses."""
+        return any(frame.requests or frame.cancellations or frame.responses for frame in FrameReader().feed(self.data))
+
+    @property
     def is_hello(self) -> bool:
         """Of these a connection must lose none."""
         return any(frame.HasField("hello") for frame in FrameReader().feed(self.data))

@@ -18,6 +18,9 @@ from tests.simulation.stack.streams import ExchangeContext, UnaryContext
 from tests.simulation.timeline import Timeline
 from tests.simulation.trace import Trace
 
+RESETS_PER_LOSS = 0.1
+"""A frame of requests or responses breaks its connection with this fraction of the probability of message loss."""
+
 
 class Host(Protocol):
     """What is reached at an address."""
@@ -56,7 +59,9 @@ class Frames(Network[Letter]):
     def send(self, source: int, target: int, message: Letter) -> None:
         conditions, link = self.conditions, (source, target)
         rough = conditions.loss or conditions.duplicate or conditions.straggle or self._flickers(link)
-        if link in self.unheard and not message.is_hello:
+        if (rough or link in self.unheard) and message.is_rpc:
+            self._send_rpc(link, message)
+        elif link in self.unheard and not message.is_hello:
             self._trace.count(Fault.FEW_HEAR)
             self._trace.message(source, target, None, message)
         elif not rough or message.is_hello:
@@ -64,6 +69,14 @@ class Frames(Network[Letter]):
             message.end.post(message.data)
         else:
             super().send(source, target, message)
+
+    def _send_rpc(self, link: Link, message: Letter) -> None:
+        """Requests and responses rely on TCP, so one of their frames is lost only together with its connection."""
+        if link in self.unheard or self._happens(self.conditions.loss * RESETS_PER_LOSS):
+            self._trace.count("connection reset under a request")
+            message.end.abort()
+        else:
+            message.end.post(message.data)
 
     def _post(self, link: Link, message: Letter) -> None:
         if self._happens(self.conditions.straggle):
