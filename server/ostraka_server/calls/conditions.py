@@ -46,7 +46,7 @@ class Condition(Enum):
     REPLICA_REBUILT = Status.UNAVAILABLE, Reason.NO_LEADER, 100
 
     # Cross-shard transactions. INVALID is the reason that makes a released SDK divide a batch, and the retry delay
-    # tells it that the error applies to this attempt only.
+    # signals that the error applies to this attempt only.
     CLAIMED = Status.ABORTED, Reason.CLAIMED
     COORDINATOR_CHANGED = Status.ABORTED, Reason.NOT_LEADER
     STILL_CLAIMED = Status.UNAVAILABLE, Reason.NO_LEADER

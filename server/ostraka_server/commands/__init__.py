@@ -1,1 +1,1 @@
-"""What a command is: its request, the keys that it touches, its validation and its result. See DESIGN.md."""
+"""The table of commands, with their spans, validation and results. Start with `spec.py` and DESIGN.md."""

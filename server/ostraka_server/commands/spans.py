@@ -36,7 +36,7 @@ from ostraka_server.commands.bounds import Bounds, after_prefix, enclosing, key_
 
 
 class Namespace(Enum):
-    """What a span consists of. A lock belongs to the shard that holds its name, and a lease to no particular shard."""
+    """The kind of object in a span. A lock belongs to the shard that holds its name. A lease may be in any shard."""
 
     KEYS = "keys"
     LOCKS = "locks"

@@ -19,7 +19,7 @@ R = TypeVar("R", bound=Message)
 
 
 class Routing(Enum):
-    """How the shard of a request is found."""
+    """The rule that selects the shard of a request."""
 
     KEYS = auto()
     """By its bounds. A request without bounds concerns every shard, except a transaction, which any shard can run."""
@@ -32,7 +32,7 @@ class Routing(Enum):
 
 
 class CrossShard(Enum):
-    """What happens to a request that concerns several shards."""
+    """The policy for a request that concerns several shards."""
 
     REJECT = auto()
     """It is invalid."""

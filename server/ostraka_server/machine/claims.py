@@ -22,7 +22,8 @@ _AFTER_KEYS = b"l"
 class Claim(NamedTuple):
     """A claim on the range [start, end) of keys, leases or locks.
 
-    The first byte of each bound selects the namespace."""
+    The first byte of each bound selects the namespace.
+    """
 
     start: bytes
     end: bytes
@@ -113,7 +114,7 @@ class Claims:
                     del self._singles[each.start]
 
     def conflict_with(self, wanted: Iterable[Claim], *, ignoring: bytes = b"") -> bool:
-        """Return whether `wanted` conflicts with a claim, except of holders whose names start with `ignoring`."""
+        """Return whether `wanted` conflicts with a claim. Holders whose names start with `ignoring` do not count."""
         return any(
             each.conflicts_with(claim) and not (ignoring and holder.startswith(ignoring))
             for each in wanted

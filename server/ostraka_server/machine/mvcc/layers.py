@@ -110,13 +110,13 @@ class Layers:
 
     def begin_flush(self, slot: int) -> Overlay:
         """Freeze the active overlay, which holds the changes through `slot`, and start an empty one."""
-        assert self._flushing is None, "a flush is under way"
+        assert self._flushing is None, "a flush is in progress"
         self._flushing, self._flushing_slot, self._active = self._active, slot, Overlay()
         return self._flushing
 
     def end_flush(self) -> None:
         """Drop the frozen overlay, now that the checkpoint contains it."""
-        assert self._flushing is not None, "no flush is under way"
+        assert self._flushing is not None, "no flush is in progress"
         self._cache.absorb(self._flushing.rows, self._flushing.rows_bytes)
         self._flushing = None
 

@@ -130,7 +130,7 @@ def apply_staged(writes: Iterable[Operation], workspace: Workspace, lessor: Less
             if lease is not None:
                 workspace.leased.append((put, lease))
                 workspace.put(put.key, put.value)
-            # The lease has expired, and so many others expired with it that it has not been postponed yet.
+            # The lease has expired, but the limit on expiries per entry has kept it from being postponed.
             elif (row := workspace.get(put.key)) is not None:
                 workspace.delete((row,))
 
