@@ -22,7 +22,7 @@ from ostraka_server.disk.directory.storage import open_log
 from ostraka_server.disk.log import MemoryDirectory
 from ostraka_server.disk.store import MemoryFactory
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.layout import SHARDS
+from ostraka_server.gateway.routing import SHARDS
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.metrics.registry import Metrics
 from ostraka_server.node import metric_definitions
@@ -176,7 +176,7 @@ class MeteredNode:
         """Elect oneself."""
         self.serving = Serving(
             self.replicas,
-            connect(self.gateway, self.replicas.router, self.clock),
+            connect(self.gateway, self.replicas.local, self.clock),
             ControlPlane(CONFIG, self.replicas, self.peers, self._levels, Wire(), self.clock),
             Reporter(self.peers, self._links, self.replicas.digest_checks, self.clock),
         )

@@ -72,16 +72,15 @@ class ClusterNode:
         self.service = ClusterService(self.status, self.gateway)
 
     def _serving(self, members: tuple[Member, ...]) -> Any:
-        router: Any = self.gateway.router
+        assert self.gateway.backend is not None
+        local = self.local = self.gateway.backend.shards.local
         balancer: Any = Fake(declines_shards=False, drain=lambda: None)
         addresses = {member.node: str(member.client_address) for member in members}
-        admin = Admin(router, self.splitter, balancer, self.upgrade, self.wire, addresses, self.clock)
+        admin = Admin(local, self.splitter, balancer, self.upgrade, self.wire, addresses, self.clock)
         hosted = Fake(flusher=Fake(store=Fake(rows=0)), store_bytes=0, load=Fake(writes_per_s=0, reads_per_s=0))
         checks = {number: DigestCheck(group) for number, group in self.groups.items()}
         return Fake(
-            replicas=Fake(
-                groups=self.groups, router=router, hosted=dict.fromkeys(checks, hosted), digest_checks=checks
-            ),
+            replicas=Fake(groups=self.groups, local=local, hosted=dict.fromkeys(checks, hosted), digest_checks=checks),
             transactions=Fake(unfinished=list),
             control=Fake(admin=admin, balancer=balancer, upgrade=self.upgrade),
         )

@@ -8,8 +8,7 @@ from functools import partial
 from ostraka.clock import Clock
 from ostraka_server.cluster.layout_publisher import LayoutPublisher
 from ostraka_server.cluster.leader_tasks import run_while_leading
-from ostraka_server.gateway.layout import FIRST_LAYOUT, LAYOUT_KEY
-from ostraka_server.gateway.router import Router
+from ostraka_server.gateway.routing import FIRST_LAYOUT, LAYOUT_KEY, RoutingTable
 from ostraka_server.shard.group import Group
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.gateway.test_gateway import Entrance
@@ -18,7 +17,7 @@ from tests.shard.script import Script, new_group
 
 async def publish(system: Group, clock: Clock) -> asyncio.Task[None]:
     """Run the publisher as the control plane does."""
-    publisher = LayoutPublisher(system, Router({0: system, 1: new_group()}), clock)
+    publisher = LayoutPublisher(system, RoutingTable(), clock)
     task = asyncio.create_task(run_while_leading(system, [publisher.run]))
     await turns()
     return task

@@ -62,8 +62,7 @@ class Asked(ClusterNode):
     def has_split(self, at: bytes) -> None:
         """Shard 2 begins there, and has not come to this node."""
         split_shard(self.groups[1].machine, 2, at)
-        assert self.gateway.router is not None
-        self.gateway.router.refresh()
+        self.local.refresh()
 
 
 def test_the_leader_splits_at_the_key_or_in_the_middle_in_the_time_there_is() -> None:

@@ -13,7 +13,7 @@ from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.cluster.splitter import CHECK_INTERVAL_S, Splitter
 from ostraka_server.config import Split
-from ostraka_server.gateway.layout import SHARDS_MAX
+from ostraka_server.gateway.routing import SHARDS_MAX, Shard, ShardDescriptor
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.levels import Level
 from ostraka_server.shard.group import Group
@@ -61,7 +61,9 @@ class Splitting:
         self.has_numbers = True
         """Whether one is allotted for the next shard."""
         hosted = cast("dict[int, HostedGroup]", self.hosted)
-        self.splitter = Splitter(replace(CONFIG, **config), hosted, lambda group: self._next_number, clock)
+        self.splitter = Splitter(
+            replace(CONFIG, **config), hosted, self.node.local.table, lambda group: self._next_number, clock
+        )
         self._run = asyncio.create_task(self.splitter.run())
 
     def host(self, group: Group) -> None:
@@ -74,8 +76,7 @@ class Splitting:
     @property
     def starts(self) -> list[bytes]:
         """Where shards begin."""
-        assert self.node.gateway.router is not None
-        return [shard.start for shard in self.node.gateway.router.layout.shards]
+        return [shard.start for shard in self.node.local.table.layout.shards]
 
     async def split(self, group: int, at: bytes | None = None, within_s: float = 1.0) -> Reply | bytes:
         await turns()
@@ -184,9 +185,10 @@ async def test_before_every_node_knows_of_shards_none_is_split(clock: VirtualClo
 
 @virtual_time
 async def test_there_are_no_more_shards_than_a_log_takes(clock: VirtualClock) -> None:
+    """The limit includes the shards of which this node has no replica."""
     splitting = Splitting(clock)
-    system = splitting.hosted[0]
-    splitting.hosted |= dict.fromkeys(range(2, SHARDS_MAX + 1), system)
+    others = (Shard(number, number, b"z%03d" % number, b"") for number in range(2, SHARDS_MAX + 1))
+    splitting.node.local.table.update(*map(ShardDescriptor, others))
     reason, message = await splitting.refused(1, b"m")
     assert reason == Reason.TOO_LARGE
     assert f"already has {SHARDS_MAX} shards" in message

@@ -11,8 +11,7 @@ from tests.gateway.lone_node import LoneNode
 
 def publishing(clock: VirtualClock, *, level: int = Level.SHARDS) -> tuple[LoneNode, LayoutPublisher]:
     node = LoneNode(clock, level=level)
-    assert node.gateway.router is not None
-    return node, LayoutPublisher(node.groups[SYSTEM_GROUP], node.gateway.router, clock)
+    return node, LayoutPublisher(node.groups[SYSTEM_GROUP], node.local.table, clock)
 
 
 def published(node: LoneNode) -> Layout:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import sqlite3
 import threading
 from collections.abc import Sequence
@@ -13,17 +12,17 @@ from random import Random
 import pytest
 
 from ostraka.clock import BootClock, Clock
-from ostraka_server.api.http.pages import readiness
 from ostraka_server.config import Limits
 from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.disk.directory.storage import FileStorage, Storage, open_log
 from ostraka_server.disk.store import MemoryFactory, Owner, Store, complete, take
 from ostraka_server.disk.store.verification import verify
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.layout import FIRST_GROUP, SHARDS
+from ostraka_server.gateway.routing import FIRST_GROUP, SHARDS
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import UnknownEntry
+from ostraka_server.status.readiness import node_problems
 from ostraka_server.values import NO_BALLOT
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.api.cluster import ManualClock
@@ -89,7 +88,7 @@ def test_who_calls_meanwhile_is_told_so(tmp_path: Path) -> None:
         replicas = replicas_of(storage, gateway)
         loading = asyncio.create_task(replicas.open())
         await turns()
-        (missing,) = json.loads(readiness(gateway, tuple).body)["missing"]
+        (missing,) = node_problems(gateway, tuple)
         assert "loading its data" in missing
         await loading
         await replicas.close()

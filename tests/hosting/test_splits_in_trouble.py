@@ -147,7 +147,7 @@ def test_where_the_disk_has_no_room_for_a_copy_a_split_is_refused_and_costs_no_w
     @virtual_time
     async def check(clock):
         node = await OneNode.started(clock)
-        splitter = Splitter(CONFIG, node.replicas.hosted, lambda group: NEW, clock)
+        splitter = Splitter(CONFIG, node.replicas.hosted, node.replicas.local.table, lambda group: NEW, clock)
         refusal = await splitter.split(FIRST_GROUP, b"m", clock.now() + 5)
         assert "free some space" in refusal.error.message
         assert not (await node.call(put(b"z", b""))).HasField("error")
@@ -201,7 +201,7 @@ def test_damage_on_the_way_to_the_middle_costs_the_store_and_not_the_node(tmp_pa
             file.seek(file.read().find(b"z100") // PAGE_BYTES * PAGE_BYTES)
             file.write(b"\xee" * PAGE_BYTES)
         node.parent.store._reader.execute("PRAGMA shrink_memory")
-        splitter = Splitter(CONFIG, node.replicas.hosted, lambda group: NEW, clock)
+        splitter = Splitter(CONFIG, node.replicas.hosted, node.replicas.local.table, lambda group: NEW, clock)
         refusal = await splitter.split(FIRST_GROUP, None, clock.now() + 5)
         assert refusal.error.detail.surely_not_done
         assert node.parent.group.lost

@@ -115,7 +115,7 @@ class OneNode:
             open_log(CONFIG, cluster_id(FORMED.members), disk, must_exist=False).close()
         node = cls(clock, disk)
         await node.replicas.open()
-        transactions = connect(node.gateway, node.replicas.router, clock)
+        transactions = connect(node.gateway, node.replicas.local, clock)
         node.running = asyncio.create_task(run_all(node.replicas.run, transactions.run))
         await node.until(lambda: all(group.replica.serving for group in node.replicas.groups.values()))
         if node.parent.group.machine.level < Level.SHARDS:

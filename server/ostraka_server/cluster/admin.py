@@ -22,9 +22,8 @@ from ostraka_server.calls import errors
 from ostraka_server.cluster.leader_balancer import LeaderBalancer
 from ostraka_server.cluster.splitter import Splitter
 from ostraka_server.cluster.upgrade import Upgrade
-from ostraka_server.gateway.layout import SYSTEM_GROUP
-from ostraka_server.gateway.router import Router
-from ostraka_server.shard.group import Group
+from ostraka_server.gateway.local import LocalReplicas
+from ostraka_server.gateway.routing import SYSTEM_GROUP, Shard
 from ostraka_server.shard.transfer import TransferFailure, transfer
 
 Response = TypeVar("Response", bound=Message)
@@ -41,7 +40,7 @@ class Admin:
 
     def __init__(
         self,
-        router: Router,
+        local: LocalReplicas,
         splitter: Splitter,
         balancer: LeaderBalancer,
         upgrade: Upgrade,
@@ -50,7 +49,8 @@ class Admin:
         clock: Clock,
     ) -> None:
         """`addresses` has the client address of each node, and `clients` connects to them."""
-        self._router = router
+        self._local = local
+        self._table = local.table
         self._splitter = splitter
         self._balancer = balancer
         self._upgrade = upgrade
@@ -62,17 +62,18 @@ class Admin:
         self, request: pb.TransferLeaderRequest, timeout_s: float
     ) -> pb.TransferLeaderResponse | Reply:
         """Make the requested node the leader of a shard, and return once it leads."""
-        group = self._router.group_of_shard(request.shard)
-        if group is None:
+        descriptor = self._table.descriptor(request.shard)  # A shard has the same number as its group.
+        if descriptor is None:
             return errors.no_such_shard(request.shard)
-        target = next((id_ for id_, node in group.members.items() if node == request.node), None)
-        if target is None:
+        if descriptor.replicas and request.node not in descriptor.replicas:
             return errors.no_such_node(request.node)
-        if group.replica.leader == target:
+        if descriptor.leader == request.node:
             return pb.TransferLeaderResponse()
-        if not group.leads:
-            return await self._forward(TRANSFER_LEADER, group, request, timeout_s)
-        is_balanced = group.id != SYSTEM_GROUP and not self._router.is_whole
+        group = self._local.groups.get(descriptor.shard.group)
+        if group is None or not group.leads:
+            return await self._forward(TRANSFER_LEADER, descriptor.shard, request, timeout_s)
+        target = next(id_ for id_, node in group.members.items() if node == request.node)
+        is_balanced = group.id != SYSTEM_GROUP and not self._table.is_whole and target != group.replica.id
         failure = await transfer(group, target, self._clock, self._clock.now() + TIMEOUT_FRACTION * timeout_s)
         if failure is TransferFailure.BUSY:
             return errors.transfer_busy(request.shard, failure.value)
@@ -85,25 +86,22 @@ class Admin:
 
     async def split(self, request: pb.SplitRequest, timeout_s: float) -> pb.SplitResponse | Reply:
         """Split a shard at the requested key or at its median key, and return once the new shard has a leader."""
-        router = self._router
         if not request.key and not request.shard:
             return errors.invalid(
                 "key and shard are both unset: pass the first key of the new shard, or the shard to split"
             )
-        shard = router.layout.shard_of(request.key) if request.key else router.shard(request.shard)
+        shard = self._table.layout.shard_of(request.key) if request.key else self._table.shard(request.shard)
         if shard is None:
             return errors.no_such_shard(request.shard)
-        group = router.groups.get(shard.group)
-        if group is None:
-            return errors.no_leader(shard.shard)
         if request.key != (shard.start or b"\0"):
-            if not group.leads:
-                return await self._forward(SPLIT, group, request, timeout_s)
+            group = self._local.groups.get(shard.group)
+            if group is None or not group.leads:
+                return await self._forward(SPLIT, shard, request, timeout_s)
             deadline = self._clock.now() + TIMEOUT_FRACTION * timeout_s
             result = await self._splitter.split(shard.group, request.key or None, deadline)
             if isinstance(result, Reply):
                 return result
-            shard = router.layout.shard_of(result)
+            shard = self._table.layout.shard_of(result)
         return pb.SplitResponse(shard=shard.shard, key=shard.start)
 
     async def finish_upgrade(self, timeout_s: float) -> pb.FinishUpgradeResponse | Reply:
@@ -118,20 +116,20 @@ class Admin:
     async def _forward(
         self,
         method: Method[Response],
-        group: Group,
+        shard: Shard,
         request: pb.TransferLeaderRequest | pb.SplitRequest,
         timeout_s: float,
     ) -> Response | Reply:
-        leader = group.leader_node
+        leader = self._table.leader_of(shard.group)
         if leader is None:
-            return errors.no_leader(group.shard)
+            return errors.no_leader(shard.shard)
         address = self._addresses[leader]
         if request.forwarded:
-            return errors.not_leader(group.shard, leader, address)
+            return errors.not_leader(shard.shard, leader, address)
         request.forwarded = True
         deadline = self._clock.now() + timeout_s
         try:  # A harmless request first finds out whether the node is frozen, down or in another cluster.
-            checked = OneCluster(self._clients, group.cluster)
+            checked = OneCluster(self._clients, self._local.groups[SYSTEM_GROUP].cluster)
             await checked.unary(address, SHARDS.path, b"", min(CHECK_TIMEOUT_S, timeout_s / 2))
         except TransportError as failed:
             reply = errors.connection_lost(leader, surely_not_done=True)

@@ -14,7 +14,7 @@ from ostraka_server.cluster.leader_tasks import Task, run_while_leading
 from ostraka_server.cluster.splitter import Splitter
 from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.config import Config
-from ostraka_server.gateway.layout import SYSTEM_GROUP
+from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.member_levels import MemberLevels
@@ -29,15 +29,14 @@ class ControlPlane:
         """`clients` connects to the client ports of the other nodes."""
         system = replicas.groups[SYSTEM_GROUP]
         addresses = {member.node: str(member.client_address) for member in config.members}
-        publisher = LayoutPublisher(system, replicas.router, clock)
-        replicas.listeners.append(publisher.wake)
-        self.splitter = Splitter(config, replicas.hosted, publisher.next_number, clock)
+        publisher = LayoutPublisher(system, replicas.local.table, clock)
+        self.splitter = Splitter(config, replicas.hosted, replicas.local.table, publisher.next_number, clock)
         self.balancer = LeaderBalancer(
             replicas, OneCluster(clients, replicas.cluster), addresses, clock, config.paxos.election_timeout_ms / 1000
         )
         self.upgrade = Upgrade(config, replicas.groups, levels, peers, clock)
         replicas.driver.follow(self.upgrade.follow)
-        self.admin = Admin(replicas.router, self.splitter, self.balancer, self.upgrade, clients, addresses, clock)
+        self.admin = Admin(replicas.local, self.splitter, self.balancer, self.upgrade, clients, addresses, clock)
 
         leader_tasks: list[Task] = [publisher.run]  # These run only while this node leads the system group.
         self.tasks: list[Task] = [

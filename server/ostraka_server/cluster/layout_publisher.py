@@ -14,8 +14,7 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import Compare
 from ostraka_server.calls.call import Call
 from ostraka_server.disk.store import DamagedStore
-from ostraka_server.gateway.layout import FIRST_LAYOUT, LAYOUT_KEY, Layout, Shard, allot
-from ostraka_server.gateway.router import Router
+from ostraka_server.gateway.routing import FIRST_LAYOUT, LAYOUT_KEY, Layout, RoutingTable, Shard, allot
 from ostraka_server.levels import Level
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.transfer import within
@@ -28,12 +27,13 @@ CHECK_INTERVAL_S = 1.0
 class LayoutPublisher:
     """Keeps the layout in the system group up to date with the splits that this node has applied."""
 
-    def __init__(self, system: Group, router: Router, clock: Clock) -> None:
+    def __init__(self, system: Group, table: RoutingTable, clock: Clock) -> None:
         self._system = system
-        self._router = router
+        self._table = table
         self._clock = clock
         self._is_writing = False
         self._wake_up = asyncio.Event()
+        table.subscribe(lambda group: self._wake_up.set())
 
     async def run(self) -> None:
         """Publish changes until cancelled. This is a task of the system group's leader."""
@@ -41,10 +41,6 @@ class LayoutPublisher:
             self._wake_up.clear()
             self.publish()
             await within(self._clock, self._clock.now() + CHECK_INTERVAL_S, self._wake_up.wait())
-
-    def wake(self) -> None:
-        """Make `run` check for changes now."""
-        self._wake_up.set()
 
     def publish(self) -> None:
         """Submit a write if the stored layout is out of date and no earlier write is in flight."""
@@ -56,14 +52,14 @@ class LayoutPublisher:
             return
         layout = FIRST_LAYOUT if row is None else Layout.decode(row.value)
         if self._system.machine.level >= Level.SHARDS:
-            layout = allot(self._router.layout, layout)
+            layout = allot(self._table.layout, layout)
         if row is None or row.value != layout.encode():
             self._write(layout, row)
 
     def next_number(self, group: int) -> int:
         """Return the number that is reserved for the group's next child shard, or 0 if this node knows none yet."""
         shards = published_shards(self._system)
-        taken = {each.group for each in self._router.layout.shards}
+        taken = {each.group for each in self._table.layout.shards}
         return next((each.next for each in shards if each.group == group and each.next not in taken), 0)
 
     def _write(self, layout: Layout, previous: Row | None) -> None:
@@ -84,7 +80,7 @@ class LayoutPublisher:
     def _written(self, reply: Reply) -> None:
         self._is_writing = False
         if not reply.HasField("error"):
-            self.wake()
+            self._wake_up.set()
 
 
 def published_shards(system: Group) -> Sequence[Shard]:

@@ -13,7 +13,7 @@ from math import inf
 from ostraka.clock import Clock
 from ostraka.transport import STATUS, Transport, TransportError
 from ostraka.v1.cluster_pb2 import StatusRequest
-from ostraka_server.gateway.layout import SYSTEM_GROUP
+from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.logging_setup import fields
 from ostraka_server.shard.group import Group
@@ -51,6 +51,7 @@ class LeaderBalancer:
     ) -> None:
         """`addresses` has the client address of each node, and `transport` connects to them."""
         self._replicas = replicas
+        self._table = replicas.local.table
         self._transport = transport
         self._addresses = addresses
         self._clock = clock
@@ -86,7 +87,7 @@ class LeaderBalancer:
             shards = [group for number, group in groups.items() if number != SYSTEM_GROUP]
             self._led_since = {group: self._led_since.get(group, due) for group in shards if group.leads}
             self._is_fully_drained = self._is_fully_drained and not self._led_since
-            if len(shards) > 1 and (move := self._choose(shards, groups[SYSTEM_GROUP])) is not None:
+            if not self._table.is_whole and (move := self._choose(groups[SYSTEM_GROUP])) is not None:
                 await self._offer(*move)
 
     async def _offer(self, group: Group, target: int) -> None:
@@ -125,9 +126,9 @@ class LeaderBalancer:
             for leadership in led:
                 leadership.give_way()
 
-    def _choose(self, shards: list[Group], system: Group) -> tuple[Group, int] | None:
+    def _choose(self, system: Group) -> tuple[Group, int] | None:
         """Return a group that this node leads and the replica that should lead it instead, or None."""
-        led = Counter(group.leader_node for group in shards)
+        led = Counter(self._table.leader_of(shard.group) for shard in self._table.layout.shards)
         now = self._clock.now()
         declined = {node for node, at in self._declined_at.items() if now < at + DECLINED_S}
         is_full, own = self._replicas.lacks_space(), sorted(self._led_since, key=self._led_since.__getitem__)

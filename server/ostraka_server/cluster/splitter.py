@@ -15,7 +15,7 @@ from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.config import Config
 from ostraka_server.disk.store import DamagedStore
-from ostraka_server.gateway.layout import SHARDS_MAX, SYSTEM_GROUP
+from ostraka_server.gateway.routing import SHARDS_MAX, SYSTEM_GROUP, RoutingTable
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
@@ -42,11 +42,17 @@ class Splitter:
     """Decides when to split a shard, and proposes the split."""
 
     def __init__(
-        self, config: Config, hosted: Mapping[int, HostedGroup], next_number: Callable[[int], int], clock: Clock
+        self,
+        config: Config,
+        hosted: Mapping[int, HostedGroup],
+        table: RoutingTable,
+        next_number: Callable[[int], int],
+        clock: Clock,
     ) -> None:
         """`next_number` returns the number that is reserved for a group's next child shard, or 0 if there is none."""
         self._config = config
         self._hosted = hosted
+        self._table = table
         self._next_number = next_number
         self._clock = clock
         self._logged: dict[int, str] = {}
@@ -123,7 +129,7 @@ class Splitter:
             return errors.wrong_shard(f"shard {group.shard} no longer contains the key {at!r}: try again")
         if at is not None and len(at) > (most := self._config.limits.key_bytes_max):
             return errors.too_large(f"the split key has {len(at)} bytes, but limits.key_bytes_max is {most}")
-        if len(self._hosted) > SHARDS_MAX:  # One of the groups is the system group.
+        if len(self._table.layout.shards) >= SHARDS_MAX:
             return errors.too_large(
                 f"the cluster already has {SHARDS_MAX} shards, which is the fixed maximum (SHARDS_MAX)"
             )

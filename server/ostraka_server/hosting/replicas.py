@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from random import Random
 
 from ostraka.background import Background
@@ -18,8 +18,8 @@ from ostraka_server.disk.directory.storage import Storage, open_log
 from ostraka_server.driver.driver import EXPIRY_STEP_S, Driver
 from ostraka_server.driver.outbox import Transport
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.layout import FIRST_GROUP, SHARDS, SYSTEM_GROUP
 from ostraka_server.gateway.router import Router
+from ostraka_server.gateway.routing import FIRST_GROUP, SHARDS, SYSTEM_GROUP
 from ostraka_server.hosting.child_shards import Births
 from ostraka_server.hosting.hosted_group import Descriptor, HostedGroup, NodeParts
 from ostraka_server.levels import UnknownLevel
@@ -88,9 +88,7 @@ class Replicas:
         self.hosted: dict[int, HostedGroup] = {}
         self.digest_checks: dict[int, DigestCheck] = {}
         """Like `hosted`, keyed by group number."""
-        self.router = Router(self.groups, lambda: self.reserve.refusal)
-        self.listeners: list[Callable[[], None]] = []
-        """Called when the key range of a replica may have changed."""
+        self.local = Router(self.groups, lambda: self.reserve.refusal)
         self._births = Births(self._host, clock)
         self._hosting = asyncio.Lock()
         self._tasks: asyncio.TaskGroup | None = None
@@ -110,7 +108,7 @@ class Replicas:
         self._gateway.reject_all(errors.loading())
         for number in sorted({*SHARDS, *self.log.groups}):
             await self._open(number)
-        self.router.refresh()
+        self.local.refresh()
         await self.reserve.check()
 
     async def _open(self, number: int) -> HostedGroup:
@@ -181,9 +179,7 @@ class Replicas:
         await self._births.await_stores(children)
 
     def refresh(self) -> None:
-        self.router.refresh()
-        for listener in self.listeners:
-            listener()
+        self.local.refresh()
 
     async def _host(self, child: ChildShard) -> HostedGroup:
         """Return the replica of a child shard, opening it if necessary."""
@@ -193,7 +189,7 @@ class Replicas:
                 await self.driver.truncated(child.group, child.slot)
                 hosted = await self._open(child.group)
                 self._tasks.create_task(hosted.run())
-                self.router.refresh()
+                self.local.refresh()
         return self.hosted[child.group]
 
     async def _host_all(self, children: Sequence[ChildShard]) -> None:

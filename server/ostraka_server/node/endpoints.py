@@ -22,6 +22,7 @@ from ostraka_server.node import metric_definitions
 from ostraka_server.node.node import Node
 from ostraka_server.status.node_load import OrcaLoad
 from ostraka_server.status.overview import Overview
+from ostraka_server.status.readiness import node_problems
 from ostraka_server.status.serving import Serving
 from ostraka_server.tls.certificates import Certificates
 
@@ -55,7 +56,7 @@ class MachinePorts:
         if certificates is not None:
             metric_definitions.show_certificates(self._metrics, certificates)
         self._overview = Overview(node.status, node.surroundings.clients, clock)
-        handlers = pages(node.gateway, self._metrics.exposition, node.links.problems)
+        handlers = pages(self._metrics.exposition, partial(node_problems, node.gateway, node.links.problems))
         if config.status_page:
             handlers |= status_page(self._overview.document)
         self._http = HttpServer(handlers, clock, certificates.http if certificates else None)

@@ -103,9 +103,7 @@ class Node:
         clock, clients = self.surroundings.clock, self.surroundings.clients
         return Serving(
             replicas=replicas,
-            transactions=open_gateway(
-                self.gateway, replicas.router, self.config, self.remote, self.links.relays, clock
-            ),
+            transactions=open_gateway(self.gateway, replicas.local, self.config, self.remote, self.links.relays, clock),
             control=ControlPlane(self.config, replicas, self.peers, self.handshake.levels, clients, clock),
             reporter=Reporter(self.peers, self.links, replicas.digest_checks, clock),
         )

@@ -123,15 +123,15 @@ class NodeStatus:
         response = pb.ShardsResponse(header=self.header)
         if (serving := self.serving()) is None:
             return response
-        router = serving.replicas.router
+        table = serving.replicas.local.table
         addresses = {member.node: str(member.client_address) for member in self._config.members}
-        response.layout = router.layout.number
-        for each in router.layout.shards:
+        response.layout = table.layout.number
+        for each in table.layout.shards:
             shard = response.shards.add(shard=each.shard, group=each.group, start=each.start, end=each.end)
-            if (group := router.groups.get(each.group)) is not None:
-                shard.leader_node = group.leader_node or ""
+            if (descriptor := table.descriptor(each.group)) is not None:
+                shard.leader_node = descriptor.leader or ""
                 shard.leader_address = addresses.get(shard.leader_node, "")
-                shard.replica_nodes.extend(sorted(group.members.values()))
+                shard.replica_nodes.extend(descriptor.replicas)
         return response
 
     def report(self, *, with_samples: bool = False) -> pb.StatusResponse:

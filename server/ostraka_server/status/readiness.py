@@ -1,15 +1,24 @@
-"""Explains why a node cannot serve all shards."""
+"""Explains why a node is not ready."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 from ostraka_server.cluster.layout_publisher import published_shards
-from ostraka_server.gateway.layout import SYSTEM_GROUP
+from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.readiness import missing
 
 _NOT_HERE = "this node has not yet applied the split that created the shard"
+
+
+def node_problems(gateway: Gateway, link_problems: Callable[[], Sequence[str]]) -> list[str]:
+    """Return the reasons why the node is not ready, or none if it is. `link_problems` is `Links.problems`."""
+    if gateway.rejection is not None:
+        return [gateway.rejection.error.message]
+    assert gateway.backend is not None, "a gateway rejects everything until it is opened"
+    return [*shard_problems(gateway.backend.shards.local.groups), *link_problems()]
 
 
 def shard_problems(groups: Mapping[int, Group]) -> list[str]:

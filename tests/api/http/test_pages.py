@@ -10,14 +10,15 @@ from ostraka_server.api.http.pages import pages
 from ostraka_server.api.http.server import Page
 from ostraka_server.cluster.layout_publisher import LayoutPublisher
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.layout import SYSTEM_GROUP
+from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.status.readiness import node_problems
 from tests.api.cluster import Cluster
 from tests.client.virtual_time import VirtualClock, virtual_time
 from tests.gateway.lone_node import LoneNode
 
 
 def page(gateway: Gateway, path: str) -> Page:
-    return pages(gateway, lambda: b"up 1\n", tuple)[path]()
+    return pages(lambda: b"up 1\n", lambda: node_problems(gateway, tuple))[path]()
 
 
 def missing(gateway: Gateway) -> list[str]:
@@ -71,8 +72,7 @@ def test_metrics_say_which_format_they_are() -> None:
 async def test_a_node_is_not_ready_while_it_lacks_a_shard_that_was_published(clock: VirtualClock) -> None:
     node = LoneNode(clock)
     node.split(b"m")
-    assert node.gateway.router is not None
-    LayoutPublisher(node.groups[SYSTEM_GROUP], node.gateway.router, clock).publish()
+    LayoutPublisher(node.groups[SYSTEM_GROUP], node.local.table, clock).publish()
     assert missing(node.gateway) == []
     del node.groups[2]
     assert missing(node.gateway) == ["shard 2: this node has not yet applied the split that created the shard"]
@@ -82,6 +82,6 @@ def test_a_node_with_a_broken_link_is_not_ready_and_says_why() -> None:
     cluster = Cluster()
     gateway = cluster.open_gateway("n2")
     cluster.elect("n1")
-    answer = pages(gateway, bytes, lambda: ["n3 has no connection to this node"])["/readyz"]()
+    answer = pages(bytes, lambda: node_problems(gateway, lambda: ["n3 has no connection to this node"]))["/readyz"]()
     assert answer.status is HTTPStatus.SERVICE_UNAVAILABLE
     assert json.loads(answer.body) == {"ready": False, "missing": ["n3 has no connection to this node"]}

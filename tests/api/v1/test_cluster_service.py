@@ -12,13 +12,14 @@ import grpc
 import pytest
 
 from ostraka.errors import Status
-from ostraka.transport import DETAIL_KEY, TRANSFER_LEADER
+from ostraka.transport import DETAIL_KEY, SPLIT, TRANSFER_LEADER
 from ostraka.v1 import cluster_pb2 as pb
 from ostraka.v1.cluster_pb2_grpc import ClusterStub, add_ClusterServicer_to_server
 from ostraka.v1.common_pb2 import ErrorDetail, Reason
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.api.v1.cluster_service import FINISH_TIMEOUT_S, TRANSFER_TIMEOUT_S
 from ostraka_server.disk.directory.data_directory import cluster_id
+from ostraka_server.gateway.routing import Shard, ShardDescriptor
 from ostraka_server.levels import HIGHEST
 from ostraka_server.paxos.formation import Identity
 from tests.api.cluster import CLUSTER, Cluster
@@ -283,5 +284,19 @@ def test_a_transfer_to_who_cannot_be_reached_fails_in_time_and_the_leader_stays(
         assert "the transfer of shard 1 to n2 was abandoned: the node did not catch up" in message
         assert (detail.reason, detail.surely_not_done) == (Reason.DEADLINE, True)
         assert cluster.nodes["n1"][1].replica.has_room
+
+    asyncio.run(main())
+
+
+def test_a_shard_without_a_local_replica_is_listed_and_requests_for_it_go_to_its_leader() -> None:
+    async def main() -> None:
+        node = Node(elected("n1"), "n1")
+        node.local.table.update(ShardDescriptor(Shard(2, 2, b"m", b""), 1, ("n2", "n3"), "n3"))
+        async with node.client() as stub:
+            _, remote = (await stub.Shards(pb.ShardsRequest())).shards
+            await stub.TransferLeader(pb.TransferLeaderRequest(shard=2, node="n2"))
+            await stub.Split(pb.SplitRequest(key=b"t"))
+        assert (remote.start, remote.leader_address, remote.replica_nodes) == (b"m", "n3:7401", ["n2", "n3"])
+        assert [call[:2] for call in node.wire.calls] == [("n3:7401", TRANSFER_LEADER.path), ("n3:7401", SPLIT.path)]
 
     asyncio.run(main())

@@ -137,7 +137,7 @@ def test_claims_are_released_when_a_forwarded_request_is_cancelled() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, withholder = await prepared(cluster), Withholder(cluster)
         await reset(cluster, client)
-        host = next(node for node in cluster.nodes if not node.up.replicas.router.group_of(b"a").leads)
+        host = next(node for node in cluster.nodes if not node.up.replicas.local.group_of(b"a").leads)
         gateway, command, replies = host.up.node.gateway, Command(), []
         for key in KEYS:
             command.txn.then.add(put=PutRequest(key=key.encode(), value=b"new"))
