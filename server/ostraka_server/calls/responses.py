@@ -11,41 +11,16 @@ from typing import Any
 
 from ostraka.v1.common_pb2 import WRONG_SHARD, Reason, ResponseHeader
 from ostraka.v1.exchange_pb2 import BatchResponse, Reply
-from ostraka.v1.kv_pb2 import (
-    Columns,
-    GetRequest,
-    GetsRequest,
-    RangeRequest,
-    TxnRequest,
-)
+from ostraka.v1.kv_pb2 import Columns, GetRequest, GetsRequest, RangeRequest, TxnRequest
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.lease_responses import LEASE_READERS, fill_leases, fill_numbers
+from ostraka_server.commands import results
 from ostraka_server.commands.result_codec import fill_range, fill_response, fill_row, fill_rows
-from ostraka_server.commands.results import (
-    BatchResult,
-    CommitResult,
-    OperationResult,
-    OutcomeResult,
-    StagedResult,
-    TxnResult,
-)
+from ostraka_server.commands.results import Rejected, Result
 from ostraka_server.commands.spec import CommandSpec, CrossShard
 from ostraka_server.commands.table import COMMIT, GET, GETS, RANGE, TOKEN_FLOOR, TXN, WAIT
-from ostraka_server.machine import (
-    AnswerLost,
-    CompactResult,
-    DeleteResult,
-    Done,
-    Machine,
-    NumbersResult,
-    PutResult,
-    RangeResult,
-    RangeScan,
-    Rejected,
-    Result,
-    read,
-)
+from ostraka_server.machine import Machine, RangeScan, read
 from ostraka_server.machine.mvcc.range_scan import MESSAGE_BYTES
 from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.machine.sessions import is_never_done
@@ -61,7 +36,7 @@ def needs_other_shards(call: Call, result: Result) -> bool:
     """
     if type(result) is Rejected:
         return result.reason == WRONG_SHARD and call.spec is not COMMIT
-    return type(result) is CommitResult and call.spec.cross_shard is CrossShard.TRANSACTION
+    return type(result) is results.CommitResult and call.spec.cross_shard is CrossShard.TRANSACTION
 
 
 class ReplyBuilder:
@@ -76,39 +51,39 @@ class ReplyBuilder:
     def to_write(self, call: Call, result: Result, machine: Machine, ballot_round: int) -> Reply:
         """Build the reply to an applied write."""
         reply = Reply()
-        if isinstance(result, PutResult) and result.prev is None:
+        if isinstance(result, results.PutResult) and result.prev is None:
             header = reply.put.header  # This is the common case.
-        elif isinstance(result, PutResult | DeleteResult | TxnResult):
+        elif isinstance(result, results.PutResult | results.DeleteResult | results.TxnResult):
             header = fill_response(reply, result)
-        elif isinstance(result, CompactResult):
+        elif isinstance(result, results.CompactResult):
             header = reply.compact.header
-        elif isinstance(result, Done):
+        elif isinstance(result, results.Done):
             header = getattr(reply, call.spec.name).header
-        elif isinstance(result, AnswerLost):
+        elif isinstance(result, results.AnswerLost):
             return errors.answer_lost()
-        elif isinstance(result, NumbersResult | BatchResult):
+        elif isinstance(result, results.NumbersResult | results.BatchResult):
             try:
                 header = _fill_by_request(reply, call, result, machine)
             except (KeyError, ValueError):
                 return _sequence_reused()
-        elif isinstance(result, StagedResult):
+        elif isinstance(result, results.StagedResult):
             header, reply.stage.group, reply.stage.slot = reply.stage.header, result.group, result.slot
             reply.stage.held.extend(result.held)
             _fill_responses(reply.stage.responses, result.results)
-        elif isinstance(result, CommitResult):
+        elif isinstance(result, results.CommitResult):
             if call.spec is not COMMIT:
                 return _sequence_reused()
             header = reply.commit.header
             reply.commit.attempt.CopyFrom(result.attempt)
             reply.commit.others.CopyFrom(result.others)
             _fill_responses(reply.commit.responses, result.results)
-        elif isinstance(result, OutcomeResult):
+        elif isinstance(result, results.OutcomeResult):
             header = reply.outcome.header
             reply.outcome.staged.extend(result.staged)
         else:
-            error = errors.rejected(result)
-            error.error.detail.never_done = is_never_done(call.parsed, result)
-            return error
+            reply = errors.rejected(result)
+            reply.error.detail.never_done = is_never_done(call.parsed, result)
+            return reply
         self._fill_header(header, ballot_round, result.revision)
         return reply
 
@@ -135,7 +110,7 @@ class ReplyBuilder:
         """Return a scan that executes a range read incrementally."""
         return RangeScan(request, self._range_bytes_max)
 
-    def to_range(self, found: RangeResult, *, read_revision: int, revision: int, ballot_round: int) -> Reply:
+    def to_range(self, found: results.RangeResult, *, read_revision: int, revision: int, ballot_round: int) -> Reply:
         """Build the reply to a range read that was executed while the shard was at `revision`."""
         reply = Reply()
         reply.range.read_revision = read_revision
@@ -157,8 +132,8 @@ def _fill_columns(to: Columns, rows: Sequence[Row]) -> None:
         column.extend(cells)
 
 
-def _fill_responses(responses: Any, results: Sequence[OperationResult]) -> None:
-    for result in results:
+def _fill_responses(responses: Any, executed: Sequence[results.OperationResult]) -> None:
+    for result in executed:
         fill_response(responses.add(), result)
 
 
@@ -169,24 +144,26 @@ def _sequence_reused() -> Reply:
     )
 
 
-def _fill_by_request(reply: Reply, call: Call, result: NumbersResult | BatchResult, machine: Machine) -> ResponseHeader:
+def _fill_by_request(
+    reply: Reply, call: Call, result: results.NumbersResult | results.BatchResult, machine: Machine
+) -> ResponseHeader:
     """Fill in a result that can be interpreted only with its request.
 
     Raises KeyError or ValueError if the result belongs to a different request.
     """
-    if isinstance(result, NumbersResult) and call.spec is TOKEN_FLOOR:
+    if isinstance(result, results.NumbersResult) and call.spec is TOKEN_FLOOR:
         reply.token_floor.end = machine.key_range.end  # A shard that was split off since has inherited the floor.
         return reply.token_floor.header
-    if isinstance(result, NumbersResult):
+    if isinstance(result, results.NumbersResult):
         return fill_numbers(reply, call.spec, call.request, result.numbers)
     _fill_batch(reply.batch, call, result)
     return reply.batch.header
 
 
-def _fill_batch(response: BatchResponse, call: Call, batch: BatchResult) -> None:
+def _fill_batch(response: BatchResponse, call: Call, batch: results.BatchResult) -> None:
     add = response.replies.add
     for (spec, request), result in zip(call.requests, batch.results, strict=True):
-        if isinstance(result, NumbersResult):
+        if isinstance(result, results.NumbersResult):
             fill_numbers(add(), spec, request, result.numbers).revision = result.revision
         elif isinstance(result, Rejected):
             add().CopyFrom(errors.rejected(result))

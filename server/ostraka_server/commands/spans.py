@@ -9,28 +9,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import Enum
 from typing import Any, NamedTuple
 
-from ostraka.v1.kv_pb2 import (
-    Compare,
-    DeleteRequest,
-    GetRequest,
-    GetsRequest,
-    LeasedPutRequest,
-    Operation,
-    PutRequest,
-    PutsRequest,
-    RangeRequest,
-    TxnRequest,
-)
+from ostraka.v1 import kv_pb2 as kv
+from ostraka.v1 import lock_pb2 as lock
 from ostraka.v1.lease_pb2 import GrantRequest, LeasesRequest, RenewRequest, RevokeRequest
-from ostraka.v1.lock_pb2 import (
-    AcquireRequest,
-    FencedRequest,
-    LocksRequest,
-    ProclaimRequest,
-    ReleaseRequest,
-    TokenFloorRequest,
-    WaitRequest,
-)
 from ostraka.v1.transaction_pb2 import CommitRequest, ForgetRequest, OutcomeRequest, Part, ResolveRequest, StageRequest
 from ostraka_server.commands.bounds import Bounds, after_prefix, enclosing, key_bounds
 
@@ -86,55 +67,55 @@ def _if_named(namespace: Namespace, name: bytes, **access: bool) -> Iterator[Spa
 # Keys
 
 
-def of_get(request: GetRequest) -> Iterator[Span]:
+def of_get(request: kv.GetRequest) -> Iterator[Span]:
     return _if_named(KEYS, request.key, reads=True, isolated=not (request.revision or request.at_unix_ms))
 
 
-def of_range(request: RangeRequest) -> Iterator[Span]:
+def of_range(request: kv.RangeRequest) -> Iterator[Span]:
     is_current = not (request.revision or request.at_unix_ms)
     yield Span(KEYS, *key_bounds(request.key, request.range_end), reads=True, isolated=is_current)
 
 
-def of_put(request: PutRequest) -> Iterator[Span]:
+def of_put(request: kv.PutRequest) -> Iterator[Span]:
     return _if_named(KEYS, request.key, reads=request.prev_kv, writes=True, isolated=True)
 
 
-def of_leased_put(request: LeasedPutRequest) -> Iterator[Span]:
+def of_leased_put(request: kv.LeasedPutRequest) -> Iterator[Span]:
     yield _single(LEASES, request.lease.to_bytes(8), reads=True, isolated=True)
     yield from of_put(request.put)
 
 
-def of_delete(request: DeleteRequest) -> Iterator[Span]:
+def of_delete(request: kv.DeleteRequest) -> Iterator[Span]:
     yield Span(KEYS, *key_bounds(request.key, request.range_end), reads=request.prev_kv, writes=True, isolated=True)
 
 
-def of_gets(request: GetsRequest) -> Iterator[Span]:
+def of_gets(request: kv.GetsRequest) -> Iterator[Span]:
     return (Span(KEYS, key, key + b"\0", reads=True, isolated=True) for key in request.keys)
 
 
-def of_puts(request: PutsRequest) -> Iterator[Span]:
+def of_puts(request: kv.PutsRequest) -> Iterator[Span]:
     return (Span(KEYS, key, key + b"\0", writes=True, isolated=True) for key in request.keys)
 
 
-def of_transaction(request: TxnRequest) -> Iterator[Span]:
+def of_transaction(request: kv.TxnRequest) -> Iterator[Span]:
     """Yield the spans of the compares and of both branches, at any depth."""
     yield from map(_of_compare, request.compares)
     for operation in (*request.then, *request.otherwise):
         yield from _of_operation(operation)
 
 
-def of_fenced(request: FencedRequest) -> Iterator[Span]:
+def of_fenced(request: lock.FencedRequest) -> Iterator[Span]:
     for fence in request.fences:
         yield from _if_named(LOCKS, fence.name, reads=True, isolated=True)
     yield from _of_operation(request)
 
 
-def _of_compare(compare: Compare) -> Span:
+def _of_compare(compare: kv.Compare) -> Span:
     namespace = LOCKS if compare.HasField("held") else KEYS
     return Span(namespace, *key_bounds(compare.key, compare.range_end), reads=True, isolated=True)
 
 
-def _of_operation(operation: Operation | FencedRequest) -> Iterable[Span]:
+def _of_operation(operation: kv.Operation | lock.FencedRequest) -> Iterable[Span]:
     name = operation.WhichOneof("request")
     return _OPERATIONS[name](getattr(operation, name)) if name else ()
 
@@ -170,30 +151,30 @@ def of_leases(request: LeasesRequest) -> Iterator[Span]:
         yield Span(LEASES, b"", None, reads=True)
 
 
-def of_lock(request: AcquireRequest | ReleaseRequest) -> Iterator[Span]:
+def of_lock(request: lock.AcquireRequest | lock.ReleaseRequest) -> Iterator[Span]:
     return _if_named(LOCKS, request.name, writes=True, isolated=True)
 
 
-def of_proclaim(request: ProclaimRequest) -> Iterator[Span]:
+def of_proclaim(request: lock.ProclaimRequest) -> Iterator[Span]:
     return _if_named(LOCKS, request.name, writes=True)
 
 
-def of_wait(request: WaitRequest) -> Iterator[Span]:
+def of_wait(request: lock.WaitRequest) -> Iterator[Span]:
     return _if_named(LOCKS, request.name, reads=True)
 
 
-def of_token_floor(request: TokenFloorRequest) -> Iterator[Span]:
+def of_token_floor(request: lock.TokenFloorRequest) -> Iterator[Span]:
     """Yield the name that selects the shard. The floor applies to all locks of that shard."""
     return _if_named(LOCKS, request.name)
 
 
-def of_locks(request: LocksRequest) -> Iterator[Span]:
+def of_locks(request: lock.LocksRequest) -> Iterator[Span]:
     """Yield the locks that are listed. `start` and `end` only select the shard, and do not restrict the result."""
     is_listing = request.prefix or not request.name
     yield Span(LOCKS, request.name, after_prefix(request.name) if is_listing else request.name + b"\0", reads=True)
 
 
-def locks_bounds(request: LocksRequest) -> Bounds | None:
+def locks_bounds(request: lock.LocksRequest) -> Bounds | None:
     return declared_bounds(request) if request.start or request.end else bounds_of(of_locks(request))
 
 
@@ -216,7 +197,7 @@ def of_forget(request: ForgetRequest) -> Iterator[Span]:
     return (_single(KEYS, attempt.anchor) for attempt in request.attempts[:1])
 
 
-def declared_bounds(request: StageRequest | CommitRequest | ResolveRequest | LocksRequest) -> Bounds:
+def declared_bounds(request: StageRequest | CommitRequest | ResolveRequest | lock.LocksRequest) -> Bounds:
     """Return the key range to which the sender addressed the request."""
     return Bounds(request.start, request.end or None)
 
@@ -224,12 +205,12 @@ def declared_bounds(request: StageRequest | CommitRequest | ResolveRequest | Loc
 # Shortcuts for the most frequent requests, which equal `bounds_of` their spans.
 
 
-def key_only_bounds(request: GetRequest | PutRequest) -> Bounds | None:
+def key_only_bounds(request: kv.GetRequest | kv.PutRequest) -> Bounds | None:
     key = request.key
     return Bounds(key, key + b"\0") if key else None
 
 
-def many_keys_bounds(request: GetsRequest | PutsRequest) -> Bounds | None:
+def many_keys_bounds(request: kv.GetsRequest | kv.PutsRequest) -> Bounds | None:
     keys = request.keys[:]  # Copy once, because protobuf creates a new object on every access.
     return Bounds(min(keys), max(keys) + b"\0") if keys else None
 

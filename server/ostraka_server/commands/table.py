@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from google.protobuf.empty_pb2 import Empty
@@ -16,12 +16,9 @@ from ostraka.v1.exchange_pb2 import BatchRequest, Command
 from ostraka_server.commands import spans, txn_validation, validation
 from ostraka_server.commands.bounds import Bounds, enclosing
 from ostraka_server.commands.results import Rejected
-from ostraka_server.commands.spec import CommandSpec, CrossShard, R, Routing, always
+from ostraka_server.commands.spec import CommandSpec, CrossShard, Routing, always
 from ostraka_server.commands.validation import KEYS_TOGETHER_MAX, Limits, invalid
 from ostraka_server.levels import Level
-
-SPECS: dict[str, CommandSpec[Any]] = {}
-"""All commands, by name."""
 
 Request = tuple[CommandSpec[Any], Any]
 """A request together with its entry in the table."""
@@ -31,11 +28,6 @@ def request_in(command: Command | lock.FencedRequest) -> Request:
     """Return the request inside a command or a fenced write. It is `MISSING` if this release does not know it."""
     name = command.WhichOneof("request")
     return (SPECS[name], getattr(command, name)) if name else (MISSING, Empty())
-
-
-def _add(spec: CommandSpec[R]) -> CommandSpec[R]:
-    SPECS[spec.name] = spec
-    return spec
 
 
 def _shared(**fields: Any) -> dict[str, Any]:
@@ -50,188 +42,154 @@ MISSING = CommandSpec(
 
 # Keys
 
-GET = _add(
-    CommandSpec(
-        "get",
-        kv.GetRequest,
-        spans=spans.of_get,
-        custom_bounds=spans.key_only_bounds,
-        check=validation.check_get,
-        check_limits=validation.limit_key,
-        read_only=always,
-        any_replica=True,
-        has_read_options=True,
-    )
+GET = CommandSpec(
+    "get",
+    kv.GetRequest,
+    spans=spans.of_get,
+    custom_bounds=spans.key_only_bounds,
+    check=validation.check_get,
+    check_limits=validation.limit_key,
+    read_only=always,
+    any_replica=True,
+    has_read_options=True,
 )
-GETS = _add(
-    CommandSpec(
-        "gets",
-        kv.GetsRequest,
-        spans=spans.of_gets,
-        custom_bounds=spans.many_keys_bounds,
-        check=validation.check_keys,
-        check_limits=validation.limit_gets,
-        cross_shard=CrossShard.MERGE,
-        read_only=always,
-        any_replica=True,
-        size=lambda request: len(request.keys),
-        counted_as="get",
-    )
+GETS = CommandSpec(
+    "gets",
+    kv.GetsRequest,
+    spans=spans.of_gets,
+    custom_bounds=spans.many_keys_bounds,
+    check=validation.check_keys,
+    check_limits=validation.limit_gets,
+    cross_shard=CrossShard.MERGE,
+    read_only=always,
+    any_replica=True,
+    size=lambda request: len(request.keys),
+    counted_as="get",
 )
-RANGE = _add(
-    CommandSpec(
-        "range",
-        kv.RangeRequest,
-        spans=spans.of_range,
-        check=validation.check_range,
-        check_limits=validation.limit_range,
-        cross_shard=CrossShard.MERGE,
-        read_only=always,
-        any_replica=True,
-        has_read_options=True,
-    )
+RANGE = CommandSpec(
+    "range",
+    kv.RangeRequest,
+    spans=spans.of_range,
+    check=validation.check_range,
+    check_limits=validation.limit_range,
+    cross_shard=CrossShard.MERGE,
+    read_only=always,
+    any_replica=True,
+    has_read_options=True,
 )
-PUT = _add(
-    CommandSpec(
-        "put",
-        kv.PutRequest,
-        spans=spans.of_put,
-        custom_bounds=spans.key_only_bounds,
-        custom_written_keys=lambda request: (request.key,),
-        check=validation.check_key,
-        check_limits=validation.limit_put,
-        batchable=lambda request: not request.prev_kv,
-    )
+PUT = CommandSpec(
+    "put",
+    kv.PutRequest,
+    spans=spans.of_put,
+    custom_bounds=spans.key_only_bounds,
+    custom_written_keys=lambda request: (request.key,),
+    check=validation.check_key,
+    check_limits=validation.limit_put,
+    batchable=lambda request: not request.prev_kv,
 )
-PUTS = _add(
-    CommandSpec(
-        "puts",
-        kv.PutsRequest,
-        spans=spans.of_puts,
-        custom_bounds=spans.many_keys_bounds,
-        custom_written_keys=lambda request: request.keys,
-        check=validation.check_puts,
-        check_limits=validation.limit_puts,
-        size=lambda request: len(request.keys),
-        counted_as="put",
-    )
+PUTS = CommandSpec(
+    "puts",
+    kv.PutsRequest,
+    spans=spans.of_puts,
+    custom_bounds=spans.many_keys_bounds,
+    custom_written_keys=lambda request: request.keys,
+    check=validation.check_puts,
+    check_limits=validation.limit_puts,
+    size=lambda request: len(request.keys),
+    counted_as="put",
 )
-DELETE = _add(
-    CommandSpec(
-        "delete",
-        kv.DeleteRequest,
-        spans=spans.of_delete,
-        deletes_ranges=lambda request: bool(request.range_end),
-        check=validation.check_bounds,
-        check_limits=validation.limit_range,
-        cross_shard=CrossShard.TRANSACTION,
-        batchable=lambda request: not (request.range_end or request.prev_kv),
-    )
+DELETE = CommandSpec(
+    "delete",
+    kv.DeleteRequest,
+    spans=spans.of_delete,
+    deletes_ranges=lambda request: bool(request.range_end),
+    check=validation.check_bounds,
+    check_limits=validation.limit_range,
+    cross_shard=CrossShard.TRANSACTION,
+    batchable=lambda request: not (request.range_end or request.prev_kv),
 )
-TXN = _add(
-    CommandSpec(
-        "txn",
-        kv.TxnRequest,
-        spans=spans.of_transaction,
-        deletes_ranges=txn_validation.deletes_ranges,
-        check=validation.check_transaction,
-        check_limits=validation.limit_transaction,
-        limits_first=True,
-        cross_shard=CrossShard.TRANSACTION,
-        read_only=txn_validation.is_read_only,
-    )
+TXN = CommandSpec(
+    "txn",
+    kv.TxnRequest,
+    spans=spans.of_transaction,
+    deletes_ranges=txn_validation.deletes_ranges,
+    check=validation.check_transaction,
+    check_limits=validation.limit_transaction,
+    limits_first=True,
+    cross_shard=CrossShard.TRANSACTION,
+    read_only=txn_validation.is_read_only,
 )
 
 # Commands that name a shard
 
-COMPACT = _add(
-    CommandSpec("compact", kv.CompactRequest, check_limits=validation.limit_compact, routing=Routing.SHARD_NUMBER)
-)
+COMPACT = CommandSpec("compact", kv.CompactRequest, check_limits=validation.limit_compact, routing=Routing.SHARD_NUMBER)
 _SESSION = _shared(check=validation.check_client, routing=Routing.SHARD_NUMBER, cross_shard=CrossShard.BROADCAST)
-REGISTER = _add(CommandSpec("register", session.RegisterRequest, **_SESSION))
-CLOSE = _add(CommandSpec("close", session.CloseRequest, **_SESSION))
+REGISTER = CommandSpec("register", session.RegisterRequest, **_SESSION)
+CLOSE = CommandSpec("close", session.CloseRequest, **_SESSION)
 
 # Leases
 
-LEASED_PUT = _add(
-    CommandSpec(
-        "leased_put",
-        kv.LeasedPutRequest,
-        spans=spans.of_leased_put,
-        custom_bounds=lambda request: spans.key_only_bounds(request.put),
-        custom_written_keys=lambda request: (request.put.key,),
-        check=validation.check_leased_put,
-        check_limits=lambda request, limits: validation.limit_put(request.put, limits),
-        level=Level.LEASES,
-        feature="a key with a lease or a ttl",
-        batchable=lambda request: not request.put.prev_kv,
-    )
+LEASED_PUT = CommandSpec(
+    "leased_put",
+    kv.LeasedPutRequest,
+    spans=spans.of_leased_put,
+    custom_bounds=lambda request: spans.key_only_bounds(request.put),
+    custom_written_keys=lambda request: (request.put.key,),
+    check=validation.check_leased_put,
+    check_limits=lambda request, limits: validation.limit_put(request.put, limits),
+    level=Level.LEASES,
+    feature="a key with a lease or a ttl",
+    batchable=lambda request: not request.put.prev_kv,
 )
 _LEASE = _shared(check_limits=validation.limit_key, level=Level.LEASES, feature="a lease")
 _LEASE_WRITE = _shared(**_LEASE, routing=Routing.PLACEMENT_KEY, batchable=always)
-GRANT = _add(
-    CommandSpec("grant", lease.GrantRequest, spans=spans.of_grant, check=validation.check_grant, **_LEASE_WRITE)
-)
-RENEW = _add(
-    CommandSpec("renew", lease.RenewRequest, spans=spans.of_renew, check=validation.check_renew, **_LEASE_WRITE)
-)
-REVOKE = _add(
-    CommandSpec("revoke", lease.RevokeRequest, spans=spans.of_revoke, check=validation.check_lease, **_LEASE_WRITE)
-)
-LEASES = _add(
-    CommandSpec(
-        "leases", lease.LeasesRequest, spans=spans.of_leases, cross_shard=CrossShard.MERGE, read_only=always, **_LEASE
-    )
+GRANT = CommandSpec("grant", lease.GrantRequest, spans=spans.of_grant, check=validation.check_grant, **_LEASE_WRITE)
+RENEW = CommandSpec("renew", lease.RenewRequest, spans=spans.of_renew, check=validation.check_renew, **_LEASE_WRITE)
+REVOKE = CommandSpec("revoke", lease.RevokeRequest, spans=spans.of_revoke, check=validation.check_lease, **_LEASE_WRITE)
+LEASES = CommandSpec(
+    "leases", lease.LeasesRequest, spans=spans.of_leases, cross_shard=CrossShard.MERGE, read_only=always, **_LEASE
 )
 
 # Locks
 
 _LOCK = _shared(check_limits=validation.limit_name, level=Level.LEASES, feature="a lock")
 _LOCK_WRITE = _shared(**_LOCK, batchable=always)
-ACQUIRE = _add(
-    CommandSpec("acquire", lock.AcquireRequest, spans=spans.of_lock, check=validation.check_acquire, **_LOCK_WRITE)
+ACQUIRE = CommandSpec(
+    "acquire", lock.AcquireRequest, spans=spans.of_lock, check=validation.check_acquire, **_LOCK_WRITE
 )
-RELEASE = _add(
-    CommandSpec("release", lock.ReleaseRequest, spans=spans.of_lock, check=validation.check_release, **_LOCK_WRITE)
+RELEASE = CommandSpec(
+    "release", lock.ReleaseRequest, spans=spans.of_lock, check=validation.check_release, **_LOCK_WRITE
 )
-PROCLAIM = _add(
-    CommandSpec(
-        "proclaim", lock.ProclaimRequest, spans=spans.of_proclaim, check=validation.check_lock_value, **_LOCK_WRITE
-    )
+PROCLAIM = CommandSpec(
+    "proclaim", lock.ProclaimRequest, spans=spans.of_proclaim, check=validation.check_lock_value, **_LOCK_WRITE
 )
-WAIT = _add(
-    CommandSpec(
-        "wait",
-        lock.WaitRequest,
-        spans=spans.of_wait,
-        check=validation.check_name,
-        read_only=always,
-        long_poll=always,
-        **_LOCK,
-    )
+WAIT = CommandSpec(
+    "wait",
+    lock.WaitRequest,
+    spans=spans.of_wait,
+    check=validation.check_name,
+    read_only=always,
+    long_poll=always,
+    **_LOCK,
 )
-LOCKS = _add(
-    CommandSpec(
-        "locks",
-        lock.LocksRequest,
-        spans=spans.of_locks,
-        custom_bounds=spans.locks_bounds,
-        cross_shard=CrossShard.MERGE,
-        read_only=always,
-        long_poll=lambda request: bool(request.after_revision),
-        **_LOCK,
-    )
+LOCKS = CommandSpec(
+    "locks",
+    lock.LocksRequest,
+    spans=spans.of_locks,
+    custom_bounds=spans.locks_bounds,
+    cross_shard=CrossShard.MERGE,
+    read_only=always,
+    long_poll=lambda request: bool(request.after_revision),
+    **_LOCK,
 )
-TOKEN_FLOOR = _add(
-    CommandSpec(
-        "token_floor",
-        lock.TokenFloorRequest,
-        spans=spans.of_token_floor,
-        check=validation.check_token_floor,
-        check_limits=validation.limit_name,
-        level=Level.TOKEN_BASE,
-        feature="a token floor",
-    )
+TOKEN_FLOOR = CommandSpec(
+    "token_floor",
+    lock.TokenFloorRequest,
+    spans=spans.of_token_floor,
+    check=validation.check_token_floor,
+    check_limits=validation.limit_name,
+    level=Level.TOKEN_BASE,
+    feature="a token floor",
 )
 
 # Commands that contain other commands
@@ -279,33 +237,29 @@ def _check_batch(request: BatchRequest) -> Rejected | None:
     return None
 
 
-FENCED = _add(
-    CommandSpec(
-        "fenced",
-        lock.FencedRequest,
-        spans=spans.of_fenced,
-        deletes_ranges=_deletes_ranges_inside,
-        check=validation.check_fenced,
-        check_limits=_limit_fenced,
-        level=Level.LEASES,
-        feature="a fenced write",
-        cross_shard=CrossShard.TRANSACTION,
-        batchable=_is_batchable_inside,
-    )
+FENCED = CommandSpec(
+    "fenced",
+    lock.FencedRequest,
+    spans=spans.of_fenced,
+    deletes_ranges=_deletes_ranges_inside,
+    check=validation.check_fenced,
+    check_limits=_limit_fenced,
+    level=Level.LEASES,
+    feature="a fenced write",
+    cross_shard=CrossShard.TRANSACTION,
+    batchable=_is_batchable_inside,
 )
-BATCH = _add(
-    CommandSpec(
-        "batch",
-        BatchRequest,
-        spans=_batch_spans,
-        custom_bounds=_batch_bounds,
-        custom_written_keys=_batch_written_keys,
-        check=_check_batch,
-        check_limits=lambda request, limits: _validate_each(request.commands, limits),
-        level=Level.LEASES,
-        feature="a batch of commands",
-        size=lambda request: len(request.commands),
-    )
+BATCH = CommandSpec(
+    "batch",
+    BatchRequest,
+    spans=_batch_spans,
+    custom_bounds=_batch_bounds,
+    custom_written_keys=_batch_written_keys,
+    check=_check_batch,
+    check_limits=lambda request, limits: _validate_each(request.commands, limits),
+    level=Level.LEASES,
+    feature="a batch of commands",
+    size=lambda request: len(request.commands),
 )
 
 # The steps of two-phase commit
@@ -319,16 +273,19 @@ _STEP_WITH_PART = _shared(
     custom_bounds=spans.declared_bounds,
     deletes_ranges=lambda request: any(each.delete.range_end for each in request.part.operations),
 )
-STAGE = _add(CommandSpec("stage", transaction.StageRequest, **_STEP_WITH_PART))
-COMMIT = _add(CommandSpec("commit", transaction.CommitRequest, **_STEP_WITH_PART))
-RESOLVE = _add(
-    CommandSpec(
-        "resolve",
-        transaction.ResolveRequest,
-        custom_bounds=spans.declared_bounds,
-        deletes_ranges=lambda request: any(each.many for each in request.staged),
-        **_STEP,
-    )
+STAGE = CommandSpec("stage", transaction.StageRequest, **_STEP_WITH_PART)
+COMMIT = CommandSpec("commit", transaction.CommitRequest, **_STEP_WITH_PART)
+RESOLVE = CommandSpec(
+    "resolve",
+    transaction.ResolveRequest,
+    custom_bounds=spans.declared_bounds,
+    deletes_ranges=lambda request: any(each.many for each in request.staged),
+    **_STEP,
 )
-OUTCOME = _add(CommandSpec("outcome", transaction.OutcomeRequest, spans=spans.of_outcome, **_STEP))
-FORGET = _add(CommandSpec("forget", transaction.ForgetRequest, spans=spans.of_forget, **_STEP))
+OUTCOME = CommandSpec("outcome", transaction.OutcomeRequest, spans=spans.of_outcome, **_STEP)
+FORGET = CommandSpec("forget", transaction.ForgetRequest, spans=spans.of_forget, **_STEP)
+
+SPECS: Mapping[str, CommandSpec[Any]] = {
+    each.name: each for each in list(globals().values()) if isinstance(each, CommandSpec) and each is not MISSING
+}
+"""All entries above, by name."""

@@ -64,13 +64,6 @@ def deletes_ranges(request: TxnRequest) -> bool:
     return any(isinstance(piece, DeleteRequest) and piece.range_end for piece in pieces(request))
 
 
-def written_keys(request: TxnRequest) -> Iterator[bytes]:
-    """Yield the individual keys that either branch puts or deletes, not counting ranges."""
-    for piece in pieces(request):
-        if isinstance(piece, PutRequest) or (isinstance(piece, DeleteRequest) and not piece.range_end):
-            yield piece.key
-
-
 def first_key(request: TxnRequest) -> bytes:
     """Return the first key in the transaction, or b"" if it has none."""
     return next((piece.key for piece in pieces(request)), b"")

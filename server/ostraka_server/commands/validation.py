@@ -10,21 +10,8 @@ from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 from ostraka.v1 import common_pb2
+from ostraka.v1 import kv_pb2 as kv
 from ostraka.v1.common_pb2 import Strength
-from ostraka.v1.kv_pb2 import (
-    CompactRequest,
-    Compare,
-    DeleteRequest,
-    GetRequest,
-    GetsRequest,
-    LeasedPutRequest,
-    PutRequest,
-    PutsRequest,
-    RangeRequest,
-    SortOrder,
-    SortTarget,
-    TxnRequest,
-)
 from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, FencedRequest, ProclaimRequest, ReleaseRequest, TokenFloorRequest
 from ostraka.v1.session_pb2 import CloseRequest, RegisterRequest
@@ -91,14 +78,14 @@ def check_key(request: _HasKey) -> Rejected | None:
     return None if request.key else invalid("key is empty")
 
 
-def check_bounds(request: RangeRequest | DeleteRequest | Compare) -> Rejected | None:
+def check_bounds(request: kv.RangeRequest | kv.DeleteRequest | kv.Compare) -> Rejected | None:
     end = request.range_end
     if end and end != FROM_KEY_ON and end < request.key:
         return invalid("range_end must not sort before key")
     return check_key(request)
 
 
-def check_get(request: GetRequest | RangeRequest) -> Rejected | None:
+def check_get(request: kv.GetRequest | kv.RangeRequest) -> Rejected | None:
     if not request.key:
         return check_key(request)
     if request.revision and request.at_unix_ms:
@@ -106,17 +93,17 @@ def check_get(request: GetRequest | RangeRequest) -> Rejected | None:
     return None if request.strength in _STRENGTHS else invalid(f"strength {request.strength} is not a valid value")
 
 
-def check_range(request: RangeRequest) -> Rejected | None:
+def check_range(request: kv.RangeRequest) -> Rejected | None:
     if (rejected := check_bounds(request) or check_get(request)) is not None:
         return rejected
-    if request.sort_order not in SortOrder.values():
+    if request.sort_order not in kv.SortOrder.values():
         return invalid(f"sort_order {request.sort_order} is not a valid value")
-    if request.sort_target not in SortTarget.values():
+    if request.sort_target not in kv.SortTarget.values():
         return invalid(f"sort_target {request.sort_target} is not a valid value")
     return None
 
 
-def check_keys(request: GetsRequest | PutsRequest) -> Rejected | None:
+def check_keys(request: kv.GetsRequest | kv.PutsRequest) -> Rejected | None:
     """One invalid key fails the whole request."""
     keys = request.keys
     if not 0 < len(keys) <= KEYS_TOGETHER_MAX:
@@ -124,14 +111,14 @@ def check_keys(request: GetsRequest | PutsRequest) -> Rejected | None:
     return None if all(keys) else invalid("a key is empty")
 
 
-def check_puts(request: PutsRequest) -> Rejected | None:
+def check_puts(request: kv.PutsRequest) -> Rejected | None:
     keys, values = len(request.keys), len(request.values)
     if (rejected := check_keys(request)) is not None or keys == values:
         return rejected
     return invalid(f"the request must have one value for each key; got {keys} keys and {values} values")
 
 
-def check_transaction(request: TxnRequest) -> Rejected | None:
+def check_transaction(request: kv.TxnRequest) -> Rejected | None:
     rejected = next(filter(None, map(_check_piece, pieces(request))), None)
     if rejected is None and (problem := problem_of(request)):
         rejected = invalid(problem)
@@ -156,11 +143,11 @@ def check_part(part: Part) -> Rejected | None:
 
 
 _PIECE_CHECKS: Mapping[type, Callable[[Any], Rejected | None]] = {
-    Compare: check_bounds,
-    GetRequest: check_get,
-    RangeRequest: check_range,
-    PutRequest: check_key,
-    DeleteRequest: check_bounds,
+    kv.Compare: check_bounds,
+    kv.GetRequest: check_get,
+    kv.RangeRequest: check_range,
+    kv.PutRequest: check_key,
+    kv.DeleteRequest: check_bounds,
 }
 
 
@@ -179,7 +166,7 @@ def check_client(request: RegisterRequest | CloseRequest) -> Rejected | None:
 # The shape of requests for leases and locks
 
 
-def check_leased_put(request: LeasedPutRequest) -> Rejected | None:
+def check_leased_put(request: kv.LeasedPutRequest) -> Rejected | None:
     if not request.lease:
         return invalid("lease must not be 0: pass the id of a lease, or use a plain put")
     return check_key(request.put) or (_check_ttl(request.ttl_ms) if request.ttl_ms else None)
@@ -261,29 +248,29 @@ def limit_name(request: _HasName, limits: Limits) -> Rejected | None:
     return _limit_bytes(len(request.name), 0, limits)
 
 
-def limit_put(request: PutRequest, limits: Limits) -> Rejected | None:
+def limit_put(request: kv.PutRequest, limits: Limits) -> Rejected | None:
     return _limit_bytes(len(request.key), len(request.value), limits)
 
 
-def limit_range(request: RangeRequest | DeleteRequest | Compare, limits: Limits) -> Rejected | None:
+def limit_range(request: kv.RangeRequest | kv.DeleteRequest | kv.Compare, limits: Limits) -> Rejected | None:
     """The bounds of a range may be one byte longer than a key, so that a page can start right after any key."""
     end = len(request.range_end)
     return _limit_bytes(max(len(request.key), end), 0, limits, key_allowance=1 if end else 0)
 
 
-def limit_gets(request: GetsRequest, limits: Limits) -> Rejected | None:
+def limit_gets(request: kv.GetsRequest, limits: Limits) -> Rejected | None:
     return _limit_bytes(max(map(len, request.keys)), 0, limits)
 
 
-def limit_puts(request: PutsRequest, limits: Limits) -> Rejected | None:
+def limit_puts(request: kv.PutsRequest, limits: Limits) -> Rejected | None:
     return _limit_bytes(max(map(len, request.keys)), max(map(len, request.values)), limits)
 
 
-def limit_compact(request: CompactRequest, limits: Limits) -> Rejected | None:
+def limit_compact(request: kv.CompactRequest, limits: Limits) -> Rejected | None:
     return None if request.revision else invalid("revision must be at least 1: pass the oldest revision to keep")
 
 
-def limit_transaction(request: TxnRequest, limits: Limits) -> Rejected | None:
+def limit_transaction(request: kv.TxnRequest, limits: Limits) -> Rejected | None:
     """Check the sizes, and reject positions. Logs may contain positions in transactions, and apply ignores them."""
     if (count := operations(request)) > limits.txn_operations_max:
         return _too_large(
@@ -292,7 +279,7 @@ def limit_transaction(request: TxnRequest, limits: Limits) -> Rejected | None:
         )
     every = list(pieces(request))
     rejected = next(filter(None, (_PIECE_LIMITS[type(piece)](piece, limits) for piece in every)), None)
-    if rejected is None and any(type(piece) is RangeRequest and piece.HasField("position") for piece in every):
+    if rejected is None and any(type(piece) is kv.RangeRequest and piece.HasField("position") for piece in every):
         return invalid(
             "a range in a transaction cannot set position: set its shard's revision instead, or read outside the "
             "transaction"
@@ -301,11 +288,11 @@ def limit_transaction(request: TxnRequest, limits: Limits) -> Rejected | None:
 
 
 _PIECE_LIMITS: Mapping[type, Callable[[Any, Limits], Rejected | None]] = {
-    Compare: lambda compare, limits: limit_range(compare, limits) or _limit_bytes(0, len(compare.value), limits),
-    GetRequest: limit_key,
-    RangeRequest: limit_range,
-    PutRequest: limit_put,
-    DeleteRequest: limit_range,
+    kv.Compare: lambda compare, limits: limit_range(compare, limits) or _limit_bytes(0, len(compare.value), limits),
+    kv.GetRequest: limit_key,
+    kv.RangeRequest: limit_range,
+    kv.PutRequest: limit_put,
+    kv.DeleteRequest: limit_range,
 }
 
 

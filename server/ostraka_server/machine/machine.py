@@ -181,23 +181,21 @@ class Machine:
         except DecodeError:
             result = Rejected(common_pb2.INVALID, "the command is not a valid protobuf message")
         else:
-            client = command.client
-            result = (
-                self._perform_once(client, command, digest)
-                if client
-                else self._perform(*table.request_in(command), digest)
-            )
+            spec, request = table.request_in(command)
+            if command.client:
+                result = self._perform_once(command, spec, request, digest)
+            else:
+                result = self._perform(spec, request, digest)
         if type(result) is Rejected:
             digest.reject(result.reason)
         return result
 
-    def _perform_once(self, client: int, command: Command, digest: StateDigest) -> Result:
+    def _perform_once(self, command: Command, spec: CommandSpec[Any], request: Any, digest: StateDigest) -> Result:
         """Execute a write at most once, even if its client retries it."""
         sequence = command.sequence
-        found = self._sessions.enter(client, sequence, command.answered_below, digest)
+        found = self._sessions.enter(command.client, sequence, command.answered_below, digest)
         if not isinstance(found, Session):
             return found
-        spec, request = table.request_in(command)
         # Sessions are opened and closed outside of any session.
         result = _UNKNOWN if spec is table.REGISTER or spec is table.CLOSE else self._perform(spec, request, digest)
         if is_final(command, result):
