@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,7 +15,8 @@ from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.coordination.merges import MERGES, SLOW_SHARD_S
 from ostraka_server.coordination.scatter import OVERLOAD_RETRY_S, ScatterGather, Slice, split
-from ostraka_server.gateway.layout import Shard
+from ostraka_server.gateway.routing import Shard
+from ostraka_server.gateway.shard_client import ShardClient
 from ostraka_server.machine.claims import of_key
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.gateway.lone_node import LoneNode
@@ -31,10 +33,11 @@ class Scattered:
     def __init__(
         self, clock: VirtualClock, command: Command, shards=TWO_SHARDS, serve: Callable[[Call], None] | None = None
     ) -> None:
-        self.parts, self.withdrawn, self.replies = list[Call](), list[Call](), list[Reply]()
-        self.begin, self.withdraw = serve or self.parts.append, self.withdrawn.append
+        self.parts, self.replies = list[Call](), list[Reply]()
+        self.begin = serve or self.parts.append
+        client = ShardClient("n1", Mock(), self, remote=Mock(), relays=Mock(), addresses={}, clock=clock)
         self.call = Call(command.SerializeToString(), command, clock.now() + 5.0, self.replies.append)
-        ScatterGather(MERGES, self, 1000, clock).begin(self.call, shards)
+        ScatterGather(MERGES, client, self.begin, 1000, clock).begin(self.call, shards)
 
 
 def test_a_range_is_split_at_shard_boundaries_and_at_further_cuts() -> None:
@@ -96,7 +99,7 @@ def test_cancelling_a_call_withdraws_its_parts(command: Command) -> None:
         await turns()
         scattered.call.respond(errors.cancelled())
         await turns()
-        assert scattered.withdrawn == scattered.parts != []
+        assert {part.is_done for part in scattered.parts} == {True}
 
     check()
 
@@ -109,7 +112,7 @@ def test_a_call_times_out_even_if_its_parts_never_reply(command: Command, not_ap
         await clock.sleep(5.1)
         (reply,) = scattered.replies
         assert (reply.error.code, reply.error.detail.surely_not_done) == (Status.DEADLINE_EXCEEDED, not_applied)
-        assert scattered.withdrawn == scattered.parts != []
+        assert {part.is_done for part in scattered.parts} == {True}
 
     check()
 

@@ -9,7 +9,7 @@ import signal
 import sys
 from typing import Any
 
-from ostraka_server.coordination.txn.asking import Asking
+from ostraka_server.gateway.shard_client import ShardClient
 
 MOMENTS = tuple(f"{when} {step}" for step in ("stage", "commit", "resolve", "forget") for when in ("before", "after"))
 """Of the node that coordinates it."""
@@ -17,7 +17,7 @@ MOMENTS = tuple(f"{when} {step}" for step in ("stage", "commit", "resolve", "for
 
 def main() -> None:
     moment, times, (_, _, module, *arguments) = sys.argv[1], int(sys.argv[2]), sys.argv[3:]
-    ask, met = Asking.ask, 0
+    ask, met = ShardClient.request, 0
 
     def pass_by(now: str) -> None:
         nonlocal met
@@ -25,13 +25,14 @@ def main() -> None:
         if met == times:
             os.kill(os.getpid(), signal.SIGKILL)
 
-    async def ask_mortally(self: Asking, kind: str, *about: Any) -> Any:
+    async def ask_mortally(self: ShardClient, command: Any, *about: Any, **options: Any) -> Any:
+        kind = command.WhichOneof("request")
         pass_by(f"before {kind}")
-        reply = await ask(self, kind, *about)
+        reply = await ask(self, command, *about, **options)
         pass_by(f"after {kind}")
         return reply
 
-    Asking.ask = ask_mortally  # type: ignore[method-assign]
+    ShardClient.request = ask_mortally  # type: ignore[method-assign]
     sys.argv = [module, *arguments]
     runpy.run_module(module, run_name="__main__")
 

@@ -10,7 +10,7 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.conditions import should_retry_separately
 from ostraka_server.commands.bounds import Bounds
-from ostraka_server.commands.table import BATCH, MISSING, PUTS, Request, request_in
+from ostraka_server.commands.table import BATCH, FENCED, MISSING, PUTS, TXN, Request, request_in
 from ostraka_server.commands.txn_validation import first_key, needs_leases
 from ostraka_server.machine import needs_scan
 
@@ -178,7 +178,11 @@ class Call:
     @property
     def bounds(self) -> Bounds | None:
         """The key range by which the call is routed, or None if it names no key and no lock. It is not cached."""
-        return self.spec.bounds(self.request)
+        bounds, command = self.spec.bounds(self.request), self.parsed
+        is_fenced_txn = self.spec is FENCED and command.fenced.HasField("txn")
+        if is_fenced_txn and bounds and command.client and TXN.bounds(command.fenced.txn) is None:
+            return Bounds(b"\0", bounds.end)  # SDKs keep the session of a transaction without keys in the first shard.
+        return bounds
 
     @property
     def requests(self) -> Sequence[Request]:

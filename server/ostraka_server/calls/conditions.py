@@ -61,6 +61,7 @@ class Condition(Enum):
     FORMING = Status.UNAVAILABLE, Reason.NOT_READY, 200
     LOADING = Status.UNAVAILABLE, Reason.NOT_READY, 200
     SHUTTING_DOWN = Status.UNAVAILABLE, Reason.SHUTTING_DOWN
+    INTERNAL_ERROR = Status.UNAVAILABLE, Reason.NO_LEADER, 100
 
     # Administration. The SDK does not retry DEADLINE, which suits a transfer, because each attempt pauses writes.
     TRANSFER_BUSY = Status.FAILED_PRECONDITION, Reason.OVERLOADED, 100

@@ -1,1 +1,1 @@
-"""Executes requests that span shards."""
+"""Executes requests that span shards, by scatter/gather or by two-phase commit."""

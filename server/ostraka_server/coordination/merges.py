@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from heapq import merge
 from itertools import islice
 from operator import attrgetter
@@ -14,8 +14,9 @@ from ostraka.v1.kv_pb2 import GetsRequest
 from ostraka.v1.lease_pb2 import LeaseInfo
 from ostraka_server.calls import errors
 from ostraka_server.calls.lease_responses import KEYS_MAX, PAGE_MAX
+from ostraka_server.commands.table import CLOSE, GETS, LEASES, LOCKS, RANGE, REGISTER
 from ostraka_server.coordination.ranges import merge_range
-from ostraka_server.coordination.scatter import Merge, Scatter, fan_out
+from ostraka_server.coordination.scatter import Merges, Scatter, fan_out
 
 SLOW_SHARD_S: Final = 0.1
 """How long a batch of gets waits for its other shards after the first shard has replied."""
@@ -32,7 +33,7 @@ async def merge_gets(scatter: Scatter) -> Reply:
     """
     call, clock, whole, bytes_left = scatter.call, scatter.clock, Reply(), scatter.bytes_max
     if not call.request.any_shards:
-        return errors.several_shards("gets", [shard.shard for shard in scatter.shards])
+        return errors.several_shards(GETS.name, [shard.shard for shard in scatter.shards])
 
     def reject() -> None:
         call.is_shared = True  # The metrics count its keys when the client sends them again.
@@ -45,7 +46,7 @@ async def merge_gets(scatter: Scatter) -> Reply:
         bytes_left -= reply.ByteSize()
         if reply.HasField("error") or reply.range.more or bytes_left < 0:
             return reject()
-        if not keys[0] <= call.key <= keys[-1]:  # The header is that of the first key's shard.
+        if not keys[0] <= call.request.keys[0] <= keys[-1]:  # The header is that of the first key's shard.
             reply.range.ClearField("header")
             reply.range.read_revision = 0
         whole.MergeFrom(reply)
@@ -119,12 +120,12 @@ def _copy_for_each_shard(scatter: Scatter) -> Iterator[Any]:
         yield part
 
 
-MERGES: Final[Mapping[str, Merge]] = {
-    "range": merge_range,
-    "gets": merge_gets,
-    "locks": merge_locks,
-    "leases": merge_leases,
-    "register": merge_sessions,
-    "close": merge_sessions,
+MERGES: Final[Merges] = {
+    RANGE: merge_range,
+    GETS: merge_gets,
+    LOCKS: merge_locks,
+    LEASES: merge_leases,
+    REGISTER: merge_sessions,
+    CLOSE: merge_sessions,
 }
 """The merge function of each kind of command that may span shards outside a transaction."""

@@ -8,19 +8,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
 from typing import Any, Final, NamedTuple, TypeVar
 
 from ostraka.background import Background
 from ostraka.clock import Clock
-from ostraka.v1.common_pb2 import OVERLOADED
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
+from ostraka_server.calls.conditions import Condition, is_overloaded
 from ostraka_server.calls.deadlines import DeadlineQueue
-from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.layout import Shard
+from ostraka_server.commands.spec import CommandSpec
+from ostraka_server.gateway.routing import Shard
+from ostraka_server.gateway.shard_client import ShardClient
 
 OVERLOAD_RETRY_S: Final = 0.5
 """How long a part is retried if a node rejects it as overloaded.
@@ -60,9 +62,9 @@ async def fan_out(requests: Iterable[Awaitable[T]]) -> Sequence[T]:
 class CallTasks:
     """Runs one task per cross-shard call, and cancels the task when the call times out or is cancelled."""
 
-    def __init__(self, gateway: Gateway, clock: Clock, may_be_applied: Callable[[Call], bool]) -> None:
-        """`may_be_applied` is asked at a call's deadline whether the call may have had an effect."""
-        self._gateway = gateway
+    def __init__(self, route: Callable[[Call], None], clock: Clock, may_be_applied: Callable[[Call], bool]) -> None:
+        """`route` routes a call again. `may_be_applied` says whether a call that times out may have had an effect."""
+        self._route = route
         self._background = Background()
         self._running = DeadlineQueue[asyncio.Task[None]](
             clock,
@@ -71,7 +73,7 @@ class CallTasks:
         )
 
     def start(self, call: Call, work: Callable[[], Awaitable[Reply | None]]) -> None:
-        """Reply to the call with the result of `work`. If the result is None, the gateway routes the call again."""
+        """Reply to the call with the result of `work`. If the result is None, the call is routed again."""
         if not call.is_done:
             self._running.add(call, self._background.start(self._run(call, work)))
 
@@ -79,7 +81,8 @@ class CallTasks:
         try:
             reply = await work()
         except Exception:
-            self._finish(call, errors.outcome_unknown(0))
+            why = "an internal error occurred; whether the request took effect is unknown: see the node's log"
+            self._finish(call, Condition.INTERNAL_ERROR.reply(why, surely_not_done=False))
             raise
         self._finish(call, reply)
 
@@ -88,7 +91,7 @@ class CallTasks:
             return
         self._running.remove(call)
         if reply is None:
-            self._gateway.begin(call)
+            self._route(call)
         else:
             call.respond(reply)
 
@@ -104,39 +107,31 @@ class ShardSplit(Exception):
     """A shard was split during the call, so the call has to start again with the new layout."""
 
 
+@dataclass(frozen=True, slots=True)
 class Scatter:
     """One call that spans shards, as its merge function sees it."""
 
-    def __init__(self, call: Call, shards: Sequence[Shard], gateway: Gateway, bytes_max: int, clock: Clock) -> None:
-        self.call = call
-        self.shards = shards
-        """The shards that the call spans, in key order."""
-        self.bytes_max = bytes_max
-        """The approximate limit on the keys and values in the reply."""
-        self.clock = clock
-        self._gateway = gateway
+    call: Call
+    shards: Sequence[Shard]
+    """The shards that the call spans, in key order."""
+    bytes_max: int
+    """The approximate limit on the keys and values in the reply."""
+    client: ShardClient
+    clock: Clock
 
     async def send(self, request: Any, *, may_wait: bool = True) -> Reply:
         """Send one part, which is a request of the call's kind, and return its reply.
 
-        The part has the call's deadline, and is withdrawn if the caller is cancelled. The gateway routes it by its
-        keys, so it follows splits and leader changes. If `may_wait` is false, the part fails instead of waiting for a
-        leader or for a claim.
+        The part has the call's deadline, and is withdrawn if the caller is cancelled. It is routed by its keys, so it
+        follows splits and leader changes. If `may_wait` is false, the part fails instead of waiting for a leader or for
+        a claim.
         """
-        call, command = self.call, Command(**{self.call.kind or "": request})
-        data, retry_until = command.SerializeToString(), min(call.deadline, self.clock.now() + OVERLOAD_RETRY_S)
+        call, command = self.call, Command(**{self.call.spec.name: request})
+        retry_until = min(call.deadline, self.clock.now() + OVERLOAD_RETRY_S)
         while True:
-            replied: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
-            part = Call(data, command, call.deadline, partial(_resolve, replied), received_at=call.received_at)
-            part.waits_until, part.is_shared = call.waits_until, not may_wait
-            self._gateway.begin(part)
-            try:
-                reply = await replied
-            except asyncio.CancelledError:
-                self._gateway.withdraw(part)
-                raise
+            reply = await self.client.request(command, call.deadline, waits_until=call.waits_until, shared=not may_wait)
             pause_s = reply.error.detail.retry_after_ms / 1000
-            if reply.error.detail.reason != OVERLOADED or self.clock.now() + pause_s > retry_until:
+            if not is_overloaded(reply) or self.clock.now() + pause_s > retry_until:
                 return reply
             await self.clock.sleep(pause_s)
 
@@ -146,27 +141,31 @@ class Scatter:
         for reply in replies:
             if reply.HasField("error"):
                 raise PartFailed(reply)
-        return [getattr(reply, self.call.kind or "") for reply in replies]
+        return [getattr(reply, self.call.spec.name) for reply in replies]
 
 
 Merge = Callable[[Scatter], Awaitable[Reply]]
 """Sends the parts of one kind of command and combines their replies. It may raise PartFailed or ShardSplit."""
 
+Merges = Mapping[CommandSpec[Any], Merge]
+
 
 class ScatterGather:
     """Serves the calls that span shards and are not transactions. Each node has one."""
 
-    def __init__(self, merges: Mapping[str, Merge], gateway: Gateway, bytes_max: int, clock: Clock) -> None:
-        """`merges` maps a kind of command to its merge function. `bytes_max` limits the keys and values in a reply."""
+    def __init__(
+        self, merges: Merges, client: ShardClient, route: Callable[[Call], None], bytes_max: int, clock: Clock
+    ) -> None:
+        """`route` routes a call again after a split. `bytes_max` limits the keys and values in a reply."""
         self._merges = merges
-        self._scatter = partial(Scatter, gateway=gateway, bytes_max=bytes_max, clock=clock)
-        self._tasks = CallTasks(gateway, clock, may_be_applied=lambda call: not call.is_read)
+        self._scatter = partial(Scatter, bytes_max=bytes_max, client=client, clock=clock)
+        self._tasks = CallTasks(route, clock, may_be_applied=lambda call: not call.is_read)
 
     def begin(self, call: Call, shards: Sequence[Shard]) -> None:
         """Start to serve a call that spans `shards`, or reject it if its kind of command is limited to one shard."""
-        merge = self._merges.get(call.kind or "")
+        merge = self._merges.get(call.spec)
         if merge is None:
-            call.respond(errors.several_shards(call.kind or "", [shard.shard for shard in shards]))
+            call.respond(errors.several_shards(call.spec.name, [shard.shard for shard in shards]))
         else:
             self._tasks.start(call, partial(_merged, merge, self._scatter(call, shards)))
 
@@ -178,8 +177,3 @@ async def _merged(merge: Merge, scatter: Scatter) -> Reply | None:
         return failed.reply
     except ShardSplit:
         return None
-
-
-def _resolve(replied: asyncio.Future[Reply], reply: Reply) -> None:
-    if not replied.done():  # The future is done already if its task was cancelled.
-        replied.set_result(reply)

@@ -105,11 +105,14 @@ class ShardClient:
         self._relayed = 0
         self._is_check_scheduled = False
 
-    async def request(self, command: Command, deadline: float) -> Reply:
+    async def request(
+        self, command: Command, deadline: float, *, waits_until: float = inf, shared: bool = False
+    ) -> Reply:
         """Send one of this node's own commands to the shard that holds its keys, and return the reply.
 
         The command waits for a leader until the deadline. It bypasses admission control on this node. If the caller is
-        cancelled, so is the request, and a write that has not been proposed yet is dropped.
+        cancelled, so is the request, and a write that has not been proposed yet is dropped. See `Call` for the
+        keyword arguments.
         """
         reply: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         call = Call(
@@ -120,6 +123,7 @@ class ShardClient:
             received_at=self._clock.now(),
             forwarded=command.HasField("commit"),  # A commit is valid only under its coordinator's own ballot.
         )
+        call.waits_until, call.is_shared = min(deadline, waits_until), shared
         self._router.begin(call)
         try:
             return await reply

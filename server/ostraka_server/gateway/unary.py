@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from functools import partial
 from math import inf
 
 from ostraka.clock import Clock
@@ -33,7 +32,12 @@ async def execute(gateway: Gateway, command: Command, timeout_s: float | None) -
     A `timeout_s` of None means the node's default timeout.
     """
     replied: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
-    call = gateway.submit(command.SerializeToString(), timeout_ms(timeout_s), partial(resolve, replied))
+
+    def on_reply(reply: Reply) -> None:
+        if not replied.done():  # The future is done already if the caller was cancelled.
+            replied.set_result(reply)
+
+    call = gateway.submit(command.SerializeToString(), timeout_ms(timeout_s), on_reply)
     try:
         return await replied
     except asyncio.CancelledError:
@@ -108,9 +112,3 @@ def _has_timed_out(reply: Reply) -> bool:
 def timeout_ms(timeout_s: float | None) -> int:
     """Convert a timeout to the form that `Gateway.submit` takes, in which 0 means the default."""
     return 0 if timeout_s is None else max(1, round(timeout_s * 1000))
-
-
-def resolve(replied: asyncio.Future[Reply], reply: Reply) -> None:
-    """Set the result of a future, unless the task that awaited it was cancelled."""
-    if not replied.done():
-        replied.set_result(reply)

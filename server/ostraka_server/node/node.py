@@ -19,7 +19,6 @@ from ostraka_server.cluster.control_plane import ControlPlane
 from ostraka_server.config import Config
 from ostraka_server.coordination.merges import MERGES
 from ostraka_server.coordination.scatter import ScatterGather
-from ostraka_server.coordination.txn.asking import Asking
 from ostraka_server.coordination.txn.coordinator import Coordinator
 from ostraka_server.gateway.gateway import Backend, Gateway
 from ostraka_server.gateway.router import Router
@@ -206,7 +205,7 @@ def open_gateway(
     """Connect the gateway to the open replicas. Return the coordinator of cross-shard transactions, to be run."""
     addresses = {member.node: str(member.client_address) for member in config.members}
     shards = ShardClient(config.node, local, gateway, remote=remote, relays=relays, addresses=addresses, clock=clock)
-    transactions = Coordinator(Asking(gateway.begin, shards), local, clock)
-    scatter = ScatterGather(MERGES, gateway, config.limits.range_response_bytes_max, clock)
+    transactions = Coordinator(shards, gateway.begin, clock)
+    scatter = ScatterGather(MERGES, shards, gateway.begin, config.limits.range_response_bytes_max, clock)
     gateway.open(Backend(shards, transactions, scatter))
     return transactions

@@ -1,4 +1,4 @@
-"""A transaction over several shards ends in time, whatever other nodes do, and tells the truth of it."""
+"""A cross-shard transaction gets a truthful reply at its deadline, even if other nodes never respond."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ from ostraka.v1.common_pb2 import DEADLINE
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import Operation, PutRequest, TxnRequest
 from ostraka_server.config import Limits
-from ostraka_server.coordination.txn.asking import Asking
+from ostraka_server.gateway.shard_client import ShardClient
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.gateway.lone_node import LoneNode
 
 
 @pytest.mark.parametrize(("silent", "surely_not_done"), [("stage", True), ("commit", False)])
 def test_it_is_answered_at_its_deadline(silent: str, surely_not_done: bool) -> None:
-    ask = Asking.ask
+    request = ShardClient.request
 
-    async def asked(self: Asking, kind: str, *arguments: Any) -> Any:
-        return await (asyncio.Event().wait() if kind == silent else ask(self, kind, *arguments))
+    async def asked(self: ShardClient, command: Command, deadline: float) -> Any:
+        return await (asyncio.Event().wait() if command.HasField(silent) else request(self, command, deadline))
 
     @virtual_time
     async def check(clock: VirtualClock) -> None:
         node = LoneNode(clock)
         node.split(b"m")
         puts = [Operation(put=PutRequest(key=key, value=b"v")) for key in (b"a", b"z")]
-        with patch.object(Asking, "ask", asked):
+        with patch.object(ShardClient, "request", asked):
             replies = node.ask(Command(txn=TxnRequest(then=puts)))
             await clock.sleep(Limits().default_timeout_ms / 1000 - 0.001)
             assert not replies

@@ -7,11 +7,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from unittest.mock import patch
 
 from ostraka.v1.common_pb2 import LINEARIZABLE
+from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import TxnRequest
 from ostraka.v1.transaction_pb2 import Attempt, OutcomeRequest, ResolveRequest, Staged, StageRequest
 from ostraka_server.calls.call import READS, Call
+from ostraka_server.coordination.scatter import Slice
 from ostraka_server.coordination.txn import resolver
-from ostraka_server.coordination.txn.plan import Keys
 from ostraka_server.coordination.txn.resolver import Resolver
 from ostraka_server.machine import Machine
 from ostraka_server.machine.claims import Claim, Claims
@@ -27,20 +28,20 @@ from tests.simulation.mutants.mutant import WAKES_AT, Patches
 
 def _soon() -> Patches:
     """Who has staged something asks what became of it at once."""
-    return [patch.object(resolver, "ORPHANED_S", 0.0), patch.object(resolver, "LOOK_S", 0.005)]
+    return [patch.object(resolver, "ORPHANED_S", 0.0), patch.object(resolver, "SCAN_INTERVAL_S", 0.005)]
 
 
 def given_up_unasked() -> Patches:
     """Whoever finds a part that was staged a moment ago drops it, and asks nobody whether it is committed."""
 
-    async def ask_after(self: Resolver, stage: Stage, keys: Keys) -> None:
+    async def ask_after(self: Resolver, stage: Stage, keys: Slice) -> None:
         if stage.slot >= WAKES_AT:
-            await self._end(stage.attempt, [keys], ())
+            await self._resolve(stage.attempt, [keys], ())
 
     return [
-        patch.object(Resolver, "_ask_after", ask_after),
+        patch.object(Resolver, "_recover", ask_after),
         patch.object(resolver, "ORPHANED_S", 0.02),
-        patch.object(resolver, "LOOK_S", 0.02),
+        patch.object(resolver, "SCAN_INTERVAL_S", 0.02),
     ]
 
 
@@ -144,29 +145,31 @@ def staged_parts_forgotten() -> Patches:
 
 def forgotten_after_one_resolve() -> Patches:
     """The anchor forgets a commit once any participant has resolved it. This needs three participants to show."""
-    original = Resolver._end
+    original = Resolver._resolve
 
-    async def end(self: Resolver, attempt: Attempt, ranges: Sequence[Keys | Staged], staged: Sequence[Staged]) -> bool:
-        return any(await asyncio.gather(*(original(self, attempt, [keys], staged) for keys in ranges)))
+    async def end(
+        self: Resolver, attempt: Attempt, ranges: Sequence[Slice | Staged], committed: Sequence[Staged]
+    ) -> bool:
+        return any(await asyncio.gather(*(original(self, attempt, [keys], committed) for keys in ranges)))
 
-    return [patch.object(Resolver, "_end", end)]
+    return [patch.object(Resolver, "_resolve", end)]
 
 
 def aborted_without_an_outcome() -> Patches:
     """A participant aborts its part if the anchor does not answer the request for the outcome."""
 
-    async def ask_after(self: Resolver, stage: Stage, keys: Keys) -> None:
-        deadline = self._clock.now() + resolver.ANSWER_S
-        reply = await self._asking.ask("outcome", OutcomeRequest(attempt=stage.attempt), deadline)
+    async def ask_after(self: Resolver, stage: Stage, keys: Slice) -> None:
+        deadline = self._clock.now() + resolver.TIMEOUT_S
+        reply = await self._shards.request(Command(outcome=OutcomeRequest(attempt=stage.attempt)), deadline)
         if not reply.outcome.pending:
-            await self._end(stage.attempt, [keys], reply.outcome.staged)
+            await self._resolve(stage.attempt, [keys], reply.outcome.staged)
 
-    return [patch.object(Resolver, "_ask_after", ask_after)]
+    return [patch.object(Resolver, "_recover", ask_after)]
 
 
 def aborted_in_doubt() -> Patches:
     """The coordinator aborts an attempt whose commit was not answered."""
-    return [patch.object(Resolver, "settle", Resolver.drop)]
+    return [patch.object(Resolver, "settle", Resolver.abort)]
 
 
 def last_role_wins() -> Patches:

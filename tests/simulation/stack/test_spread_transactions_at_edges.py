@@ -9,9 +9,9 @@ import pytest
 
 from ostraka.errors import Fenced, FutureRevision, NoSuchLease, TooLarge
 from ostraka.txn import Get, Put, Range, absent, exists
-from ostraka_server.coordination.txn.asking import Asking
-from ostraka_server.coordination.txn.attempt import Try
+from ostraka_server.coordination.txn.attempt import AttemptRun
 from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.gateway.shard_client import ShardClient
 from tests.simulation.stack.cluster import Cluster, run
 from tests.simulation.stack.test_spread_transactions import nothing_is_left, three_shards
 
@@ -28,7 +28,7 @@ def test_a_leader_that_has_not_come_to_the_split_yet_answers_a_repeated_transact
         behind.disk.slowness["store"] = 5000.0
         for key in "tph":
             await client.split(key)
-        answer = Try._answer
+        answer = AttemptRun._reply
 
         async def first_never(this, commit):
             committed.append(commit)
@@ -40,7 +40,7 @@ def test_a_leader_that_has_not_come_to_the_split_yet_answers_a_repeated_transact
             for key in "ai":
                 tx.put(key, str(int((await tx.get(key)).value) + 1))
 
-        with patch.object(Try, "_answer", first_never):
+        with patch.object(AttemptRun, "_reply", first_never):
             adding = asyncio.ensure_future(client.transact(add))
             await cluster.until(lambda: committed, 30.0)
             cluster.must_lead.kill()
@@ -74,14 +74,14 @@ def test_a_commit_is_about_its_anchor_also_where_it_does_nothing_there() -> None
     """Else a shard that has just split off the anchor would take it, and the new one would call it dead."""
 
     async def scenario(cluster: Cluster) -> None:
-        client, ask, ranges = await three_shards(cluster), Asking.ask, []
+        client, ask, ranges = await three_shards(cluster), ShardClient.request, []
 
-        def noting(asking, kind, request, *more):
-            if kind == "commit":
-                ranges.append((request.start, request.end))
-            return ask(asking, kind, request, *more)
+        def noting(shards, command, deadline):
+            if command.HasField("commit"):
+                ranges.append((command.commit.start, command.commit.end))
+            return ask(shards, command, deadline)
 
-        with patch.object(Asking, "ask", noting):
+        with patch.object(ShardClient, "request", noting):
             assert not (await client.txn([exists("i", "zz")], then=[Put("c", "")], otherwise=[Put("z", "")])).succeeded
         assert ranges == [(b"c", b"c\0")] * 2
 

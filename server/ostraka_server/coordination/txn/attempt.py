@@ -1,15 +1,12 @@
-"""One try to carry out a transaction over several shards: stage the parts of all shards but the anchor's, then commit
-there."""
+"""One attempt at a cross-shard transaction: stage the parts of the other shards, then commit in the anchor."""
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from enum import Enum
 
-from ostraka.v1.common_pb2 import CLAIMED, DEADLINE, NO_LEADER, NOT_LEADER, TOO_LARGE, WRONG_SHARD
-from ostraka.v1.exchange_pb2 import Reply
-from ostraka.v1.kv_pb2 import Compare, TxnResponse
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.kv_pb2 import TxnResponse
 from ostraka.v1.lock_pb2 import LocksRequest
 from ostraka.v1.transaction_pb2 import (
     Attempt,
@@ -23,186 +20,181 @@ from ostraka.v1.transaction_pb2 import (
 )
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
-from ostraka_server.coordination.txn.asking import Asking
-from ostraka_server.coordination.txn.plan import Keys, Plan
-from ostraka_server.coordination.txn.requests import answer_to, as_transaction, is_fenced
-from ostraka_server.machine.reach import Reach, reach_of_part
+from ostraka_server.calls.conditions import is_claimed, is_too_large, is_transient
+from ostraka_server.commands.spans import bounds_of, of_part
+from ostraka_server.commands.table import FENCED
+from ostraka_server.coordination.scatter import Slice, fan_out
+from ostraka_server.coordination.txn.plan import ANCHOR, Plan, as_reply, as_transaction, never_true
+from ostraka_server.gateway.shard_client import ShardClient
 from ostraka_server.machine.txn.evaluation import TXN_RESPONSE_BYTES_MAX
 
-_PASSING = (WRONG_SHARD, NOT_LEADER, NO_LEADER, DEADLINE)
-"""Reasons of refusals that another attempt may not meet; if the caller's own time is over, that ends it."""
 
-
-class Again(Enum):
-    """Why a try has surely done nothing, and another one may."""
+class Retry(Enum):
+    """Why an attempt had no effect although the next one may succeed. The names are labels in the metrics."""
 
     MOVED = "a shard was split or its leader changed"
     CLAIMED = "another transaction holds some of the same keys"
     GUESSED = "a compare had a different outcome than expected"
 
 
-class Try:
-    """Made for one `run`."""
+class AttemptRun:
+    """Sends the requests of one attempt, and records what has to be released afterwards."""
 
-    def __init__(self, asking: Asking, call: Call, plan: Plan, attempt: Attempt, *, waits: bool) -> None:
-        """`waits`: for others' claims, one shard after the other."""
-        self._asking = asking
+    def __init__(self, shards: ShardClient, call: Call, plan: Plan, attempt: Attempt, *, waits: bool) -> None:
+        """If `waits` is set, the parts are staged one after another and wait for conflicting claims (rule X10)."""
+        self._shards = shards
         self._call = call
         self._plan = plan
         self.attempt = attempt
         self._waits = waits
-        self._answers: dict[int, StageResponse] = {}
-        self._refusal: Reply | None = None
-        """Of an operation: the answer, if the guesses hold that have led to it."""
+        self._responses: dict[int, StageResponse] = {}
+        self._rejection: Reply | None = None
+        """The error of an operation. It is the reply only if the guesses that selected the operation are right."""
         self.staged: dict[int, Staged] = {}
-        """What may be staged, by the number of its shard in the plan."""
-        self.commits = False
+        """The parts that may be staged, by their index in the plan."""
+        self.commit_sent = False
         """Whether the commit of a write was sent."""
         self.committed = False
         self.in_doubt = False
         """Whether the commit of a write was sent and its outcome is unknown. A read is never in doubt (rule X12)."""
         self.guesses: Sequence[bool] = plan.guesses
-        """Better ones, once some have turned out wrong."""
+        """The guesses for the next attempt."""
 
-    async def ask_again(self) -> Reply | None:
-        """The answer that the client's number got before, if there is one. Nothing is done."""
-        never = Part.Check(
-            compares=[Compare(key=b"\0", operator=Compare.LESS, version=0)], expected=Part.Check.ALL_HOLD
-        )
-        key = self.attempt.anchor
-        request = CommitRequest(attempt=self.attempt, part=Part(checks=[never]), start=key, end=key + b"\0")
-        reply = await self._asking.ask("commit", request, self._call.deadline, self._call.parsed)
+    async def saved_reply(self) -> Reply | None:
+        """Return the reply that the client's session has saved for this write, if any (rule X5).
+
+        This sends a commit whose check always fails, so it has no effect.
+        """
+        key, check = self.attempt.anchor, Part.Check(compares=[never_true(b"\0")], expected=Part.Check.ALL_HOLD)
+        request = CommitRequest(attempt=self.attempt, part=Part(checks=[check]), start=key, end=key + b"\0")
+        reply = await self._send(self._in_session(request))
         if reply.HasField("commit"):
-            return await self._answer(reply.commit)
+            return await self._reply(reply.commit)
         return None if reply.HasField("stage") or reply.HasField("error") else reply
 
-    async def run(self) -> Reply | Again:
-        """The answer, or why another try is needed."""
-        shards = self._plan.involved
-        if self._waits or len(shards) == 1:  # in descending order, the anchor last: so nobody waits in a circle
-            for shard in reversed(shards):
-                if (ended := await self._stage(shard)) is not None:
-                    return ended
+    async def run(self) -> Reply | Retry:
+        """Return the reply, or the reason why another attempt is needed."""
+        participants = self._plan.participants
+        if self._waits:  # A fixed order, with the anchor last, prevents deadlocks (rule X10).
+            for index in reversed(participants):
+                if (failure := await self._stage(index)) is not None:
+                    return failure
         else:
-            for each in await asyncio.gather(*map(self._stage, shards)):
-                if each is not None:
-                    return each
-        self._plan.decide({shard: response.held for shard, response in self._answers.items()})
-        return await (self._commit() if self._refusal is None else self._confirm(self._refusal))
+            for failure in await fan_out(map(self._stage, participants)):
+                if failure is not None:
+                    return failure
+        self._plan.set_anchor_checks([response.held for response in self._responses.values()])
+        return await (self._commit() if self._rejection is None else self._confirm(self._rejection))
 
-    async def _stage(self, shard: int) -> Reply | Again | None:
-        """None once it is staged."""
-        part = self._plan.parts[shard]
-        about = reach_of_part(part)
-        assert about is not None, "it is involved"
-        start, end = about.start, about.end or b""
+    async def _stage(self, index: int) -> Reply | Retry | None:
+        """Stage one part. Return None on success, or else the result of the attempt."""
+        part = self._plan.parts[index]
+        bounds = bounds_of(of_part(part))
+        assert bounds is not None, "a participant's part has keys"
+        start, end = bounds.start, bounds.end or b""
         request = StageRequest(attempt=self.attempt, part=part, waits=self._waits, start=start, end=end)
-        many = any(each.delete.range_end for each in part.operations)
-        self.staged[shard] = Staged(start=start, end=end, many=many)
-        reply = await self._asking.ask("stage", request, self._call.deadline)
+        self.staged[index] = Staged(start=start, end=end, many=any(each.delete.range_end for each in part.operations))
+        reply = await self._send(Command(stage=request))
         if not reply.HasField("stage"):
             if reply.error.detail.surely_not_done:
-                del self.staged[shard]
-            ended = _after(reply)
-            if isinstance(ended, Again) or not (part.operations and self._plan.is_guessed):
-                return ended
-            self._refusal = self._refusal or ended
-            del part.operations[:]
-            return await self._stage(shard) if shard in self._plan.involved else None
+                del self.staged[index]
+            failure = _after_error(reply)
+            if isinstance(failure, Retry) or not (part.operations and self._plan.has_compares):
+                return failure
+            self._rejection = self._rejection or failure
+            del part.operations[:]  # Continue with the compares alone, to find out whether the error counts.
+            return await self._stage(index) if index in self._plan.participants else None
         response = reply.stage
         if not response.slot:
-            del self.staged[shard]
-            return self._guess_again(response, self._plan.expected(shard))
-        self.staged[shard].group, self.staged[shard].slot = response.group, response.slot
-        self._answers[shard] = response
+            del self.staged[index]
+            return self._guess_again(index, response)
+        self.staged[index].group, self.staged[index].slot = response.group, response.slot
+        self._responses[index] = response
         return None
 
-    async def _confirm(self, refusal: Reply) -> Reply | Again:
-        """The refusal, unless the anchor's compares show that its operation was not to be done. Nothing is done."""
-        if not self._plan.is_guessed:
-            return refusal
-        del self._plan.parts[0].operations[:]
-        reply = await self._asking.ask("commit", self._of_anchor(), self._call.deadline)
+    async def _confirm(self, rejection: Reply) -> Reply | Retry:
+        """Return the rejection, unless the anchor's compares select another branch. This has no effect."""
+        if not self._plan.has_compares:
+            return rejection
+        del self._plan.parts[ANCHOR].operations[:]
+        reply = await self._send(Command(commit=self._commit_request()))
         if reply.HasField("stage"):
-            return self._guess_again(reply.stage, self._plan.expected(0))
-        return refusal if reply.HasField("commit") else _after(reply)
+            return self._guess_again(ANCHOR, reply.stage)
+        return rejection if reply.HasField("commit") else _after_error(reply)
 
-    def _of_anchor(self) -> CommitRequest:
-        key, part = self.attempt.anchor, self._plan.parts[0]
-        anchor = Reach(key, key + b"\0")
-        end = anchor.with_(reach_of_part(part) or anchor).end or b""
-        return CommitRequest(attempt=self.attempt, part=part, waits=self._waits, start=key, end=end)
-
-    async def _commit(self) -> Reply | Again:
-        if self._call.is_done:  # nobody wants it any more
-            return Again.MOVED
-        plan, call = self._plan, self._call
-        request, others = self._of_anchor(), self._put_down()
+    async def _commit(self) -> Reply | Retry:
+        request, others, is_write = self._commit_request(), self._other_responses(), not self._call.is_read
         if others.ByteSize() > TXN_RESPONSE_BYTES_MAX:
-            why = (
-                f"the transaction's response would exceed {TXN_RESPONSE_BYTES_MAX} bytes: read less in one transaction"
-            )
-            return await self._confirm(errors.too_large(why))
-        if not call.is_read:  # else it is carried out anew when it comes again
+            why = f"the transaction's response would exceed {TXN_RESPONSE_BYTES_MAX} bytes"
+            return await self._confirm(errors.too_large(f"{why}: read less in one transaction"))
+        if is_write:  # A read saves nothing, because a retry executes it again.
             request.staged.extend(self.staged.values())
             request.others.CopyFrom(others)
-        self.commits = self.in_doubt = not call.is_read
-        reply = await self._asking.ask("commit", request, call.deadline, None if call.is_read else call.parsed)
+        self.commit_sent = self.in_doubt = is_write
+        reply = await self._send(self._in_session(request) if is_write else Command(commit=request))
         self.in_doubt &= reply.HasField("error") and not reply.error.detail.surely_not_done
         if reply.HasField("commit"):
-            if call.is_read:
+            if not is_write:
                 reply.commit.others.CopyFrom(others)
-            self.committed = not call.is_read and reply.commit.attempt == self.attempt
-            return await self._answer(reply.commit)
+            self.committed = is_write and reply.commit.attempt == self.attempt
+            return await self._reply(reply.commit)
         if reply.HasField("stage"):
-            return self._guess_again(reply.stage, plan.expected(0))
-        if reply.HasField("error"):
-            if self.in_doubt:
-                return reply
-            if reply.error.detail.reason == TOO_LARGE:  # maybe for the log, before any compare was looked at
-                self.commits = False
-                return await self._confirm(reply)
-            return _after(reply)
-        return reply  # to the same write, from when all its keys were in one shard
+            return self._guess_again(ANCHOR, reply.stage)
+        if self.in_doubt or not reply.HasField("error"):
+            return reply  # Any other result is the session's, from when all keys of this write were in one shard.
+        if is_too_large(reply):  # This may have happened before any compare was evaluated.
+            self.commit_sent = False
+            return await self._confirm(reply)
+        return _after_error(reply)
 
-    def _guess_again(self, response: StageResponse, expected: Sequence[int]) -> Again:
-        self.guesses = self._plan.corrected(response.held, expected)
-        return Again.GUESSED
+    def _commit_request(self) -> CommitRequest:
+        key, part = self.attempt.anchor, self._plan.parts[ANCHOR]
+        bounds = bounds_of(of_part(part))
+        end = key + b"\0" if bounds is None else b"" if bounds.end is None else max(bounds.end, key + b"\0")
+        return CommitRequest(attempt=self.attempt, part=part, waits=self._waits, start=key, end=end)
 
-    def _put_down(self) -> Others:
+    def _other_responses(self) -> Others:
         others = Others(guesses=self._plan.guesses)
-        for shard, keys in enumerate(self._plan.shards):
-            answer = self._answers.get(shard)
-            others.parts.add(start=keys.start, end=keys.end, responses=answer.responses if answer else ())
+        for index, keys in enumerate(self._plan.slices):
+            staged = self._responses.get(index)
+            others.parts.add(start=keys.start, end=keys.end, responses=staged.responses if staged else ())
         return others
 
-    async def _answer(self, commit: CommitResponse) -> Reply:
-        """The whole answer. Where an earlier attempt was committed, that is what it has put down."""
-        others = commit.others
-        plan = self._plan
-        if commit.attempt != self.attempt:
-            shards = [Keys(part.start, part.end) for part in others.parts]
-            plan = Plan(as_transaction(self._call), others.guesses, shards)
-        responses = {shard: part.responses for shard, part in enumerate(others.parts)}
-        done = TxnResponse(header=commit.header)
-        plan.answer({**responses, 0: commit.responses}, done)
-        return await self._fenced() if is_fenced(self._call, done) else answer_to(self._call, done)
+    def _guess_again(self, index: int, response: StageResponse) -> Retry:
+        self.guesses = self._plan.corrected_guesses(index, response.held)
+        return Retry.GUESSED
 
-    async def _fenced(self) -> Reply:
-        """Tell who holds the lock that the write needed."""
-        for fence in self._call.request.fences:
-            reply = await self._asking.ask("locks", LocksRequest(name=fence.name), self._call.deadline)
-            token = reply.locks.locks[0].holder.token if reply.locks.locks else 0
+    async def _reply(self, commit: CommitResponse) -> Reply:
+        """Build the client's reply. If an earlier attempt committed, use the responses that it saved."""
+        command, others, plan = self._call.parsed, commit.others, self._plan
+        if commit.attempt != self.attempt:
+            plan = Plan(as_transaction(command), others.guesses, [Slice(part.start, part.end) for part in others.parts])
+        response = TxnResponse(header=commit.header)
+        plan.merge([commit.responses, *(part.responses for part in others.parts[1:])], response)
+        if self._call.spec is FENCED and not response.succeeded:
+            return await self._fenced_error()
+        return as_reply(command, response)
+
+    async def _fenced_error(self) -> Reply:
+        """Build the error for a fenced write whose lock is not held, with the lock's current token."""
+        for fence in self._call.parsed.fenced.fences:
+            locks = (await self._send(Command(locks=LocksRequest(name=fence.name)))).locks.locks
+            token = locks[0].holder.token if locks else 0
             if token != fence.token:
                 break
         return errors.fenced(f"lock {fence.name!r} is not held with token {fence.token}", token)
 
+    def _in_session(self, request: CommitRequest) -> Command:
+        """Give a commit the session and the sequence number of the client's write."""
+        write = self._call.parsed
+        return Command(
+            commit=request, client=write.client, sequence=write.sequence, answered_below=write.answered_below
+        )
 
-def _after(reply: Reply) -> Reply | Again:
-    """What an error leads to that tells that nothing was committed."""
-    detail = reply.error.detail
-    if detail.reason == CLAIMED:
-        return Again.CLAIMED
-    if detail.reason in _PASSING or not detail.surely_not_done:
-        return Again.MOVED
-    return reply
+    async def _send(self, command: Command) -> Reply:
+        return await self._shards.request(command, self._call.deadline)
+
+
+def _after_error(reply: Reply) -> Reply | Retry:
+    """Decide whether to retry after an error that cannot have committed the transaction."""
+    return Retry.CLAIMED if is_claimed(reply) else Retry.MOVED if is_transient(reply) else reply

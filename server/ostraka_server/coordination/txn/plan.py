@@ -1,187 +1,178 @@
-"""A transaction taken apart into what each shard has to do, and one answer made of theirs. Nothing here awaits.
+"""Divides a transaction into one part per shard, and merges the responses of the parts. This module does no I/O.
 
-Which of its lists are done depends on compares that may be in any shard. So they are guessed: at first, that all hold.
-Each shard does its part of the lists that follow from the guesses, and tells how its compares turned out.
+Which branches are executed depends on compares that may be in any shard, so their outcomes are guessed, starting with
+"all true". Each shard executes its part of the branches that follow from the guesses, and reports the outcome of its
+compares. Cross-shard deletes and fenced writes are converted to transactions first.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from itertools import chain
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
+from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import Compare, Operation, OperationResponse, RangeRequest, TxnRequest, TxnResponse
 from ostraka.v1.transaction_pb2 import Part
 from ostraka_server.commands.clipping import clipped, clipped_operation
+from ostraka_server.commands.table import request_in
 from ostraka_server.commands.txn_validation import pieces
 from ostraka_server.coordination.ranges import compares_revisions, keep_sort_values, merge_rows, merge_summaries
+from ostraka_server.coordination.scatter import Slice
 
-_ANY, _ALL_HOLD, _SOME_FAIL = Part.Check.ANY, Part.Check.ALL_HOLD, Part.Check.SOME_FAIL
+ANCHOR: Final = 0
+"""The index of the anchor's part in a plan."""
 
-
-class Keys(NamedTuple):
-    """Of a shard: [start, end); an `end` of b"" means no end."""
-
-    start: bytes
-    end: bytes
-    revision: int = 0
-    """Up to it the shard has the same past as the one that it was split off from."""
-
-    def have(self, piece: Any) -> bool:
-        """Whether a request names some of them."""
-        return clipped(piece, self.start, self.end) is not None
+_ALL_HOLD, _SOME_FAIL = Part.Check.ALL_HOLD, Part.Check.SOME_FAIL
 
 
-class Place(NamedTuple):
-    """Where an operation is done: in which shard, and as which one of its part."""
+def as_transaction(command: Command) -> TxnRequest:
+    """Return the transaction that is equivalent to a transaction, a delete or a fenced write."""
+    if command.HasField("txn"):
+        return command.txn
+    spec, write = request_in(command.fenced if command.HasField("fenced") else command)
+    compares = [Compare(key=fence.name, held=fence.token) for fence in command.fenced.fences]
+    request = TxnRequest(compares=compares, then=[Operation(**{spec.name: write})])
+    if request.then[0].HasField("leased_put"):
+        request.then[0].leased_put.ClearField("ttl_ms")  # The coordinator has granted the lease already.
+    return request
 
-    shard: int
-    number: int
+
+def as_reply(command: Command, response: TxnResponse) -> Reply:
+    """Convert the response to `as_transaction(command)` into the reply to the command. All fences must have held."""
+    if command.HasField("txn"):
+        return Reply(txn=response)
+    (result,) = response.responses
+    kind = result.WhichOneof("response") or ""
+    reply = Reply(**{kind: getattr(result, kind)})
+    header = getattr(reply, kind).header
+    revision = header.revision
+    header.CopyFrom(response.header)
+    header.revision = revision
+    return reply
 
 
-@dataclass(slots=True)
-class _Question:
-    """The compares of a transaction, or of one within it."""
+class _Location(NamedTuple):
+    """Where one shard's share of an operation is in the plan."""
+
+    part: int
+    operation: int
+
+
+@dataclass(frozen=True, slots=True)
+class _Condition:
+    """The compares of the transaction or of a nested one, with their guessed outcome."""
 
     compares: Sequence[Compare]
     guess: bool
-    somewhere: list[Compare] = field(default_factory=list)
-    """Those of ranges in several shards that need a key to be there, in whichever of them."""
+    need_a_key: Sequence[Compare]
+    """The compares of cross-shard ranges that are false if the range is empty. A key in any shard is enough."""
 
 
 class Plan:
-    """Of one try."""
+    """The parts of one attempt."""
 
-    def __init__(self, request: TxnRequest, guesses: Sequence[bool], shards: Sequence[Keys]) -> None:
-        """`shards`: all that it is about, the anchor's first. Guesses that are left out are that compares hold."""
-        self.shards = shards = [*shards[:-1], shards[-1]._replace(end=b"")]
-        """The last one also takes an empty range at its end."""
-        self.guesses: list[bool] = []
+    def __init__(self, request: TxnRequest, guesses: Sequence[bool], slices: Sequence[Slice]) -> None:
+        """`slices` has the key range of each shard, starting with the anchor. A missing guess counts as true."""
+        self.slices = [*slices[:-1], slices[-1]._replace(end=b"")]
+        """The last slice is unbounded, so that it also receives an empty range that starts at its end."""
         self._request = request
-        self._questions: list[_Question] = []
+        self._conditions: list[_Condition] = []
         self._operations: list[Operation] = []
-        self._given = guesses
-        self._walk(request)
-        for question in self._questions:
-            question.somewhere = [each for each in question.compares if self._needs_a_key(each)]
-        self.parts = [Part() for _ in shards]
-        """What each shard does. The anchor's gets its checks by `decide`."""
-        self._places: list[list[Place]] = [self._place(each) for each in self._operations]
-        for number, keys in enumerate(shards[1:], 1):
-            self.parts[number].checks.extend(self._checks(keys))
+        self._flatten(request, iter(guesses))
+        self.guesses = [condition.guess for condition in self._conditions]
+        self.parts = [Part() for _ in slices]
+        """The work of each shard. The anchor's checks are added by `set_anchor_checks`."""
+        self._locations = [self._distribute(operation) for operation in self._operations]
+        for part, keys in zip(self.parts[1:], self.slices[1:], strict=True):
+            part.checks.extend(self._participant_checks(keys))
 
     @property
-    def involved(self) -> Sequence[int]:
-        """The shards beside the anchor's that have anything to do."""
-        asked = len(self._questions)
+    def participants(self) -> Sequence[int]:
+        """The indexes of the parts that have any work, except the anchor's."""
+        conditions = len(self._conditions)
         return [
-            number
-            for number, part in enumerate(self.parts[1:], 1)
-            if part.operations or any(check.compares or check.partial for check in part.checks[:asked])
+            index
+            for index, part in enumerate(self.parts[1:], 1)
+            if part.operations or any(check.compares or check.partial for check in part.checks[:conditions])
         ]
 
     @property
-    def is_guessed(self) -> bool:
-        """Whether what is done depends on any compare."""
-        return any(question.compares for question in self._questions)
+    def has_compares(self) -> bool:
+        """Whether the choice of operations depends on any compare."""
+        return any(condition.compares for condition in self._conditions)
 
-    def corrected(self, held: Sequence[bool], expected: Sequence[int]) -> Sequence[bool]:
-        """Better guesses, after a shard's checks turned out otherwise."""
-        for number, (holds, wanted) in enumerate(zip(held, expected, strict=False)):
-            if wanted == (_SOME_FAIL if holds else _ALL_HOLD):
+    def corrected_guesses(self, index: int, held: Sequence[bool]) -> Sequence[bool]:
+        """Return the guesses for the next attempt, given the outcomes of the checks of one part."""
+        for number, (holds, check) in enumerate(zip(held, self.parts[index].checks, strict=False)):
+            if check.expected == (_SOME_FAIL if holds else _ALL_HOLD):
                 return [*self.guesses[:number], holds]
         return self.guesses
 
-    def expected(self, shard: int) -> Sequence[int]:
-        """Of each check of a part, what it has to turn out as."""
-        return [check.expected for check in self.parts[shard].checks]
-
-    def decide(self, held: dict[int, Sequence[bool]]) -> None:
-        """Give the anchor its checks, by how those of the other shards have turned out: with its own it decides."""
-        anchor, extra = self.shards[0], len(self._questions)
-        del self.parts[0].checks[:]
-        for number, question in enumerate(self._questions):
-            check = self._check(question, anchor)
-            for compare in question.somewhere:
-                if not any(each[extra] for each in held.values()):
-                    check.compares.append(_exists(compare, anchor))
-                extra += 1
-            if question.guess:
-                check.expected = _ALL_HOLD
-            elif all(each[number] for each in held.values()):
+    def set_anchor_checks(self, held: Sequence[Sequence[bool]]) -> None:
+        """Make the anchor check whatever the outcomes of the other parts' checks have left undecided."""
+        anchor, existence_check = self.slices[ANCHOR], len(self._conditions)
+        for number, condition in enumerate(self._conditions):
+            check = _check(condition, anchor)
+            for compare in condition.need_a_key:
+                if not any(each[existence_check] for each in held):
+                    check.compares.append(_has_a_key(compare, anchor))
+                existence_check += 1
+            if not condition.guess and all(each[number] for each in held):
                 check.expected = _SOME_FAIL
-            self.parts[0].checks.append(check)
+            self.parts[ANCHOR].checks.append(check)
 
-    def answer(self, responses: dict[int, Sequence[OperationResponse]], response: TxnResponse) -> None:
-        """Make one answer of those of the parts."""
-        for shard in responses.keys() - {0}:
-            _clear_staged_revision(responses[shard])
-        _fill(self._request, iter(self.guesses), iter(self._merged(responses)), response)
+    def merge(self, responses: Sequence[Sequence[OperationResponse]], whole: TxnResponse) -> None:
+        """Fill in the response to the transaction from the responses of each part."""
+        for staged in responses[1:]:
+            _clear_staged_revision(staged)
+        _nest(self._request, iter(self.guesses), self._merge_operations(responses), whole)
 
-    # Inside
-
-    def _walk(self, request: TxnRequest) -> None:
-        """In the order in which all is done."""
-        number = len(self._questions)
-        guess = self._given[number] if number < len(self._given) else True
-        self.guesses.append(guess)
-        self._questions.append(_Question(request.compares, guess))
+    def _flatten(self, request: TxnRequest, guesses: Iterator[bool]) -> None:
+        """Collect the conditions and the operations of the guessed branches, in execution order."""
+        guess = next(guesses, True)
+        ranges = (each for each in request.compares if each.range_end and _is_cross_shard(each, self.slices))
+        self._conditions.append(_Condition(request.compares, guess, [e for e in ranges if not _holds_if_absent(e)]))
         for operation in request.then if guess else request.otherwise:
             if operation.HasField("txn"):
-                self._walk(operation.txn)
+                self._flatten(operation.txn, guesses)
             else:
                 self._operations.append(operation)
 
-    def _needs_a_key(self, compare: Compare) -> bool:
-        """Whether the compare of a range is about several shards, and does not hold where there is no key at all."""
-        return bool(compare.range_end) and _is_spread(compare, self.shards) and not _holds_of_nothing(compare)
+    def _distribute(self, operation: Operation) -> list[_Location]:
+        """Add an operation to the part of every shard that holds some of its keys."""
+        locations = []
+        for index, keys in enumerate(self.slices):
+            if (share := clipped_operation(operation, keys.start, keys.end)) is not None:
+                if share is not operation:
+                    keep_sort_values(share.range)
+                locations.append(_Location(index, len(self.parts[index].operations)))
+                self.parts[index].operations.append(share)
+        return locations
 
-    def _place(self, operation: Operation) -> list[Place]:
-        places = []
-        for number, keys in enumerate(self.shards):
-            part = clipped_operation(operation, keys.start, keys.end)
-            if part is not None and part is not operation:
-                keep_sort_values(part.range)
-            if part is not None:
-                places.append(Place(number, len(self.parts[number].operations)))
-                self.parts[number].operations.append(part)
-        return places
+    def _participant_checks(self, keys: Slice) -> Iterator[Part.Check]:
+        """Yield one check per condition, followed by one existence check per compare that needs a key."""
+        yield from (_check(condition, keys) for condition in self._conditions)
+        for condition in self._conditions:
+            yield from (Part.Check(compares=[_has_a_key(compare, keys)]) for compare in condition.need_a_key)
 
-    def _checks(self, keys: Keys) -> Iterator[Part.Check]:
-        for question in self._questions:
-            check = self._check(question, keys)
-            if question.guess:
-                check.expected = _ALL_HOLD
-            yield check
-        for question in self._questions:
-            for compare in question.somewhere:
-                yield Part.Check(compares=[_exists(compare, keys)])
-
-    def _check(self, question: _Question, keys: Keys) -> Part.Check:
-        """The compares that are about these keys."""
-        check = Part.Check()
-        for compare in question.compares:
-            own = clipped(compare, keys.start, keys.end)
-            if own is not None:
-                (check.partial if compare in question.somewhere else check.compares).append(own)
-        return check
-
-    def _merged(self, responses: dict[int, Sequence[OperationResponse]]) -> Iterator[OperationResponse]:
-        for operation, places in zip(self._operations, self._places, strict=True):
-            found = [responses[place.shard][place.number] for place in places]
-            parts = [self.parts[place.shard].operations[place.number] for place in places]
-            yield found[0] if len(found) == 1 else _together(operation, parts, found)
+    def _merge_operations(self, responses: Sequence[Sequence[OperationResponse]]) -> Iterator[OperationResponse]:
+        for operation, locations in zip(self._operations, self._locations, strict=True):
+            found = [responses[each.part][each.operation] for each in locations]
+            shares = [self.parts[each.part].operations[each.operation] for each in locations]
+            yield found[0] if len(found) == 1 else _merge_operation(operation, shares, found)
 
 
-def problem_of(request: TxnRequest, shards: Sequence[Keys]) -> str:
-    """What cannot be asked of several shards."""
+def cross_shard_problem(request: TxnRequest, slices: Sequence[Slice]) -> str:
+    """Return why the transaction cannot be executed across these shards, or ""."""
     for piece in pieces(request):
-        if not _is_spread(piece, shards):
+        if not _is_cross_shard(piece, slices):
             continue
+        shared_revision = min(keys.revision for keys in _overlapping(piece, slices)[1:])
         if type(piece) is Compare:
             target = piece.WhichOneof("target") or ""
-            if target == "unchanged_since" and piece.unchanged_since <= _one_shard_through(piece, shards):
+            if target == "unchanged_since" and piece.unchanged_since <= shared_revision:
                 continue
             if target == "unchanged_since" or (target.endswith("revision") and getattr(piece, target)):
                 return (
@@ -189,7 +180,7 @@ def problem_of(request: TxnRequest, shards: Sequence[Keys]) -> str:
                     "revisions; use one compare for each shard"
                 )
         elif type(piece) is RangeRequest:
-            if piece.revision > _one_shard_through(piece, shards):
+            if piece.revision > shared_revision:
                 return (
                     "a range that spans shards cannot be read at a revision, because each shard has its own "
                     "revisions; use one range for each shard"
@@ -202,18 +193,30 @@ def problem_of(request: TxnRequest, shards: Sequence[Keys]) -> str:
     return ""
 
 
-def _one_shard_through(piece: Any, shards: Sequence[Keys]) -> int:
-    """Up to which revision the shards of a range were one."""
-    _, *later = (keys for keys in shards if keys.have(piece))
-    return min(keys.revision for keys in later)
+def never_true(key: bytes) -> Compare:
+    """Return a compare of `key` that is always false."""
+    return Compare(key=key, operator=Compare.LESS, version=0)
 
 
-def _is_spread(piece: Any, shards: Sequence[Keys]) -> bool:
-    return sum(keys.have(piece) for keys in shards) > 1
+def _overlapping(piece: Any, slices: Sequence[Slice]) -> list[Slice]:
+    return [keys for keys in slices if clipped(piece, keys.start, keys.end) is not None]
 
 
-def _holds_of_nothing(compare: Compare) -> bool:
-    """Whether it holds of a key that is absent."""
+def _is_cross_shard(piece: Any, slices: Sequence[Slice]) -> bool:
+    return len(_overlapping(piece, slices)) > 1
+
+
+def _check(condition: _Condition, keys: Slice) -> Part.Check:
+    """Return the compares of a condition that concern `keys`. If the guess is true, all of them have to hold."""
+    check = Part.Check(expected=_ALL_HOLD if condition.guess else Part.Check.ANY)
+    for compare in condition.compares:
+        if (share := clipped(compare, keys.start, keys.end)) is not None:
+            (check.partial if compare in condition.need_a_key else check.compares).append(share)
+    return check
+
+
+def _holds_if_absent(compare: Compare) -> bool:
+    """Return whether the compare is true for a key that does not exist."""
     target = compare.WhichOneof("target") or ""
     if target in ("value", "unchanged_since"):
         return target == "unchanged_since"
@@ -226,16 +229,16 @@ def _holds_of_nothing(compare: Compare) -> bool:
     }[compare.operator]
 
 
-def _exists(compare: Compare, keys: Keys) -> Compare:
-    """Whether the range of a compare has any of these keys."""
-    own = clipped(compare, keys.start, keys.end)
-    if own is None:
-        return Compare(key=keys.start or b"\0", operator=Compare.LESS, version=0)  # which never holds
-    return Compare(key=own.key, range_end=own.range_end, operator=Compare.GREATER, version=0)
+def _has_a_key(compare: Compare, keys: Slice) -> Compare:
+    """Return a compare that is true if the range of `compare` contains an existing key within `keys`."""
+    share = clipped(compare, keys.start, keys.end)
+    if share is None:
+        return never_true(keys.start or b"\0")
+    return Compare(key=share.key, range_end=share.range_end, operator=Compare.GREATER, version=0)
 
 
 def _clear_staged_revision(responses: Sequence[OperationResponse]) -> None:
-    """What a staged part writes gets its revision when it is resolved: until then that is told as 0."""
+    """Report the revision of a staged part's writes as 0, because they get their revision when the part is resolved."""
     staged = 0
     for each in responses:
         if each.HasField("put"):
@@ -250,10 +253,10 @@ def _clear_staged_revision(responses: Sequence[OperationResponse]) -> None:
                     kv.create_revision = 0
 
 
-def _together(
-    operation: Operation, parts: Sequence[Operation], found: Sequence[OperationResponse]
+def _merge_operation(
+    operation: Operation, shares: Sequence[Operation], found: Sequence[OperationResponse]
 ) -> OperationResponse:
-    """One response of those of several shards."""
+    """Merge the responses of several shards to one delete or range."""
     whole = OperationResponse()
     if operation.HasField("delete"):
         whole.delete.header.CopyFrom(found[0].delete.header)
@@ -261,19 +264,20 @@ def _together(
         whole.delete.prev_kvs.extend(chain.from_iterable(each.delete.prev_kvs for each in found))
     else:
         ranges = [each.range for each in found]
-        merge_summaries(operation.range, [part.range for part in parts], ranges, whole.range)
+        merge_summaries(operation.range, [share.range for share in shares], ranges, whole.range)
         merge_rows(operation.range, ranges, whole.range)
     return whole
 
 
-def _fill(
-    request: TxnRequest, guesses: Iterator[bool], done: Iterator[OperationResponse], response: TxnResponse
+def _nest(
+    request: TxnRequest, guesses: Iterator[bool], results: Iterator[OperationResponse], response: TxnResponse
 ) -> None:
+    """Arrange the flat sequence of results in the nested structure of the request."""
     response.succeeded = next(guesses)
     for operation in request.then if response.succeeded else request.otherwise:
         if operation.HasField("txn"):
             nested = response.responses.add().txn
             nested.header.revision = response.header.revision
-            _fill(operation.txn, guesses, done, nested)
+            _nest(operation.txn, guesses, results, nested)
         else:
-            response.responses.append(next(done))
+            response.responses.append(next(results))

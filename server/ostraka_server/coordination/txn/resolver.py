@@ -1,129 +1,165 @@
-"""Sees to it that nothing of a transaction over several shards is left behind, whoever has died.
+"""Finishes cross-shard transactions after their outcome is decided, even if their coordinator has crashed.
 
 The leader of an anchor resolves what its shard has committed. The leader of any other shard asks the anchor about parts
-that have been staged for long.
+that have been staged for too long. Every step is idempotent, and the next scan repeats a step that has failed.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Coroutine, Iterable, Sequence
+from collections.abc import Coroutine, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from ostraka.background import Background
 from ostraka.clock import Clock
+from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.transaction_pb2 import Attempt, ForgetRequest, OutcomeRequest, ResolveRequest, Staged
-from ostraka_server.coordination.txn.asking import Asking
-from ostraka_server.coordination.txn.listing import Unfinished, unfinished
-from ostraka_server.coordination.txn.plan import Keys
-from ostraka_server.gateway.router import Router
+from ostraka_server.coordination.scatter import Slice, fan_out, split
+from ostraka_server.gateway.shard_client import ShardClient
 from ostraka_server.machine.txn.staging import Stage, name_of
+from ostraka_server.shard.group import Group
 
-LOOK_S = 0.25
-"""Between two looks at what is left."""
+SCAN_INTERVAL_S = 0.25
+"""The interval between scans for unfinished transactions."""
 
 ORPHANED_S = 1.0
-"""Then a part has been staged for long."""
+"""How long a part may be staged before its shard asks the anchor for the outcome."""
 
-ANSWER_S = 1.0
-"""So long an answer is waited for."""
+TIMEOUT_S = 1.0
+"""The timeout of each of the resolver's requests."""
 
 FORGET_S = 0.5
-"""Transactions that are resolved wait so long for others, to be forgotten together."""
+"""How long resolved transactions are collected, so that one log entry removes all of their commit records."""
+
+
+@dataclass(frozen=True, slots=True)
+class UnfinishedTransaction:
+    """What the leader of one shard knows about a transaction that has not been resolved yet."""
+
+    attempt: Attempt
+    shard: int
+    since: float
+    """When this node first saw the transaction, on its own clock."""
+    is_committed: bool = False
+    """True for a commit in the anchor. False for a staged part that waits for its anchor."""
+    shards: Sequence[int] = ()
+    """For a commit, the shards that staged a part."""
+
+    @property
+    def id(self) -> str:
+        """The id of the attempt, as it is shown to operators."""
+        return f"{self.attempt.group}-{self.attempt.round}-{self.attempt.replica:x}-{self.attempt.number}"
+
+    @property
+    def anchor(self) -> bytes:
+        """The lowest key of the transaction."""
+        return self.attempt.anchor
 
 
 class Resolver:
-    """One node's."""
+    """Sends the `resolve`, `outcome` and `forget` steps of two-phase commit. Each node has one."""
 
-    def __init__(self, asking: Asking, router: Router, clock: Clock) -> None:
-        self._asking = asking
+    def __init__(self, shards: ShardClient, clock: Clock) -> None:
+        self._shards = shards
         self._clock = clock
-        self._router = router
         self._background = Background()
-        self._at_work: set[bytes] = set()
-        self._since: dict[bytes, float] = {}
+        self._in_progress: set[bytes] = set()
+        self._first_seen: dict[bytes, float] = {}
         self._resolved: set[bytes] = set()
-        """Until the anchor was asked to forget them, and has answered."""
+        """The attempts that are resolved in every shard, until the anchor has replied to their `forget`."""
         self._to_forget: defaultdict[int, list[Attempt]] = defaultdict(list)
 
     async def run(self) -> None:
-        """Look after what is left, until cancelled."""
+        """Scan the shards that this node leads for unfinished transactions, until cancelled."""
         while True:
-            await self._clock.sleep(LOOK_S)
-            now, since = self._clock.now(), {}
-            for group in list(self._router.groups.values()):
-                if group.lost or not group.replica.serving:
+            await self._clock.sleep(SCAN_INTERVAL_S)
+            now, first_seen = self._clock.now(), {}
+            for group in self._led_groups():
+                if not group.replica.serving:
                     continue
-                staging = group.machine.staging
-                if group.machine.key_range.divided_at == group.machine.applied_slot:
-                    group.own.go_on()
+                staging, key_range = group.machine.staging, group.machine.key_range
+                if key_range.divided_at == group.machine.applied_slot:
+                    group.own.go_on()  # The first entry after a split drops the other shard's transaction records.
                 for name, commit in list(staging.commits.items()):
-                    since[name] = self._since.get(name, now)
-                    self.resolve(commit.attempt, commit.staged)
+                    first_seen[name] = self._first_seen.get(name, now)
+                    self.commit(commit.attempt, commit.staged)
                 for name, stage in list(staging.stages.items()):
-                    since[name] = self._since.get(name, now)
-                    if now - since[name] >= ORPHANED_S:
-                        self._begin(name, self._ask_after(stage, Keys(*group.machine.key_range.range)))
-            self._since = since
+                    first_seen[name] = self._first_seen.get(name, now)
+                    if now - first_seen[name] >= ORPHANED_S:
+                        self._start_once(name, self._recover(stage, Slice(*key_range.range)))
+            self._first_seen = first_seen
 
-    def unfinished(self) -> list[Unfinished]:
-        """What is staged, or committed and not resolved yet, in the shards that are led here; the oldest first."""
-        return unfinished(self._router.groups.values(), self._since, self._clock.now())
+    def unfinished(self) -> list[UnfinishedTransaction]:
+        """List the staged parts and unresolved commits in the shards that this node leads, oldest first."""
+        now, found = self._clock.now(), []
+        for group in self._led_groups():
+            for name, stage in group.machine.staging.stages.items():
+                found.append(UnfinishedTransaction(stage.attempt, group.shard, self._first_seen.get(name, now)))
+            for name, commit in group.machine.staging.commits.items():
+                since, shards = self._first_seen.get(name, now), sorted({each.group for each in commit.staged})
+                found.append(UnfinishedTransaction(commit.attempt, group.shard, since, True, shards))
+        return sorted(found, key=lambda each: each.since)
 
-    def resolve(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
-        """It is committed: have its parts done, then have the anchor forget it."""
+    def commit(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
+        """Start to apply the parts of a committed attempt, and then to remove its commit record (rule X7)."""
         if (name := name_of(attempt)) not in self._resolved:
-            self._begin(name, self._resolve(attempt, staged))
+            self._start_once(name, self._commit(attempt, staged))
 
-    def drop(self, attempt: Attempt, staged: Iterable[Staged]) -> asyncio.Task[bool]:
-        """It is not, and will not be: its parts may go. Ends once they are gone, or cannot be reached."""
-        return self._background.start(self._end(attempt, list(staged), ()))
+    def abort(self, attempt: Attempt, staged: Sequence[Staged]) -> asyncio.Task[bool]:
+        """Start to discard the parts of an attempt that can never commit. The task returns whether that succeeded."""
+        return self._background.start(self._resolve(attempt, staged, committed=()))
 
     def settle(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
-        """End the parts of an attempt whose commit is in doubt, as soon as the anchor's log shows its outcome."""
-        self._background.start(self._end_by_outcome(attempt, staged))
+        """Start to resolve the parts of an attempt whose commit is in doubt, according to the anchor's log."""
+        self._background.start(self._resolve_by_outcome(attempt, staged))
 
-    async def _resolve(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
-        if not await self._end(attempt, staged, staged):  # it is looked after again
+    def _led_groups(self) -> Iterator[Group]:
+        return (group for group in list(self._shards.local.groups.values()) if group.leads and not group.lost)
+
+    async def _commit(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
+        if not await self._resolve(attempt, staged, committed=staged):
             return
-        group = self._router.layout.shard_of(attempt.anchor).group
+        group = self._shards.table.layout.shard_of(attempt.anchor).group
         if group not in self._to_forget:
             self._background.start(self._forget(group))
         self._to_forget[group].append(attempt)
         self._resolved.add(name_of(attempt))
 
     async def _forget(self, group: int) -> None:
-        """Where that fails, they are looked after again."""
         await self._clock.sleep(FORGET_S)
         attempts = self._to_forget.pop(group)
-        await self._asking.ask("forget", ForgetRequest(attempts=attempts), self._clock.now() + ANSWER_S)
+        await self._shards.request(Command(forget=ForgetRequest(attempts=attempts)), self._clock.now() + TIMEOUT_S)
         self._resolved.difference_update(map(name_of, attempts))
 
-    async def _end(self, attempt: Attempt, ranges: Sequence[Keys | Staged], staged: Sequence[Staged]) -> bool:
-        """Whether all shards that have these keys now have done what is staged, or dropped it where none is named."""
-        asked, deadline = [], self._clock.now() + ANSWER_S
-        for keys in ranges:
-            for shard in self._router.layout.within(keys.start, keys.end or None):
-                start = max(keys.start, shard.start)
-                end = min(keys.end or shard.end, shard.end or keys.end)
-                request = ResolveRequest(attempt=attempt, start=start, end=end, staged=staged)
-                asked.append(self._asking.ask("resolve", request, deadline))
-        replies = [await asked[0]] if len(asked) == 1 else await asyncio.gather(*asked)  # one needs no task
+    async def _resolve(self, attempt: Attempt, ranges: Sequence[Slice | Staged], committed: Sequence[Staged]) -> bool:
+        """Apply the `committed` parts and discard all others, in every shard that now holds keys of `ranges`.
+
+        Return whether all of those shards have done so.
+        """
+        layout, deadline = self._shards.table.layout, self._clock.now() + TIMEOUT_S
+        requests = (
+            ResolveRequest(attempt=attempt, start=keys.start, end=keys.end, staged=committed)
+            for each in ranges
+            for keys in split(layout.within(each.start, each.end or None), each.start, each.end)
+        )
+        replies = await fan_out(self._shards.request(Command(resolve=request), deadline) for request in requests)
         return all(reply.HasField("resolve") for reply in replies)
 
-    async def _ask_after(self, stage: Stage, keys: Keys) -> None:
-        """Nobody has ended it: the anchor knows what became of it."""
-        await self._end_by_outcome(stage.attempt, [keys])
+    async def _recover(self, stage: Stage, keys: Slice) -> None:
+        """Resolve a part that its coordinator has not resolved, in the shard that holds `keys`."""
+        await self._resolve_by_outcome(stage.attempt, [keys])
 
-    async def _end_by_outcome(self, attempt: Attempt, ranges: Sequence[Keys | Staged]) -> None:
-        reply = await self._asking.ask("outcome", OutcomeRequest(attempt=attempt), self._clock.now() + ANSWER_S)
+    async def _resolve_by_outcome(self, attempt: Attempt, ranges: Sequence[Slice | Staged]) -> None:
+        command = Command(outcome=OutcomeRequest(attempt=attempt))
+        reply = await self._shards.request(command, self._clock.now() + TIMEOUT_S)
         if reply.HasField("outcome") and not reply.outcome.pending:
-            await self._end(attempt, ranges, reply.outcome.staged)
+            await self._resolve(attempt, ranges, committed=reply.outcome.staged)
 
-    def _begin(self, name: bytes, work: Coroutine[Any, Any, None]) -> None:
-        """Unless it is under way."""
-        if name in self._at_work:
+    def _start_once(self, name: bytes, work: Coroutine[Any, Any, None]) -> None:
+        """Run `work` in the background, unless the attempt with this name is being resolved already."""
+        if name in self._in_progress:
             return work.close()
-        self._at_work.add(name)
-        self._background.start(work).add_done_callback(lambda _: self._at_work.discard(name))
+        self._in_progress.add(name)
+        self._background.start(work).add_done_callback(lambda _: self._in_progress.discard(name))

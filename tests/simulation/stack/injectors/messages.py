@@ -29,7 +29,7 @@ KINDS = tuple(sorted({"abort", *(name for name, spec in SPECS.items() if spec.in
 LOST_AFTER_S = 2.0
 """The sender of a lost message gets an unknown outcome after this time, as it does when its connection breaks."""
 
-CLEANUP_S = LOST_AFTER_S + resolver.ORPHANED_S + resolver.ANSWER_S + resolver.FORGET_S + 2 * resolver.LOOK_S
+CLEANUP_S = LOST_AFTER_S + resolver.ORPHANED_S + resolver.TIMEOUT_S + resolver.FORGET_S + 2 * resolver.SCAN_INTERVAL_S
 """The time in which all timers of two-phase commit expire, one after the other."""
 
 
