@@ -199,7 +199,7 @@ def _frame(data: bytes) -> None:
 
 def _http(head: bytes) -> None:
     server = HttpServer({"/metrics": _page}, ManualClock())
-    assert server.answer(head).startswith(b"HTTP/1.1 ")
+    assert server.respond(head).startswith(b"HTTP/1.1 ")
 
 
 def _page() -> Page:

@@ -14,7 +14,7 @@ from ostraka.v1.cluster_pb2 import CallSample, StatusResponse
 from ostraka.v1.exchange_pb2 import Command, Error
 from ostraka_server.config import Address, Member
 from ostraka_server.levels import HIGHEST
-from ostraka_server.status.overview import POLL_SHARED_S, Overview, shown
+from ostraka_server.status.overview import POLL_SHARED_S, Overview, printable
 from tests.api.cluster import Wire
 from tests.metered_node import MeteredNode
 
@@ -109,7 +109,7 @@ def test_locks_are_shown_with_their_holders_and_queues_and_names_stay_text() -> 
     ("data", "text"), [(b"", ""), ("Zürich ✓".encode(), "Zürich ✓"), ("a\u202eb".encode(), r"a\u202eb")]
 )
 def test_nothing_invisible_is_shown_as_it_is(data: bytes, text: str) -> None:
-    assert shown(data) == text
+    assert printable(data) == text
 
 
 def test_locks_that_are_held_longest_come_first_of_those_that_nobody_waits_for() -> None:

@@ -61,7 +61,7 @@ def operations(gateway: Gateway) -> Labelled:
     return {(operation, code_name(code)): n for (operation, code), n in gateway.tally.operations.items()}
 
 
-def refused(gateway: Gateway) -> Labelled:
+def rejected(gateway: Gateway) -> Labelled:
     return {(Reason.Name(reason),): count for reason, count in gateway.tally.refusals.items()}
 
 
@@ -308,7 +308,7 @@ OF_GATEWAY: tuple[Metric[Gateway], ...] = (
     Metric(G, "ostraka_calls_in_flight_bytes", "Size of the requests in flight.", lambda g: g.in_flight_bytes),
     Metric(G, "ostraka_calls_parked", "Requests in flight that are waiting for a leader.", lambda g: g.parked),
     Metric(C, "ostraka_operations_total", "Requests completed.", operations, ("operation", "code")),
-    Metric(C, "ostraka_operations_refused_total", "Requests that ended with an error.", refused, ("reason",)),
+    Metric(C, "ostraka_operations_refused_total", "Requests that ended with an error.", rejected, ("reason",)),
     Metric(H, "ostraka_operation_seconds", "Request latency, from admission to response.", latency, ("operation",)),
 )
 OF_TRANSACTIONS: tuple[Metric[Coordinator], ...] = (

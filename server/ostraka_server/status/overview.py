@@ -117,8 +117,8 @@ class Overview:
             leading = replicas.get(leader)
             yield {
                 "shard": shard.shard,
-                "start": shown(shard.start),
-                "end": shown(shard.end),
+                "start": printable(shard.start),
+                "end": printable(shard.end),
                 "leader": leader,
                 "keys": None if leading is None else leading.keys,
                 "bytes": None if leading is None else leading.bytes,
@@ -141,7 +141,7 @@ class Overview:
             "waiting": sum(leasing.locks.waiting for leasing in parts),
             "list": [
                 {
-                    "name": shown(name),
+                    "name": printable(name),
                     "holder": _holder(LockClient.FromString(by)),
                     "held_ms": held_ms,
                     "waiting": waiting,
@@ -151,7 +151,7 @@ class Overview:
         }
 
 
-def shown(data: bytes) -> str:
+def printable(data: bytes) -> str:
     """Return `data` as one line of text, escaping unprintable characters and invalid UTF-8."""
     text = data.decode(errors="backslashreplace")
     return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
@@ -205,7 +205,7 @@ def _behind(replica: ReplicaStatus | None, leading: ReplicaStatus | None) -> int
 def _holder(by: LockClient) -> str:
     """Format a lock holder as `host:pid label`."""
     process = f"{by.host}:{by.pid}" if by.host else ""
-    return shown(f"{process} {by.label}".strip().encode())
+    return printable(f"{process} {by.label}".strip().encode())
 
 
 def _transactions(statuses: Iterable[StatusResponse]) -> dict[str, object]:
@@ -215,7 +215,7 @@ def _transactions(statuses: Iterable[StatusResponse]) -> dict[str, object]:
         {
             "id": each.id,
             "shard": each.shard,
-            "key": shown(each.anchor),
+            "key": printable(each.anchor),
             "state": "committed" if each.committed else "staged",
             "age_ms": each.age_ms,
         }

@@ -27,13 +27,13 @@ def server(clock: ManualClock | None = None) -> HttpServer:
 
 def head(request: str) -> bytes:
     """The first line of the answer, without the version."""
-    line, _, _ = server().answer(request.encode()).partition(b"\r\n")
+    line, _, _ = server().respond(request.encode()).partition(b"\r\n")
     assert line.startswith(b"HTTP/1.1 ")
     return line.removeprefix(b"HTTP/1.1 ")
 
 
 def test_a_page_is_served_whole() -> None:
-    answer = server().answer(b"GET /readyz HTTP/1.1\r\nHost: n1")
+    answer = server().respond(b"GET /readyz HTTP/1.1\r\nHost: n1")
     headers, _, body = answer.partition(b"\r\n\r\n")
     assert headers.split(b"\r\n") == [
         b"HTTP/1.1 503 Service Unavailable",
@@ -48,7 +48,7 @@ def test_a_page_is_served_whole() -> None:
 
 
 def test_head_is_the_page_without_its_body() -> None:
-    answer = server().answer(b"HEAD /readyz HTTP/1.1")
+    answer = server().respond(b"HEAD /readyz HTTP/1.1")
     assert b"Content-Length: 17\r\n" in answer
     assert answer.endswith(b"\r\n\r\n")
 
@@ -71,12 +71,12 @@ def test_other_requests_are_answered_by_what_is_wrong_with_them(request_line: st
 
 
 def test_not_found_says_what_there_is() -> None:
-    assert server().answer(b"GET / HTTP/1.1").endswith(b"Not Found: here are /readyz\n")
+    assert server().respond(b"GET / HTTP/1.1").endswith(b"Not Found: here are /readyz\n")
 
 
 @given(st.binary())
 def test_any_bytes_have_an_answer(request: bytes) -> None:
-    assert server().answer(request).startswith(b"HTTP/1.1 ")
+    assert server().respond(request).startswith(b"HTTP/1.1 ")
 
 
 Connect = Callable[[], Awaitable[tuple[asyncio.StreamReader, asyncio.StreamWriter]]]

@@ -75,7 +75,7 @@ class HttpServer:
         for connection in tuple(self.open):
             connection.abort()
 
-    def answer(self, head: bytes) -> bytes | asyncio.Task[bytes]:
+    def respond(self, head: bytes) -> bytes | asyncio.Task[bytes]:
         """Return the response to a request line and headers. For an asynchronous handler, return a task instead."""
         request_line, _, _ = head.partition(b"\r\n")
         words = request_line.decode("latin-1").split(" ")
@@ -86,12 +86,12 @@ class HttpServer:
             return _response(_plain(HTTPStatus.METHOD_NOT_ALLOWED), allow=", ".join(_METHODS))
         make = self._pages.get(target.partition("?")[0])
         page = make() if make is not None else _plain(HTTPStatus.NOT_FOUND, f"here are {', '.join(self._pages)}")
-        respond = partial(_response, with_body=method == "GET")
+        encode = partial(_response, with_body=method == "GET")
         if isinstance(page, Page):
-            return respond(page)
+            return encode(page)
 
         async def respond_later() -> bytes:
-            return respond(await page)
+            return encode(await page)
 
         return asyncio.create_task(respond_later())
 
@@ -128,7 +128,7 @@ class _Connection(asyncio.Protocol):
         self._received += data
         head, end, _ = self._received.partition(_END_OF_HEAD)
         if end and len(head) <= REQUEST_BYTES_MAX:
-            response = self._server.answer(head)
+            response = self._server.respond(head)
             if isinstance(response, bytes):
                 self._send(response).close()  # Closing flushes the response first.
             else:
