@@ -25,8 +25,8 @@ from bench.requests import key_name
 from ostraka_server.disk.store import FileFactory, Owner, Store
 from ostraka_server.disk.store.factory import PAGE_BYTES
 from ostraka_server.machine.mvcc.overlay import ROW_OVERHEAD_BYTES
+from ostraka_server.shard.budgets import UNFLUSHED_BYTES_MAX
 from ostraka_server.shard.checkpoint.reclaimer import BATCH_BLOCKS_MAX, BLOCK_PAGES
-from ostraka_server.shard.unflushed import UNFLUSHED_BYTES_MAX
 from ostraka_server.values import Delta, MachineState, PastFields, Row
 
 VALUE_BYTES = (100, 128, 256, 512, 1000, 1500, 2000, 2048, 3000, 4096, 6000, 10_000, 10_300, 16_384, 30_000, 100_000)

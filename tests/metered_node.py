@@ -188,7 +188,7 @@ class MeteredNode:
     def turn(self) -> None:
         async def main() -> None:
             for _ in range(8):
-                await self.replicas.driver.turn()
+                await self.replicas.driver.iterate()
 
         asyncio.run(main())
 

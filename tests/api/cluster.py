@@ -17,7 +17,7 @@ from ostraka_server.gateway.router import Router
 from ostraka_server.machine import Machine
 from ostraka_server.paxos import Durable, PaxosConfig, Replica
 from ostraka_server.shard.group import Group
-from ostraka_server.shard.reads.read_index import ReadPointMessage
+from ostraka_server.shard.reads.read_index import ReadIndexMessage
 from ostraka_server.values import EMPTY_STATE, NO_BALLOT
 from tests.gateway.wiring import connect
 from tests.machine.bases import DictBase
@@ -106,19 +106,16 @@ class _Host:
     def wake(self) -> None:
         self._cluster.wake()
 
-    def send(self, to: int, message: ReadPointMessage) -> None:
+    def send(self, to: int, message: ReadIndexMessage) -> None:
         raise AssertionError("nobody here asks another replica for a read point")
 
     def reroute(self, call: Call) -> None:
         self._cluster.gateways[self._node].reroute(self.group.id, call)
 
-    def store_lost(self) -> None:
+    def on_store_lost(self) -> None:
         raise AssertionError("nothing here is damaged")
 
-    def mind(self) -> None:
-        """Who is asked here answers at once."""
-
-    def has_split(self) -> None:
+    def on_split(self) -> None:
         raise AssertionError("nobody here splits a shard")
 
 
@@ -158,9 +155,9 @@ class Cluster:
             replica=replica,
             members=members,
             machine=Machine(DictBase(), EMPTY_STATE),
-            answers=ReplyBuilder(cluster=CLUSTER, shard=SHARDS[group], node=f"n{node}", range_bytes_max=1 << 20),
+            replies=ReplyBuilder(cluster=CLUSTER, shard=SHARDS[group], node=f"n{node}", range_bytes_max=1 << 20),
             host=host,
-            now=self.clock.now,
+            clock=self.clock,
             first_nonce=node << 32,
             wall=StoppedWall(),
             step_rows=500,
@@ -193,13 +190,13 @@ class Cluster:
 
     def turn(self, node: str, group: Group) -> bool:
         """Turn a node's group once; whether it had anything to do."""
-        ready = group.turn(self.clock.now())
+        ready = group.step(self.clock.now())
         for send in (*ready.at_once, *ready.after_sync):
             to = group.members[send.to]
             if to == node or not {to, node} & self.cut_off:
                 self.nodes[to][group.id].receive(group.replica.id, send.message)
         group.finish(ready)
-        return group.read_on() or bool(ready)
+        return group.step_scans() or bool(ready)
 
     def elapse(self, seconds: float) -> None:
         """Let time pass in steps of a heartbeat."""

@@ -61,13 +61,13 @@ async def test_a_layout_that_was_not_proposed_reaches_no_other_node_as_a_clients
     system.host.on_reroute = partial(entrance.gateway.reroute, system.group.id)
     task = await publish(system.group, clock)
     await lead(system)
-    assert system.group.waiting, "queued, but the next turn"
+    assert system.group.queued_writes, "queued, but the next turn"
     system.deposed()
     system.led_by_2(b"")
     await clock.sleep(10.0)
     task.cancel()
     assert not entrance.forwarder.forwarded
-    assert not system.group.waiting
+    assert not system.group.queued_writes
 
 
 @virtual_time

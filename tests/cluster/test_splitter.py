@@ -177,7 +177,7 @@ async def test_before_every_node_knows_of_shards_none_is_split(clock: VirtualClo
     assert "a split" in message
     await clock.sleep(5 * CHECK_INTERVAL_S)
     assert splitting.starts == [b""]
-    splitting.node.groups[1].own.propose(clock.now(), 0, (), Level.SHARDS)
+    splitting.node.groups[1].proposer.raise_level(Level.SHARDS)
     splitting.node.settle()
     await clock.sleep(2 * CHECK_INTERVAL_S)
     assert splitting.starts == [b"", b"m"]

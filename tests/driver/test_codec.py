@@ -16,7 +16,6 @@ from ostraka_server.values import Ballot, Entry, Faulty
 from ostraka_server.wire import replica_pb2 as wire
 
 numbers = st.integers(0, 2**64 - 1)
-groups = st.integers(0, 2**32 - 1)
 ballots = st.builds(Ballot, st.integers(0, 2**32 - 1), numbers, numbers)
 entries = st.builds(Entry, numbers, ballots, st.binary(max_size=20))
 FIELDS = {
@@ -26,8 +25,6 @@ FIELDS = {
     "bytes": st.binary(max_size=40),
     "tuple[Faulty, ...]": st.lists(st.builds(Faulty, numbers, ballots), max_size=4).map(tuple),
     "tuple[Entry, ...]": st.lists(entries, max_size=4).map(tuple),
-    "Sequence[int]": st.lists(groups, max_size=4).map(tuple),
-    "Mapping[int, int]": st.dictionaries(groups, numbers, max_size=4),
     "tuple[int, ...]": st.lists(numbers, max_size=4).map(tuple),
 }
 
@@ -64,7 +61,7 @@ def test_every_message_comes_back_as_it_was(kind: type) -> None:
 
 def test_every_body_on_the_wire_has_a_message() -> None:
     bodies = {field.name for field in wire.Message.DESCRIPTOR.oneofs_by_name["body"].fields}
-    assert bodies == codec._DECODERS.keys() | {"beats"}
+    assert bodies == codec._DECODERS.keys() | {"beats", "errand", "errand_done"}  # `peers/legacy.py` handles errands.
     assert set(KINDS) == codec._ENCODERS.keys()
 
 
@@ -114,8 +111,3 @@ def test_damaged_bytes_are_a_message_or_malformed(message: ReplicaMessage, data:
         except codec.MalformedMessage:
             continue
         assert isinstance(decoded, KINDS)
-
-
-def test_highest_slots_that_are_not_as_many_as_their_groups_are_malformed() -> None:
-    with pytest.raises(codec.MalformedMessage, match="fields of different lengths"):
-        codec.decode(wire.Message(highest=wire.Highest(groups=[1, 2], slots=[7])).SerializeToString())

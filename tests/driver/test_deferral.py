@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from ostraka_server.driver.deferral import DEFERRED_BYTES_MAX, DEFERRED_S
 from ostraka_server.paxos.leadership import COMPETE_EVERY
 from ostraka_server.paxos.messages import Accept
-from ostraka_server.shard.reads.read_index import AskReadPoint, ReadPoint
+from ostraka_server.shard.reads.read_index import ReadIndexRequest, ReadIndexResponse
 from tests.client.virtual_time import turns, virtual_time
 from tests.shard.asking import Asked, put
 from tests.shard.script import new_group
@@ -17,7 +17,7 @@ from tests.shard.turner import Turner
 @asynccontextmanager
 async def leading(clock):
     """A leader whose slot 2 was decided by the vote of n2."""
-    turner = Turner(clock, new_group(now=clock.now))
+    turner = Turner(clock, new_group(clock=clock))
     await turner.lead()
     await write(turner)
     await turner.accepted(2, 2)
@@ -90,9 +90,9 @@ async def test_after_some_entries_and_a_heartbeat_all_get_the_next_one_at_once(c
 async def test_a_follower_that_serves_reads_waits_for_nothing(clock):
     async with leading(clock) as turner:
         await write(turner)
-        await turner.hear(3, AskReadPoint(turner.ballot, 1))
+        await turner.hear(3, ReadIndexRequest(turner.ballot, 1))
         await write(turner)
-        assert [type(each) for to, each in turner.transport.sent if to == "n3"] == [Accept, ReadPoint, Accept]
+        assert [type(each) for to, each in turner.transport.sent if to == "n3"] == [Accept, ReadIndexResponse, Accept]
 
 
 @virtual_time

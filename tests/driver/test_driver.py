@@ -7,13 +7,14 @@ import asyncio
 import pytest
 
 from ostraka.v1.common_pb2 import Reason
+from ostraka_server.calls.deadlines import RESOLUTION_S
 from ostraka_server.driver import codec
-from ostraka_server.driver.driver import DECIDED_BYTES_MAX, EXPIRY_STEP_S, SYNC_PATIENCE_S
+from ostraka_server.driver.driver import DECIDED_BYTES_MAX, SLOW_DISK_S
 from ostraka_server.machine import Machine
 from ostraka_server.paxos import Durable
 from ostraka_server.paxos import messages as m
-from ostraka_server.shard.inbox import INBOX_BYTES_MAX, INBOX_FULL
-from ostraka_server.shard.reads.read_index import ReadPoint
+from ostraka_server.shard.group import INBOX_BYTES_MAX, INBOX_FULL
+from ostraka_server.shard.reads.read_index import ReadIndexResponse
 from ostraka_server.shard.snapshots.messages import WantSnapshot
 from ostraka_server.values import EMPTY_STATE, Entry
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
@@ -43,7 +44,6 @@ async def test_proposals_leave_before_the_leaders_own_sync_and_its_vote_counts_a
     turner.runner.gate.clear()
     call = Asked(put(), deadline=1e9)
     turner.group.submit(call)
-    turner.driver.wake()
     await turns()
     assert turner.done == ["send Accept", "send Accept", "accept 2"]
     await turner.accepted(2, 2)
@@ -77,7 +77,7 @@ async def test_a_fetch_of_what_is_truncated_is_answered_by_an_offer(clock: Virtu
 async def test_who_waits_for_a_truncation_goes_on_once_it_is_done(clock: VirtualClock) -> None:
     turner = Turner(clock)
     turner.runner.gate.clear()
-    first, second = (asyncio.create_task(turner.driver.truncated(1, base)) for base in (2, 3))
+    first, second = (asyncio.create_task(turner.driver.truncate_and_wait(1, base)) for base in (2, 3))
     await turns()
     assert not first.done() and turner.group.applier.base == 3, "what is let go of is not served any more"
     turner.runner.gate.set()
@@ -106,7 +106,7 @@ async def test_messages_of_a_transfer_do_not_go_to_consensus(clock: VirtualClock
     turner.driver.receive("n2", [codec.encode(1, 2, 1, WantSnapshot(LEADER, 5))])
     turner.driver.receive("n3", [codec.encode(1, 2, 1, WantSnapshot(LEADER, 5))])
     assert turner.done == ["take WantSnapshot of 2"]
-    assert turner.driver.refused_messages == 1, "of 2, but from n3"
+    assert turner.driver.rejected_messages == 1, "of 2, but from n3"
     await turner.stop()
 
 
@@ -116,7 +116,6 @@ async def test_alone_with_its_vote_a_leader_acknowledges_nothing(clock: VirtualC
     await turner.lead()
     call = Asked(put(), deadline=1e9)
     turner.group.submit(call)
-    turner.driver.wake()
     await turns()
     assert not call.replies
     await turner.accepted(3, 2)
@@ -140,7 +139,7 @@ async def test_a_failing_flush_ends_the_driver_and_nothing_after_it_is_sent(cloc
 @virtual_time
 async def test_a_log_that_lost_what_was_decided_ends_the_driver(clock: VirtualClock) -> None:
     turner = Turner(clock, new_group(durable=Durable(LEADER, 2)))
-    turner.driver.wake()
+    turner.driver.wake(turner.group)
     with pytest.raises(AssertionError, match="lost slot 1, which was decided"):
         await turner.task
 
@@ -179,10 +178,9 @@ async def test_a_leader_is_heard_during_a_slow_sync_and_falls_silent_in_a_hopele
     await turner.lead()
     turner.runner.gate.clear()
     turner.group.submit(Asked(put(), deadline=1e9))
-    turner.driver.wake()
     await turns()
     began, beats = clock.now(), 0
-    while clock.now() < began + SYNC_PATIENCE_S:
+    while clock.now() < began + SLOW_DISK_S:
         turner.done.clear()
         await turner.hear(2, m.HeartbeatAck(turner.ballot, 1, 1))
         await clock.sleep(turner.group.replica.config.heartbeat_s)
@@ -202,7 +200,7 @@ async def test_a_leader_is_heard_while_the_log_is_truncated(clock: VirtualClock)
     await turner.lead()
     turner.runner.gate.clear()
     turner.driver.truncate(1, 1)
-    hopeless = clock.now() + SYNC_PATIENCE_S
+    hopeless = clock.now() + SLOW_DISK_S
     while clock.now() < hopeless:
         turner.done.clear()
         await turner.hear(2, m.HeartbeatAck(turner.ballot, 1, 1))
@@ -220,10 +218,10 @@ async def test_messages_that_wait_for_a_hopeless_sync_take_bounded_room(clock: V
     turner = Turner(clock)
     turner.runner.gate.clear()
     await turner.follow(b"")
-    await clock.sleep(SYNC_PATIENCE_S + 1.0)
+    await clock.sleep(SLOW_DISK_S + 1.0)
     payload = bytes(1 << 20)
     for slot in range(2, 42):
-        await turner.hear(2, m.Accept(LEADER, (Entry(slot, LEADER, payload),), 0), ReadPoint(LEADER, slot, 0))
+        await turner.hear(2, m.Accept(LEADER, (Entry(slot, LEADER, payload),), 0), ReadIndexResponse(LEADER, slot, 0))
     turner.runner.gate.set()
     await turns()
     assert max(turner.log.entries) == 1 + INBOX_BYTES_MAX // len(payload)
@@ -259,11 +257,10 @@ async def test_deadlines_pass_during_a_slow_sync_and_a_hopeless_one(clock: Virtu
     turner = Turner(clock)
     await turner.lead()
     turner.runner.gate.clear()
-    for seconds in (1.0, 2 * SYNC_PATIENCE_S):
+    for seconds in (1.0, 2 * SLOW_DISK_S):
         call = Asked(put(), deadline=clock.now() + seconds)
         turner.group.submit(call)
-        turner.driver.wake()
-        await clock.sleep(seconds + 2 * EXPIRY_STEP_S)
+        await clock.sleep(seconds + 2 * RESOLUTION_S)
         assert call.reply.error.detail.reason == Reason.DEADLINE
     turner.runner.gate.set()
     await turner.stop()
@@ -308,27 +305,12 @@ async def test_deadlines_of_waiting_calls_are_kept(clock: VirtualClock) -> None:
     write, read = Asked(put(), deadline=clock.now() + 0.3), Asked(get(), deadline=clock.now() + 0.3)
     for call in (write, read):
         turner.group.submit(call)
-    turner.driver.wake()
     await clock.sleep(0.29)
     assert not write.replies
     assert not read.replies
-    await clock.sleep(0.02 + EXPIRY_STEP_S)
+    await clock.sleep(0.02 + RESOLUTION_S)
     assert not write.error.detail.surely_not_done
     assert read.error.detail.surely_not_done
-    await turner.stop()
-
-
-@virtual_time
-async def test_deadlines_are_kept_while_calls_come_and_go_in_another_group(clock):
-    turner = Turner(clock, new_group(number=1), new_group(number=2))
-    await turner.lead()
-    write = Asked(put(), deadline=clock.now() + 0.1)
-    turner.group.submit(write)
-    while clock.now() < write.deadline + 2 * EXPIRY_STEP_S:
-        turner.driver.mind(2)
-        turner.driver.wake(2)
-        await clock.sleep(EXPIRY_STEP_S / 5)
-    assert write.error.detail.reason == Reason.DEADLINE
     await turner.stop()
 
 
@@ -353,7 +335,7 @@ async def test_messages_that_are_not_what_they_claim_are_dropped(clock: VirtualC
     turner.driver.receive("n3", [codec.encode(1, 2, 1, heartbeat)])  # n3 speaks for n2
     turner.driver.receive("n2", [codec.encode(1, 88, 1, heartbeat)])  # an unknown replica
     await turns()
-    assert turner.driver.refused_messages == 5
+    assert turner.driver.rejected_messages == 5
     assert turner.group.leader_node is None
     await turner.hear(2, heartbeat)
     assert turner.group.leader_node == "n2"

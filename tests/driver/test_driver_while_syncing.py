@@ -16,16 +16,15 @@ async def test_a_request_for_a_read_point_that_is_overdue_waits_for_the_sync(clo
     turner = Turner(clock)
     await turner.follow(b"")
     turner.group.submit(Asked(bounded_get(0), deadline=1e9))
-    turner.driver.wake()
     await turns()
-    assert turner.done[-1] == "send AskReadPoint"
+    assert turner.done[-1] == "send ReadIndexRequest"
     turner.runner.gate.clear()
     await turner.hear(2, m.Accept(LEADER, (Entry(2, LEADER, b""),), 0))
-    with patch.object(turner.group, "attend", wraps=turner.group.attend) as attend:
-        await clock.sleep(turner.group._reads.deadline - clock.now() + 0.1)
+    with patch.object(turner.group, "step_consensus", wraps=turner.group.step_consensus) as attend:
+        await clock.sleep(turner.group.read_index.deadline - clock.now() + 0.1)
     assert not turner.task.done()
     assert attend.call_count <= 20
     turner.runner.gate.set()
     await turns()
-    assert turner.done.count("send AskReadPoint") == 2, "and is made again then"
+    assert turner.done.count("send ReadIndexRequest") == 2, "and is made again then"
     await turner.stop()

@@ -27,19 +27,19 @@ class AtRest:
         self.turned = []
         for group in self.turner.groups:
             self._watch(group)
-            group._host.on_wake = partial(self.driver.wake, group.id)
+            group._host.on_wake = partial(self.driver.wake, group)
 
     def _send(self, node, messages):
         self.sent.append((node, [list(codec.decode_all(data)) for data in messages]))
 
     def _watch(self, group):
-        turn = group.turn
+        turn = group.step
 
         def noted(now):
             self.turned.append(group.id)
             return turn(now)
 
-        group.turn = noted
+        group.step = noted
 
     def hear(self, sender, *messages):
         """One message each."""
@@ -137,10 +137,10 @@ async def test_beats_of_groups_that_are_not_here_are_refused_and_the_others_hear
     rest = AtRest(clock)
     await rest.led_by_2()
     rest.hear(2, codec.encode_beats(2, 1, [(9, beat(9, 7)), (1, beat(1, 7))]))
-    assert rest.driver.refused_messages == 1
+    assert rest.driver.rejected_messages == 1
     assert [each[0] for _, messages in rest.sent for part in messages for each in part] == [1]
     rest.hear(3, codec.encode_beats(2, 1, [(1, beat(1, 8))]))
-    assert rest.driver.refused_messages == 2, "they came from another node than they say"
+    assert rest.driver.rejected_messages == 2, "they came from another node than they say"
     await rest.turner.stop()
 
 

@@ -21,7 +21,7 @@ class Sent:
 def outbox(*, gathers):
     sent = Sent()
     box = Outbox(sent)
-    box.gathers = gathers
+    box.batches_heartbeats = gathers
     return box, sent
 
 

@@ -34,7 +34,7 @@ from ostraka_server.peers.frames import HEADER_BYTES, FrameReader, MalformedFram
 from ostraka_server.peers.handshake import WIRE_FORMAT, Handshake
 from ostraka_server.peers.legacy import LegacyAdapter
 from ostraka_server.peers.rpc import RpcClient
-from ostraka_server.shard import pace
+from ostraka_server.shard import budgets
 from ostraka_server.shard.snapshots.messages import Chunk, OfferSnapshot
 from ostraka_server.shard.snapshots.sink import Delivery
 from ostraka_server.values import EMPTY_STATE, NO_BALLOT
@@ -88,7 +88,7 @@ def decoders(traffic: Traffic) -> list[Decoder]:
             entries, (UnknownEntry,), Entry,
         ),
         Decoder(
-            "decided command", ("machine.machine:Machine._execute", "shard.pace:_deletes_ranges"), _decided,
+            "decided command", ("machine.machine:Machine._execute", "shard.budgets:_deletes_ranges"), _decided,
             traffic.samples("command"), shape=Command,
         ),
         Decoder(
@@ -227,7 +227,7 @@ def _entry(payload: bytes) -> None:
 
 
 def _decided(command: bytes) -> None:
-    pace._deletes_ranges(values.Entry(1, NO_BALLOT, entry(command)))
+    budgets._deletes_ranges(values.Entry(1, NO_BALLOT, entry(command)))
     _entry(entry(command))
 
 

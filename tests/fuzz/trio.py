@@ -164,7 +164,7 @@ class Trio:
     def deliver(self, receiver: int, data: bytes) -> None:
         """Bytes arrive at a node. As `Driver.receive`, which has seen to it that the sender is who it says."""
         group, sender, addressed, message = codec.decode(data)
-        is_other = isinstance(message, codec.BesideConsensus)
+        is_other = isinstance(message, codec.AuxiliaryMessage)
         if (group, addressed) == (GROUP, receiver) and not is_other:
             self.seats[receiver].step(sender, message, self.now)
             self.settle()

@@ -20,7 +20,7 @@ from ostraka_server.paxos import Durable, PaxosConfig, Replica
 from ostraka_server.shard.group import Group
 from tests.gateway.wiring import connect
 from tests.machine.bases import DictBase
-from tests.shard.script import RecordingHost, Script, StoppedWall
+from tests.shard.script import RecordingHost, Script, ScriptClock, StoppedWall
 
 ELECTED_S = 10.0
 """By the groups' clock, when that of the test begins: by then a replica that is alone has stood for election."""
@@ -68,7 +68,7 @@ class LoneNode:
         for key in keys:
             parent = self.gateway.router.group_of(key)
             assert parent is not None
-            assert parent.own.split(max(self.groups) + 1, key)
+            assert parent.proposer.split(max(self.groups) + 1, key)
 
     def _now(self) -> float:
         return self._clock.now() + ELECTED_S
@@ -96,10 +96,10 @@ class LoneNode:
         """Whether the group had anything to do."""
         group = self.groups[number]
         script = self._scripts[number]
-        due = group._proposals.due  # what may wait for others is done at once
+        due = group.proposer.writes.due  # what may wait for others is done at once
         script.now = self._now() if due == inf else max(self._now(), due)
-        did = bool(script.turn()) or group.read_on()
-        if group.applier.stands:
+        did = bool(script.turn()) or group.step_scans()
+        if group.applier.is_paused_at_split:
             self._begin(group)
         return did
 
@@ -108,7 +108,7 @@ class LoneNode:
         self.flush(parent.id)
         number = parent.machine.key_range.children[-1].group
         child = self._add(number, deepcopy(self._bases[parent.id]), parent.machine.level)
-        parent.applier.go_behind()
+        parent.applier.resume_after_split()
         self.local.refresh()
         self.on_split(child)
 
@@ -130,11 +130,11 @@ class LoneNode:
             replica=replica,
             members={1: "n1"},
             machine=Machine(base, base.state, group=number),
-            answers=ReplyBuilder(
+            replies=ReplyBuilder(
                 cluster=77, shard=shard, node="n1", range_bytes_max=self._limits.range_response_bytes_max
             ),
             host=host,
-            now=self._now,
+            clock=ScriptClock(self._now),
             first_nonce=1,
             wall=StoppedWall(),
             unflushed_max=1000,
@@ -144,12 +144,12 @@ class LoneNode:
         host.group = self.groups[number] = group
         self._bases[number] = base
         script = self._scripts[number] = Script(group)
-        due = group._proposals.due  # what may wait for others is done at once
+        due = group.proposer.writes.due  # what may wait for others is done at once
         script.now = self._now() if due == inf else max(self._now(), due)
         while not replica.serving:
             script.turn()
         if group.machine.level < level:
-            group.own.raise_level(level)
+            group.proposer.raise_level(level)
             while script.turn():
                 pass
         return group

@@ -33,7 +33,7 @@ async def test_puts_of_one_turn_share_a_command_and_have_a_revision_each(clock: 
     entrance, kv = leading(clock)
     puts = putting(kv, b"a", b"b", b"a")
     await turns()
-    assert entrance.gateway.in_flight == 3 and len(entrance.data.group._proposals._queue) == 1
+    assert entrance.gateway.in_flight == 3 and entrance.data.group.queued_writes == 1
     await carry_out(entrance)
     assert [put.result().header.revision for put in puts] == [2, 3, 4]
     assert puts[0].result().header.node == "n1"
@@ -48,7 +48,7 @@ async def test_gets_of_one_turn_share_a_read(clock: VirtualClock) -> None:
     assert puts[0].done()
     gets = [asyncio.create_task(kv.Get(GetRequest(key=key), Context())) for key in (b"a", b"none", b"a")]
     await turns()
-    assert entrance.data.group._reads.pending.calls == 1
+    assert entrance.data.group.pending_reads == 1
     entrance.data.turn()
     entrance.data.acknowledge()
     a, none, again = await asyncio.gather(*gets)
@@ -184,7 +184,7 @@ async def test_no_put_outlives_its_deadline_or_gets_anothers(clock):
     entrance, kv = leading(clock)
     (patient,), (hasty,) = putting(kv, b"a", remaining_s=30.0), putting(kv, b"b", remaining_s=0.1)
     await clock.sleep(0.2)
-    entrance.data.group.expire(clock.now())
+    entrance.data.expire(clock.now())
     await carry_out(entrance)
     assert patient.result().header.revision == 2 and isinstance(hasty.exception(), Aborted)
 

@@ -190,10 +190,10 @@ async def test_a_bounded_read_that_gets_no_read_point_had_better_go_to_another_n
         entrance.led_by_2()  # whom nobody hears here
         replies = entrance.submit(bounded_get(100), 2000, forwarded=forwarded)
         await clock.sleep(WAIT_S - 0.01)
-        entrance.data.group.expire(clock.now())
+        entrance.data.expire(clock.now())
         assert not replies
         await clock.sleep(0.01)
-        entrance.data.group.expire(clock.now())
+        entrance.data.expire(clock.now())
         assert_goes_elsewhere(replies)
 
 
@@ -312,7 +312,7 @@ async def test_withdrawn_deposed_and_expired_a_call_is_answered_once(clock: Virt
     assert call is not None
     entrance.data.deposed()
     entrance.gateway.withdraw(call)
-    entrance.data.group.expire(clock.now() + 100)
+    entrance.data.expire(clock.now() + 100)
     entrance.data.led_by_2(b"")
     await clock.sleep(5.0)
     assert len(replies) == 1

@@ -26,7 +26,7 @@ async def test_each_shard_has_a_number_for_its_next_split(clock: VirtualClock) -
     assert publisher.next_number(1) == 0, "nothing is published yet"
     publisher.publish()
     assert publisher.next_number(1) == 2
-    assert node.groups[1].own.split(2, b"m")
+    assert node.groups[1].proposer.split(2, b"m")
     assert publisher.next_number(1) == publisher.next_number(2) == 0, "those of before are used"
     publisher.publish()
     assert (publisher.next_number(1), publisher.next_number(2)) == (3, 4)
@@ -50,7 +50,7 @@ async def test_before_every_node_knows_of_shards_no_number_is_set_aside(clock: V
     publisher.publish()
     assert [shard.next for shard in published(node).shards] == [0]
     assert publisher.next_number(1) == 0
-    node.groups[SYSTEM_GROUP].own.propose(clock.now(), 0, (), Level.SHARDS)
+    node.groups[SYSTEM_GROUP].proposer.raise_level(Level.SHARDS)
     node.settle()
     publisher.publish()
     assert publisher.next_number(1) == 2

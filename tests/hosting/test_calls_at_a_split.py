@@ -17,7 +17,7 @@ def leading(*commands):
     """A shard of the level that knows splits, with these commands applied."""
     script = Script()
     script.lead()
-    script.group.own.raise_level(Level.SHARDS)
+    script.group.proposer.raise_level(Level.SHARDS)
     script.accept()
     for command in commands:
         script.group.submit(Asked(command))
@@ -26,9 +26,9 @@ def leading(*commands):
 
 
 def split(script):
-    assert script.group.own.split(NEW, AT)
+    assert script.group.proposer.split(NEW, AT)
     script.accept()
-    script.group.applier.go_behind()
+    script.group.applier.resume_after_split()
     script.turn()
 
 
@@ -71,13 +71,13 @@ def test_who_waits_for_a_lock_goes_with_it():
     watches = submitted(script, Command(locks=LocksRequest(name=b"wall", after_revision=seen)))
     split(script)
     assert set(script.rerouted) == {theirs, watches}
-    assert not own.replies and script.group.waiting
+    assert not own.replies and own.queue is not None
 
 
 def test_the_others_hear_of_a_split_in_the_next_turn():
     """They have to apply it before the new shard can have a leader."""
     script = leading()
-    assert script.group.own.split(NEW, AT)
+    assert script.group.proposer.split(NEW, AT)
     script.turn()
     script.sent.clear()
     script.accept()
@@ -88,7 +88,7 @@ def test_the_others_hear_of_a_split_in_the_next_turn():
 
 def test_a_long_read_that_was_not_done_is_asked_anew():
     script = leading(put(b"a"), put(b"z"))
-    assert script.group.own.split(NEW, AT)
+    assert script.group.proposer.split(NEW, AT)
     script.turn()
     script.turn()
     slots = range(script.group.replica.decided_through + 1, script.group.replica.decided_through + 3)

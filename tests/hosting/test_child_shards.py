@@ -8,7 +8,7 @@ from itertools import count
 from unittest.mock import Mock
 
 from ostraka_server.disk.store import DamagedStore
-from ostraka_server.hosting.child_shards import AGAIN_S, LOOK_S, STAND_S, STANDS, Births
+from ostraka_server.hosting.child_shards import CAMPAIGN_INTERVAL_S, CAMPAIGNS_MAX, COPY_RETRY_S, POLL_S, ChildShards
 from ostraka_server.machine import ChildShard
 from ostraka_server.wire.entry_pb2 import Split
 from tests.client.virtual_time import turns, virtual_time
@@ -29,16 +29,16 @@ async def has_split(clock, *, copied=True):
         node.copying.gate.clear()
     await node.split()
     if copied:
-        await node.until(lambda: node.child.is_settled)
+        await node.until(lambda: node.child.has_own_store)
     return node
 
 
 async def ends_with_a_split(node):
     """No entry follows it in the parent's log; the new shard has its store."""
-    node.parent.group.own.go_on = Mock()
-    node.parent.group.own.propose(node.clock.now(), 0, (), split=Split(group=NEW, at=b"m"))
+    node.parent.group.proposer.propose_empty = Mock()
+    node.parent.group.proposer._propose(node.clock.now(), split=Split(group=NEW, at=b"m"))
     node.parent.wake()
-    await node.until(lambda: NEW in node.replicas.hosted and node.child.is_settled)
+    await node.until(lambda: NEW in node.replicas.hosted and node.child.has_own_store)
 
 
 def applied(hosted):
@@ -56,7 +56,7 @@ async def test_a_new_shard_takes_calls_before_it_has_a_store(clock):
     await node.call(put(b"z", b"2"))
     await node.call(put(b"a", b"2"))
     assert (await value_of(node, b"z"), await value_of(node, b"a")) == (b"2", b"2")
-    assert not node.child.is_settled
+    assert not node.child.has_own_store
     await node.kill()
 
 
@@ -70,7 +70,7 @@ async def test_the_parents_store_stays_as_it_was_at_the_split_until_it_is_copied
     assert node.parent.group.machine.applied_slot > birth.slot
     node.copying.gate.set()
     await node.until(lambda: applied(node.parent) == node.parent.group.machine.applied_slot)
-    assert node.child.is_settled and node.child.store.installed_slot() == birth.slot
+    assert node.child.has_own_store and node.child.store.installed_slot() == birth.slot
     await node.kill()
 
 
@@ -79,7 +79,7 @@ async def test_what_was_written_meanwhile_goes_to_the_new_shards_own_store(clock
     node = await has_split(clock, copied=False)
     await node.call(put(b"z", b"2"))
     node.copying.gate.set()
-    await node.until(lambda: node.child.is_settled and applied(node.child) == node.child.group.machine.applied_slot)
+    await node.until(lambda: node.child.has_own_store and applied(node.child) == node.child.group.machine.applied_slot)
     assert node.child.store.get(b"z").value == b"2"
     assert (await value_of(node, b"z")) == b"2"
     await node.until(lambda: node.parent.store.get(b"z") is None and node.child.store.get(b"a") is None)
@@ -95,7 +95,7 @@ async def test_a_restart_before_the_copy_begins_the_shard_again_with_all_that_it
     await node.call(put(b"z", b"2"))
     await node.call(put(b"a", b"2"))
     node = await node.restarted()
-    await node.until(lambda: node.child.is_settled)
+    await node.until(lambda: node.child.has_own_store)
     assert (await value_of(node, b"z"), await value_of(node, b"a")) == (b"2", b"2")
     assert node.child.group.machine.key_range.range == (b"m", b"")
     await node.kill()
@@ -106,11 +106,11 @@ async def test_a_restart_before_the_split_was_flushed_splits_again(clock):
     node = await OneNode.started(clock)
     await node.call(put(b"z", b"1"))
     node.disk.runners["store"].gate.clear()
-    node.parent.group.own.split(NEW, b"m")
+    node.parent.group.proposer.split(NEW, b"m")
     await node.until(lambda: node.parent.group.machine.key_range.children)
     assert applied(node.parent) < node.parent.group.machine.applied_slot
     node = await node.restarted()
-    await node.until(lambda: NEW in node.replicas.hosted and node.child.is_settled)
+    await node.until(lambda: NEW in node.replicas.hosted and node.child.has_own_store)
     assert await value_of(node, b"z") == b"1"
     await node.kill()
 
@@ -121,7 +121,7 @@ async def test_a_restart_after_the_copy_opens_both_stores(clock):
     await node.call(put(b"z", b"2"))
     await node.until(lambda: applied(node.child) == node.child.group.machine.applied_slot)
     node = await node.restarted()
-    assert node.child.is_settled and not node.parent.group.applier.stands
+    assert node.child.has_own_store and not node.parent.group.applier.is_paused_at_split
     assert (await value_of(node, b"z"), await value_of(node, b"a")) == (b"2", b"1")
     await node.kill()
 
@@ -135,7 +135,7 @@ async def test_a_birth_that_comes_again_leaves_the_shard_as_it_is(clock):
     node = await has_split(clock)
     await node.call(put(b"z", b"2"))
     machine, store = node.child.group.machine, node.child.store
-    await node.replicas._births.begin(node.parent)
+    await node.replicas._children.start(node.parent)
     assert (node.child.group.machine, node.child.store) == (machine, store)
     assert await value_of(node, b"z") == b"2"
     await node.kill()
@@ -150,10 +150,10 @@ async def test_a_shard_whose_log_begins_later_is_not_begun_with_an_older_state(c
     applier = node.child.group.applier
     applier.lose()
     applier.base = birth.slot + 1
-    await node.replicas._births.begin(node.parent)
+    await node.replicas._children.start(node.parent)
     assert node.child.group.lost
     applier.base = birth.slot
-    await node.replicas._births.begin(node.parent)
+    await node.replicas._children.start(node.parent)
     assert not node.child.group.lost
     await node.kill()
 
@@ -162,7 +162,7 @@ async def test_a_shard_whose_log_begins_later_is_not_begun_with_an_older_state(c
 async def test_a_shard_is_not_begun_from_a_store_that_is_not_at_the_split(clock):
     node = await has_split(clock)
     node.child.group.applier.lose()
-    await node.replicas._births.begin(node.parent)
+    await node.replicas._children.start(node.parent)
     assert node.child.group.lost
     await node.kill()
 
@@ -174,7 +174,7 @@ async def test_a_store_keeps_the_new_shards_rows_for_as_long_as_that_may_be_begu
     await ends_with_a_split(node)
     await clock.sleep(5.0)
     assert node.parent.store.get(b"z") is not None
-    del node.parent.group.own.go_on  # its leader sees to an entry, though nobody writes
+    del node.parent.group.proposer.propose_empty  # its leader sees to an entry, though nobody writes
     await node.until(lambda: node.parent.store.get(b"z") is None)
     await node.kill()
 
@@ -183,7 +183,7 @@ async def test_a_store_keeps_the_new_shards_rows_for_as_long_as_that_may_be_begu
 async def test_damage_that_is_met_as_a_shard_begins_does_not_end_the_node(clock):
     node = await OneNode.started(clock)
     node.parent.store.records = Mock(side_effect=DamagedStore("group 1", "a record is not what it was"))
-    node.parent.group.own.split(NEW, b"m")
+    node.parent.group.proposer.split(NEW, b"m")
     await node.until(lambda: node.parent.group.lost)
     await clock.sleep(1.0)
     assert node.child.group.lost and not node.running.done()
@@ -195,7 +195,7 @@ async def test_a_flusher_that_may_not_flush_lets_others_run(clock):
     """So it is where a failure in a split is about to end the node."""
     node = await OneNode.started(clock)
     flusher, flushes = node.parent.flusher, count()
-    node.parent.group.applier.store_stays, flusher._urgent_entries, flush = True, 1, flusher.flush
+    node.parent.group.applier.is_store_frozen, flusher._urgent_entries, flush = True, 1, flusher.flush
 
     async def counted():
         assert next(flushes) < 1000, "it spins"
@@ -214,7 +214,7 @@ async def test_a_shard_is_not_begun_by_a_parent_that_has_lost_its_state(clock):
     await ends_with_a_split(node)
     node.child.group.applier.lose()
     node.parent.group.applier.lose()
-    await node.replicas._births.begin(node.parent)
+    await node.replicas._children.start(node.parent)
     assert node.child.group.lost
     await node.kill()
 
@@ -238,8 +238,8 @@ async def test_a_copy_that_fails_is_made_again_and_the_shard_served_meanwhile(cl
     node.copying.gate.set()
     await turns()
     assert await value_of(node, b"z") == b"1"
-    await node.until(lambda: node.child.is_settled)
-    assert clock.now() - began >= 3 * AGAIN_S
+    await node.until(lambda: node.child.has_own_store)
+    assert clock.now() - began >= 3 * COPY_RETRY_S
     await node.kill()
 
 
@@ -249,7 +249,7 @@ async def test_damage_to_the_parents_store_costs_both_their_state_and_not_the_no
     node.copying.failures = [DamagedStore("group 1", "a page is not what it was")]
     node.copying.gate.set()
     await node.until(lambda: node.child.group.lost)
-    assert node.parent.group.lost and not node.child.is_settled
+    assert node.parent.group.lost and not node.child.has_own_store
     assert not node.running.done()
     await node.kill()
 
@@ -263,10 +263,10 @@ class FakeChild:
     def __init__(self):
         self.group = self.replica = self
         self.leader = None
-        self.is_settled = False
+        self.has_own_store = False
         self.asked = 0
 
-    def stand(self):
+    def campaign(self):
         self.asked += 1
 
 
@@ -283,14 +283,14 @@ def births(clock, children):
     async def host(birth):
         return children[birth.group]
 
-    return Births(host, clock)
+    return ChildShards(host, clock)
 
 
 @virtual_time
 async def test_the_parents_leader_asks_for_votes_until_somebody_leads(clock):
     child = FakeChild()
-    standing = asyncio.create_task(births(clock, {NEW: child}).stand(FakeParent(leads=True), BIRTH))
-    await clock.sleep(2.5 * STAND_S)
+    standing = asyncio.create_task(births(clock, {NEW: child}).elect(FakeParent(leads=True), BIRTH))
+    await clock.sleep(2.5 * CAMPAIGN_INTERVAL_S)
     assert child.asked == 3 and not standing.done()
     child.leader = 2
     await standing
@@ -300,14 +300,14 @@ async def test_the_parents_leader_asks_for_votes_until_somebody_leads(clock):
 @virtual_time
 async def test_who_asks_in_vain_leaves_it_to_the_election_timeout(clock):
     child = FakeChild()
-    await births(clock, {NEW: child}).stand(FakeParent(leads=True), BIRTH)
-    assert child.asked == STANDS
+    await births(clock, {NEW: child}).elect(FakeParent(leads=True), BIRTH)
+    assert child.asked == CAMPAIGNS_MAX
 
 
 @virtual_time
 async def test_who_does_not_lead_the_parent_does_not_ask(clock):
     child = FakeChild()
-    await births(clock, {NEW: child}).stand(FakeParent(leads=False), BIRTH)
+    await births(clock, {NEW: child}).elect(FakeParent(leads=False), BIRTH)
     assert child.asked == 0
 
 
@@ -317,9 +317,9 @@ async def test_who_waits_for_stores_waits_for_the_last_of_them(clock):
     both = [BIRTH, BIRTH._replace(group=NEW + 1)]
     waiting = asyncio.create_task(births(clock, children).await_stores(both))
     await clock.sleep(10.0)
-    children[NEW].is_settled = True
+    children[NEW].has_own_store = True
     await clock.sleep(10.0)
     assert not waiting.done()
-    children[NEW + 1].is_settled = True
-    await clock.sleep(1.5 * LOOK_S)
+    children[NEW + 1].has_own_store = True
+    await clock.sleep(1.5 * POLL_S)
     assert waiting.done()

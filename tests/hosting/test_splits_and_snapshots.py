@@ -34,7 +34,7 @@ async def has_split(clock):
     await node.call(put(b"a", b"1"))
     await node.call(put(b"z", b"1"))
     await node.split()
-    await node.until(lambda: node.child.is_settled and is_flushed(node.child) and is_flushed(node.parent))
+    await node.until(lambda: node.child.has_own_store and is_flushed(node.child) and is_flushed(node.parent))
     return node
 
 
@@ -44,7 +44,7 @@ async def test_a_new_shards_own_snapshot_is_installed(clock):
     image, slot = received(node.child)
     await lose(node, node.child)
     assert await node.child._install(image, slot)
-    assert node.child.is_settled and node.child.group.machine.key_range.range == (b"m", b"")
+    assert node.child.has_own_store and node.child.group.machine.key_range.range == (b"m", b"")
     assert (await node.call(get(b"z"))).get.kv.value == b"1"
     await node.kill()
 
@@ -83,7 +83,7 @@ async def test_a_snapshot_from_before_the_split_waits_for_nobody(clock):
 async def test_a_new_shard_whose_copy_met_damage_has_a_store_once_it_has_taken_a_snapshot(clock):
     other = await OneNode.started(clock)
     await other.split()
-    await other.until(lambda: other.child.is_settled)
+    await other.until(lambda: other.child.has_own_store)
     image, slot = received(other.child)
     await other.kill()
     node = await OneNode.started(clock)
@@ -93,5 +93,5 @@ async def test_a_new_shard_whose_copy_met_damage_has_a_store_once_it_has_taken_a
     node.copying.gate.set()
     await node.until(lambda: node.child.group.lost and not node.child.group.leads)
     assert await node.child._install(image, slot)
-    assert node.child.is_settled, "or no snapshot of its parent would ever be installed"
+    assert node.child.has_own_store, "or no snapshot of its parent would ever be installed"
     await node.kill()

@@ -64,19 +64,19 @@ def test_a_snapshot_that_is_on_its_way_does_not_spoil_the_copy(tmp_path):
             await node.call(put(b"z%03d" % number, bytes(200)))
         storing, copying = node.disk.runners["store"].gate, node.copying.gate
         storing.clear()  # the flush of the split takes its time, and the new shard is open without state:
-        node.parent.group.own.split(NEW, b"m")
+        node.parent.group.proposer.split(NEW, b"m")
         await node.until(lambda: NEW in node.replicas.hosted)
         child = node.child
         me, ballot = child.group.replica.id, child.group.replica.ballot
         (birth,) = node.parent.group.machine.key_range.children
-        child.sink.take(me, OfferSnapshot(ballot, birth.slot, 1 << 20, bytes(32)))  # as it has asked for
+        child.sink.receive(me, OfferSnapshot(ballot, birth.slot, 1 << 20, bytes(32)))  # as it has asked for
         await turns()
-        child.sink.take(me, Chunk(ballot, bytes(32), 0, b"\xee" * 8192))
+        child.sink.receive(me, Chunk(ballot, bytes(32), 0, b"\xee" * 8192))
         await turns()
         copying.clear()
         storing.set()
         await node.until(lambda: not child.group.lost)  # it begins from its parent's store, which is being copied
-        child.sink.take(me, Chunk(ballot, bytes(32), 8192, b"\xee" * 8192))  # without this one all is well
+        child.sink.receive(me, Chunk(ballot, bytes(32), 8192, b"\xee" * 8192))  # without this one all is well
         await turns()
         copying.set()
         await clock.sleep(3.0)
@@ -108,7 +108,7 @@ async def test_a_snapshot_that_came_first_is_not_undone_by_the_state_after_the_s
     node = await OneNode.started(clock)
     storing = node.disk.runners["store"].gate
     storing.clear()
-    node.parent.group.own.split(NEW, b"m")
+    node.parent.group.proposer.split(NEW, b"m")
     await node.until(lambda: NEW in node.replicas.hosted)
     async with node.child.flusher.idle():
         storing.set()
@@ -125,7 +125,7 @@ async def test_a_snapshot_that_came_first_is_not_undone_by_the_state_after_the_s
 async def test_a_new_shards_snapshot_from_before_its_first_flush_is_installed(clock):
     node = await OneNode.started(clock)
     await node.split()
-    await node.until(lambda: node.child.is_settled)
+    await node.until(lambda: node.child.has_own_store)
     image, slot = received(node.child)  # its records are still its parent's, by which it waits for itself
     await lose(node, node.child)
     installing = asyncio.create_task(node.child._install(image, slot))
@@ -164,12 +164,12 @@ async def test_the_history_that_a_new_shard_begins_with_is_no_load(clock):
     await clock.sleep(60.0)
     storing = node.disk.runners["store"].gate
     storing.clear()
-    node.parent.group.own.split(NEW, b"2000")
+    node.parent.group.proposer.split(NEW, b"2000")
     await node.until(lambda: NEW in node.replicas.hosted)
     await clock.sleep(0.05)
     node.child.measure()  # as `Splitter.run` does
     storing.set()
-    await node.until(lambda: node.child.is_settled)
+    await node.until(lambda: node.child.has_own_store)
     await clock.sleep(2.0)
     node.child.measure()
     assert node.child.load.writes_per_s < 1

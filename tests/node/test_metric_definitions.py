@@ -83,7 +83,7 @@ def test_a_replica_without_its_store_is_shown(node: MeteredNode) -> None:
         "store_lost": 0,
         "damaged_stores_total": 0,
     }
-    node.group.applier.damaged(DamagedStore("store", "a flipped bit"))
+    node.group.applier.report_damage(DamagedStore("store", "a flipped bit"))
     assert node.of_group("ostraka_group_", "store_lost", "damaged_stores_total") == {
         "store_lost": 1,
         "damaged_stores_total": 1,

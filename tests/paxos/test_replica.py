@@ -347,10 +347,3 @@ def test_decided_entries_of_a_ballot_that_cannot_be_are_ignored(ballot: Ballot) 
     behind = learning(Entry(1, ballot, b"a"))
     assert behind.decided_through == 0 and behind.ballot == Ballot(1, 5, 3)
     assert behind.ignored["decided entries of an absurd ballot"] == 1
-
-
-@pytest.mark.parametrize(("accepted", "faulty", "highest"), [((), (), 3), ((7,), (5,), 7), ((4,), (6,), 6)])
-def test_the_highest_slot_counts_what_is_decided_accepted_or_lost(accepted, faulty, highest):
-    ballot = Ballot(1, 1, 2)
-    entries, lost = tuple(Entry(slot, ballot, b"") for slot in accepted), tuple(Faulty(s, ballot) for s in faulty)
-    assert replica(Durable(ballot, 3, entries, lost)).highest_slot == highest

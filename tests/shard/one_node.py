@@ -119,7 +119,7 @@ class OneNode:
         node.running = asyncio.create_task(run_all(node.replicas.run, transactions.run))
         await node.until(lambda: all(group.replica.serving for group in node.replicas.groups.values()))
         if node.parent.group.machine.level < Level.SHARDS:
-            node.parent.group.own.raise_level(Level.SHARDS)
+            node.parent.group.proposer.raise_level(Level.SHARDS)
             await node.until(lambda: node.parent.group.machine.level == Level.SHARDS)
         return node
 
@@ -147,7 +147,7 @@ class OneNode:
 
     async def split(self, at=b"m"):
         """Once the new shard has a leader."""
-        assert self.parent.group.own.split(NEW, at)
+        assert self.parent.group.proposer.split(NEW, at)
         await self.until(lambda: NEW in self.replicas.hosted and self.child.group.replica.serving)
 
     async def call(self, command):

@@ -72,7 +72,7 @@ async def answers(
         sink = SnapshotSink(new_group(), store, owner, runner or InlineRunner(), clock, send, _install, space)
         running = asyncio.create_task(sink.run())
         for message in messages:
-            sink.take(2, message)
+            sink.receive(2, message)
             await turns()
         if not running.done():
             running.cancel()

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from random import Random
-from typing import cast
+from types import SimpleNamespace
+from typing import Any, cast
 
+from ostraka.clock import Clock
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.machine import Machine
@@ -21,9 +23,9 @@ from ostraka_server.paxos.messages import (
     PrePromise,
     Promise,
 )
-from ostraka_server.shard.group import Group
-from ostraka_server.shard.group_host import GroupHost
-from ostraka_server.shard.reads.read_index import AskReadPoint, ReadPoint, ReadPointMessage
+from ostraka_server.shard.budgets import ApplyBudget
+from ostraka_server.shard.group import Group, GroupHost
+from ostraka_server.shard.reads.read_index import ReadIndexMessage, ReadIndexRequest, ReadIndexResponse
 from ostraka_server.values import EMPTY_STATE, Ballot, Entry, ReplicaId
 from tests.machine.bases import DictBase
 
@@ -36,19 +38,19 @@ class RecordingHost:
     """A `GroupHost` that writes down what the group asks for. The test may have it do more."""
 
     def __init__(self) -> None:
-        self.told: list[tuple[ReplicaId, ReadPointMessage]] = []
+        self.told: list[tuple[ReplicaId, ReadIndexMessage]] = []
         self.rerouted: list[Call] = []
         self.wakes = 0
-        self.losses = self.splits = self.minded = 0
+        self.losses = self.splits = 0
         self.on_wake: Callable[[], object] = lambda: None
-        self.on_send: Callable[[ReplicaId, ReadPointMessage], object] = lambda to, message: None
+        self.on_send: Callable[[ReplicaId, ReadIndexMessage], object] = lambda to, message: None
         self.on_reroute: Callable[[Call], object] = lambda call: None
 
     def wake(self) -> None:
         self.wakes += 1
         self.on_wake()
 
-    def send(self, to: ReplicaId, message: ReadPointMessage) -> None:
+    def send(self, to: ReplicaId, message: ReadIndexMessage) -> None:
         self.told.append((to, message))
         self.on_send(to, message)
 
@@ -56,13 +58,10 @@ class RecordingHost:
         self.rerouted.append(call)
         self.on_reroute(call)
 
-    def store_lost(self) -> None:
+    def on_store_lost(self) -> None:
         self.losses += 1
 
-    def mind(self) -> None:
-        self.minded += 1
-
-    def has_split(self) -> None:
+    def on_split(self) -> None:
         self.splits += 1
 
 
@@ -71,6 +70,33 @@ class StoppedWall:
 
     def unix_ms(self) -> int:
         return 1_700_000_000_000
+
+
+class ScriptClock:
+    """A `Clock` that reads its time from a function, and runs its timers only when the test calls `run_timers`."""
+
+    def __init__(self, now: Callable[[], float] = lambda: 0.0) -> None:
+        self._now = now
+        self._forced: float | None = None
+        self._timers: dict[object, tuple[float, Callable[[], object]]] = {}
+
+    def now(self) -> float:
+        return self._now() if self._forced is None else self._forced
+
+    def call_at(self, when: float, callback: Callable[[], object]) -> Any:
+        self._timers[key := object()] = when, callback
+        return SimpleNamespace(cancel=lambda: self._timers.pop(key, None))
+
+    async def sleep(self, seconds: float) -> None:
+        raise AssertionError("a group never sleeps")
+
+    def run_timers(self, now: float) -> None:
+        """Run the timers that are due at `now`, and show that time to them."""
+        self._forced = now
+        for key, (when, callback) in list(self._timers.items()):
+            if when <= now and self._timers.pop(key, None):
+                callback()
+        self._forced = None
 
 
 def new_group(
@@ -84,6 +110,8 @@ def new_group(
     durable: Durable | None = None,
     base_slot: int = 0,
     now: Callable[[], float] = lambda: 0.0,
+    clock: Clock | None = None,
+    apply_budget: ApplyBudget | None = None,
     host: GroupHost | None = None,
 ) -> Group:
     """Replica 1 of 1 to `members`, at time 0."""
@@ -97,9 +125,10 @@ def new_group(
         replica=replica,
         members=nodes,
         machine=Machine(base or DictBase(), EMPTY_STATE, group=number),
-        answers=ANSWERS,
+        replies=ANSWERS,
         host=host or RecordingHost(),
-        now=now,
+        clock=clock or ScriptClock(now),
+        apply_budget=apply_budget,
         first_nonce=FIRST_NONCE,
         wall=StoppedWall(),
         unflushed_max=unflushed_max,
@@ -128,15 +157,19 @@ class Script:
 
     def turn(self) -> Ready:
         """One turn; votes for itself are taken in the next."""
-        ready = self.group.turn(self.now)
+        ready = self.group.step(self.now)
         for send in (*ready.at_once, *ready.after_sync):
             if send.to == 1:
                 self.group.receive(1, send.message)
             else:
                 self.sent.append(send.message)
         self.group.finish(ready)
-        self.group.read_on()
+        self.group.step_scans()
         return ready
+
+    def expire(self, now: float) -> None:
+        """Time out the calls whose deadline is at or before `now`."""
+        cast(ScriptClock, self.group._clock).run_timers(now)
 
     def hear(self, sender: int, message: Message) -> None:
         """A message from replica 2 or 3, for the next turn."""
@@ -189,8 +222,8 @@ class Script:
         """2 answers the latest request for a read point."""
         to, message = self.told[-1]
         assert to == 2
-        assert isinstance(message, AskReadPoint)
-        self.group.hear(2, ReadPoint(message.ballot, message.nonce, slot))
+        assert isinstance(message, ReadIndexRequest)
+        self.group.receive_read_index(2, ReadIndexResponse(message.ballot, message.nonce, slot))
 
     def led_by_2(self, *payloads: bytes) -> None:
         """2 leads and has these payloads decided, from the first slot not decided here on."""

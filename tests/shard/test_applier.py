@@ -5,7 +5,8 @@ from __future__ import annotations
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.lock_pb2 import AcquireRequest, ReleaseRequest
 from ostraka_server.levels import Level
-from ostraka_server.shard.applier import BACKLOG_BYTES_MAX, Backlog, LockStats
+from ostraka_server.shard.applier import BACKLOG_BYTES_MAX, Backlog
+from ostraka_server.shard.status import LockStats
 from ostraka_server.values import Ballot, Entry
 from tests.machine.bases import apply, empty
 from tests.machine.commands import entry
@@ -53,19 +54,11 @@ def test_an_entry_larger_than_the_bound_is_taken_alone() -> None:
     assert not backlog
 
 
-def test_what_a_snapshot_covers_is_passed_over() -> None:
-    backlog = Backlog(applied=0)
-    backlog.extend(entries(1, payload=bytes(BACKLOG_BYTES_MAX)))
-    backlog.restart(10)
-    backlog.extend(entries(4, 11, 12))
-    assert [backlog.take().slot, backlog.take().slot] == [11, 12], "there is room again"
-
-
 def test_how_long_locks_were_waited_for_and_held_is_counted_in_seconds() -> None:
     machine, stats = empty(), LockStats()
     door = [AcquireRequest(name=b"door", owner=owner, ttl_ms=2_000) for owner in (3, 4)]
     release = Command(release=ReleaseRequest(name=b"door", owner=3))
     for time_ms, commands in ((1_000, [Command(acquire=each) for each in door]), (2_500, [release]), (9_000, [])):
         apply(machine, entry(*commands, group_ms=time_ms, level=Level.LEASES))
-        stats.note(machine.lessor.locks.changes)
+        stats.record(machine.lessor.locks.changes)
     assert (stats.waits.total, stats.holds.total, stats.lost) == (1.5, 1.5 + 6.5, 1)

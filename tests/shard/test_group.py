@@ -6,8 +6,10 @@ import pytest
 
 from ostraka.v1.common_pb2 import Reason
 from ostraka_server.paxos import Durable
-from ostraka_server.paxos.messages import Nack
-from ostraka_server.shard import applier, unflushed
+from ostraka_server.paxos.messages import Accepted, Heartbeat, Nack
+from ostraka_server.shard import applier, budgets
+from ostraka_server.shard.budgets import APPLY_MS_MAX, ApplyBudget
+from ostraka_server.shard.group import INBOX_BYTES_MAX, INBOX_FULL, MESSAGE_BYTES
 from ostraka_server.values import EMPTY_STATE, Ballot, Entry
 from ostraka_server.wire.entry_pb2 import Entry as EntryPayload
 from tests.machine.bases import DictBase, flush
@@ -88,10 +90,10 @@ def test_a_proposed_write_of_a_deposed_leader_waits_for_its_slot() -> None:
     script = leading()
     call = submitted(script, Asked(put(), deadline=100.0))
     script.deposed()
-    script.group.expire(99.0)
+    script.expire(99.0)
     assert not call.replies
     assert not script.rerouted
-    script.group.expire(100.0)
+    script.expire(100.0)
     assert not call.error.detail.surely_not_done
 
 
@@ -118,7 +120,7 @@ def test_a_proposed_write_that_lost_its_slot_may_be_sent_elsewhere() -> None:
 def test_a_write_that_expired_while_it_lost_its_slot_is_answered_once() -> None:
     script = leading()
     call = submitted(script, Asked(put(), deadline=5.0))
-    script.group.expire(5.0)
+    script.expire(5.0)
     script.deposed()
     script.led_by_2(b"")
     assert not call.error.detail.surely_not_done, "what was said cannot be taken back"
@@ -127,7 +129,7 @@ def test_a_write_that_expired_while_it_lost_its_slot_is_answered_once() -> None:
 def test_a_write_that_expired_is_still_carried_out() -> None:
     script = leading()
     call = submitted(script, Asked(put(), deadline=5.0))
-    script.group.expire(5.0)
+    script.expire(5.0)
     script.accept()
     assert len(call.replies) == 1
     assert script.group.machine.get(b"k") is not None
@@ -165,7 +167,7 @@ def test_the_first_of_two_writes_for_a_slot_may_be_the_one_decided() -> None:
 def test_both_writes_for_a_slot_expire() -> None:
     script = leading()
     first, second, _ = twice_proposed(script)
-    script.group.expire(1000.0)
+    script.expire(1000.0)
     for call in (first, second):
         assert not call.error.detail.surely_not_done
 
@@ -246,7 +248,7 @@ def test_a_leader_whose_store_lags_proposes_nothing_until_it_caught_up() -> None
     assert not held.replies
     assert not read.replies
     flush(script.group.machine, base)
-    script.group.applier.go_on()
+    script.group.applier.resume()
     assert first[2].reply.HasField("put")
     assert read.reply.get.kv.key == b"2"
     script.turn()
@@ -254,7 +256,7 @@ def test_a_leader_whose_store_lags_proposes_nothing_until_it_caught_up() -> None
 
 
 def test_what_the_store_lacks_is_bounded_in_bytes_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(unflushed, "UNFLUSHED_BYTES_MAX", 8000)
+    monkeypatch.setattr(budgets, "UNFLUSHED_BYTES_MAX", 8000)
     base = DictBase()
     script = lagging(base, 1000)
     calls = []
@@ -264,35 +266,52 @@ def test_what_the_store_lacks_is_bounded_in_bytes_too(monkeypatch: pytest.Monkey
     assert 0 < sum(not call.replies for call in calls) < 12
     assert script.group.machine.unflushed_bytes < 8000 + 1500
     flush(script.group.machine, base)
-    script.group.applier.go_on()
+    script.group.applier.resume()
     for _ in calls:
         script.accept()
     assert all(call.replies for call in calls)
 
 
-def test_what_takes_long_to_apply_is_applied_over_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(applier, "TURN_BYTES_MAX", 4000)
-    script = Script()
-    woken = script.host.wakes
-    script.led_by_2(*(entry_of(put(b"%d" % number, bytes(1000)).SerializeToString()) for number in range(12)))
+def with_slow_entries() -> tuple[Script, ApplyBudget]:
+    """Return a follower for which six entries use up the budget, and six more the second budget."""
+    budget = ApplyBudget(lambda: script.group.machine.applied_slot * APPLY_MS_MAX / 5500)
+    script = Script(new_group(apply_budget=budget))
+    return script, budget
+
+
+def test_entries_beyond_the_budget_are_applied_in_later_iterations() -> None:
+    script, budget = with_slow_entries()
+    script.led_by_2(*(entry_of(put(b"%d" % number)) for number in range(40)))
     applied = [script.group.machine.applied_slot]
-    while applied[-1] < 12:
-        assert script.host.wakes - woken == len(applied), "another turn is asked for"
-        script.turn()
+    while applied[-1] < 40:
+        wakes = script.host.wakes
+        budget.renew()
+        assert script.host.wakes > wakes
         applied.append(script.group.machine.applied_slot)
-    assert applied == [3, 6, 9, 12]
-    assert script.host.wakes - woken == 3
+    assert applied == [12, 24, 36, 40]
 
 
-def test_a_turn_is_asked_for_once_only_the_log_has_what_is_yet_to_be_applied(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(applier, "TURN_BYTES_MAX", 4000)
+def test_an_iteration_is_requested_when_the_next_entry_is_only_in_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(applier, "BACKLOG_BYTES_MAX", 5000)
     script = Script()
-    script.led_by_2(*(entry_of(put(b"%d" % number, bytes(1000)).SerializeToString()) for number in range(12)))
+    script.led_by_2(*(entry_of(put(b"%d" % number, bytes(1000))) for number in range(12)))
     woken = script.host.wakes
-    script.group.applier.go_on()
+    script.group.applier.resume()
     assert script.group.applier.unread == (6, 12)
     assert script.host.wakes == woken + 1
+
+
+def test_small_messages_fill_the_inbox_but_own_votes_always_fit() -> None:
+    group, heartbeat = new_group(), Heartbeat(Ballot(1, 1, 2), 1, 0)
+    for _ in range(INBOX_BYTES_MAX // MESSAGE_BYTES):
+        group.receive(2, heartbeat)
+    group.receive(1, Accepted(heartbeat.ballot, (1,)))
+    assert not group.replica.ignored
+    group.receive(2, heartbeat)
+    assert group.replica.ignored == {INBOX_FULL: 1}
+    group.step(0.0)
+    group.receive(2, heartbeat)
+    assert group.replica.ignored[INBOX_FULL] == 1
 
 
 # Start and news
@@ -325,10 +344,10 @@ def test_a_step_down_without_a_word_to_anyone_is_news() -> None:
     script = leading()
     group = script.group
     script.now += 10 * group.replica.config.election_timeout_s
-    ready = group.turn(script.now)
+    ready = group.step(script.now)
     assert not ready
     assert not group.leads
-    assert group.changed
+    assert group.has_changed
 
 
 def test_a_refused_leader_steps_down() -> None:
@@ -336,15 +355,6 @@ def test_a_refused_leader_steps_down() -> None:
     script.hear(3, Nack(script.ballot, Ballot(1, script.ballot.round + 5, 3)))
     call = submitted(script, Asked(put()))
     assert script.rerouted == [call]
-
-
-def test_a_call_waits_until_it_is_answered() -> None:
-    script = leading()
-    assert not script.group.waiting
-    submitted(script, Asked(put()))
-    assert script.group.waiting
-    script.accept()
-    assert not script.group.waiting
 
 
 def test_a_command_that_apply_refuses_is_answered_so() -> None:
@@ -357,14 +367,14 @@ def test_a_command_that_apply_refuses_is_answered_so() -> None:
 
 def test_a_leader_raises_the_feature_level_once_a_ballot() -> None:
     script = Script()
-    assert not script.group.own.raise_level(9), "it does not lead"
+    assert not script.group.proposer.raise_level(9), "it does not lead"
     script.lead()
-    assert [script.group.own.raise_level(9) for _ in range(2)] == [True, False]
+    assert [script.group.proposer.raise_level(9) for _ in range(2)] == [True, False]
     script.turn()
     script.deposed()
     script.lead()
     assert script.group.machine.level == 4
-    assert script.group.own.raise_level(9)
+    assert script.group.proposer.raise_level(9)
     script.accept()
     assert script.group.machine.level == 9
 
@@ -372,7 +382,7 @@ def test_a_leader_raises_the_feature_level_once_a_ballot() -> None:
 def test_what_a_leader_proposes_has_the_level_that_its_group_has_by_then() -> None:
     script = Script()
     script.lead()
-    script.group.own.raise_level(9)
+    script.group.proposer.raise_level(9)
     for _ in range(2):
         script.group.submit(Asked(put()))
         script.accept()

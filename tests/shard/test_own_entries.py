@@ -15,7 +15,7 @@ def leading(level=Level.SHARDS):
     """At this level."""
     script = Script()
     script.lead()
-    assert script.group.own.raise_level(level)
+    assert script.group.proposer.raise_level(level)
     script.accept()
     assert script.group.machine.level == level
     script.sent.clear()
@@ -28,7 +28,7 @@ def entries(script):
 
 def test_a_split_is_followed_by_an_entry_with_which_both_sides_let_go():
     script = leading()
-    assert script.group.own.split(5, b"m")
+    assert script.group.proposer.split(5, b"m")
     script.turn()
     split, behind = entries(script)
     assert (split.split.group, split.split.at, len(split.commands)) == (5, b"m", 0)
@@ -41,37 +41,37 @@ def test_a_split_is_followed_by_an_entry_with_which_both_sides_let_go():
 
 def test_who_does_not_lead_splits_nothing():
     script = Script()
-    assert not script.group.own.split(5, b"m")
+    assert not script.group.proposer.split(5, b"m")
     script = leading()
     script.deposed()
-    assert not script.group.own.split(5, b"m")
+    assert not script.group.proposer.split(5, b"m")
 
 
 def test_below_its_feature_level_nothing_is_split():
     script = leading(Level.FIRST)
-    assert not script.group.own.split(5, b"m")
+    assert not script.group.proposer.split(5, b"m")
     script.turn()
     assert script.proposed() == []
 
 
 def test_a_level_is_proposed_once_a_ballot():
     script = leading()
-    assert not script.group.own.raise_level(Level.SHARDS)
+    assert not script.group.proposer.raise_level(Level.SHARDS)
     script.deposed()
     script.lead()
-    assert script.group.own.raise_level(Level.SHARDS)
+    assert script.group.proposer.raise_level(Level.SHARDS)
 
 
 @pytest.mark.parametrize("command", [put(b"z"), puts((b"z", b""), (b"y", b""))], ids=str)
 def test_a_write_that_was_proposed_behind_a_split_goes_to_the_new_shard(command):
     script = leading()
-    script.group.own.split(5, b"m")
+    script.group.proposer.split(5, b"m")
     theirs, own = Asked(command), Asked(put(b"a"))
     script.group.submit(theirs)
     script.group.submit(own)
     script.accept()
-    assert script.group.applier.stands and not own.replies
-    script.group.applier.go_behind()
+    assert script.group.applier.is_paused_at_split and not own.replies
+    script.group.applier.resume_after_split()
     script.turn()
     script.accept()
     assert own.reply.HasField("put")
@@ -80,7 +80,7 @@ def test_a_write_that_was_proposed_behind_a_split_goes_to_the_new_shard(command)
 
 def test_a_leader_raises_the_level_again_once_all_know_a_higher_one():
     script = leading(Level.SHARDS)
-    assert not script.group.own.raise_level(Level.SHARDS)
-    assert script.group.own.raise_level(Level.TOKEN_BASE)
+    assert not script.group.proposer.raise_level(Level.SHARDS)
+    assert script.group.proposer.raise_level(Level.TOKEN_BASE)
     script.accept()
     assert script.group.machine.level == Level.TOKEN_BASE

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import DeleteRequest, Operation, TxnRequest
 from ostraka_server.calls.call import Call
-from ostraka_server.shard.proposals import ENDED_BYTES_MAX, ENTRY_COMMANDS_MAX, Batch, Proposals
+from ostraka_server.paxos import PaxosConfig
+from ostraka_server.shard.proposals import ENDED_BYTES_MAX, ENTRY_COMMANDS_MAX, PendingWrites
 from ostraka_server.values import Ballot, Entry
 from ostraka_server.wire.entry_pb2 import Entry as EntryPayload
 from tests.machine.commands import puts
 from tests.shard.asking import Asked, put
-
-BALLOT = Ballot(1, 3, 7)
+from tests.shard.script import Script, ScriptClock, StoppedWall, new_group
 
 
 def no_value(call: Call) -> Iterator[int]:
@@ -23,183 +23,209 @@ def no_value(call: Call) -> Iterator[int]:
 
 def ending(size: int) -> Callable[[Call], list[int]]:
     """The key `large` has a value of this size."""
-    return lambda call: [size if key == b"large" else 0 for key in call.written_keys]
+    return lambda call: [size if key == b"large" else 0 for key in call.spec.written_keys(call.request)]
 
 
-def next_batch(proposals: Proposals) -> Batch:
-    batch = proposals.next_batch(BALLOT, 1_000, 4)
-    assert batch is not None
-    return batch
+def pending(
+    ended: Callable[[Call], Iterable[int]] = no_value, clock: ScriptClock | None = None, **limit: int
+) -> PendingWrites:
+    return PendingWrites(clock or ScriptClock(), ended, **limit)
 
 
-def proposed(proposals: Proposals, slot: int, *calls: Asked) -> Batch:
+def proposed(proposals: PendingWrites, slot: int, *calls: Asked) -> bytes:
+    """Propose the calls as one entry, and return a unique payload for it."""
     for call in calls:
         proposals.add(call)
-    batch = next_batch(proposals)
-    proposals.proposed(slot, batch)
-    return batch
+    payload = b"%d" % id(calls[0])
+    proposals.proposed(slot, payload, proposals.next_batch())
+    return payload
+
+
+def payloads_for(*batches: list[Command], window_bytes: int = 1 << 20) -> list[bytes]:
+    """Return the entries that a leader proposes if each batch of commands arrives in one iteration."""
+    script = Script(new_group(config=PaxosConfig(window_bytes=window_bytes)))
+    script.lead()
+    script.sent.clear()
+    for batch in batches:
+        for command in batch:
+            script.group.submit(Asked(command))
+        script.turn()
+    return [entry.payload for entry in script.proposed()]
 
 
 def decided(slot: int, payload: bytes) -> Entry:
     return Entry(slot, Ballot(1, 9, 9), payload)
 
 
-def test_an_entry_carries_the_very_bytes_in_their_order() -> None:
-    proposals = Proposals(7, no_value)
-    calls = [Asked(put(b"%d" % i)) for i in range(3)]
-    batch = proposed(proposals, 5, *calls)
-    entry = EntryPayload.FromString(batch.payload)
-    assert list(entry.commands) == [call.command for call in calls]
-    assert (entry.format, entry.proposer, entry.round, entry.wall_ms) == (4, 7, 3, 1_000)
+def test_an_entry_carries_the_original_commands_in_order() -> None:
+    commands = [put(b"%d" % i) for i in range(3)]
+    (entry,) = map(EntryPayload.FromString, payloads_for(commands))
+    assert list(entry.commands) == [command.SerializeToString() for command in commands]
+    assert (entry.format, entry.proposer, entry.round, entry.wall_ms) == (4, 1, 2, StoppedWall().unix_ms())
 
 
 def test_an_entry_of_the_first_level_has_the_bytes_that_earlier_releases_write() -> None:
-    batch = proposed(Proposals(7, no_value), 5, Asked(put(b"key", b"value")))
-    assert batch.payload.hex() == "0804110700000000000000180320012a0e620c0a036b6579120576616c756538e807"
+    (payload,) = payloads_for([put(b"key", b"value")])
+    assert payload.hex() == "0804110100000000000000180220012a0e620c0a036b6579120576616c75653880d095ffbc31"
 
 
 def test_no_two_entries_are_equal() -> None:
-    proposals = Proposals(7, no_value)
-    assert proposed(proposals, 5, Asked(put())).payload != proposed(proposals, 6, Asked(put())).payload
+    first, second = payloads_for([put()], [put()])
+    assert first != second
 
 
 def test_an_entry_ends_at_its_bound_in_bytes_and_a_larger_command_goes_alone() -> None:
-    proposals = Proposals(7, no_value, entry_bytes_max=1000)
+    proposals = pending(no_value, entry_bytes_max=1000)
     small, large = put(value=bytes(300)), put(value=bytes(2000))
     for command in (small, small, small, small, large, small):
         proposals.add(Asked(command))
-    batches = [next_batch(proposals) for _ in range(4)]
-    assert [len(batch.calls) for batch in batches] == [3, 1, 1, 1]
-    assert all(len(batch.payload) <= 1050 for batch in batches if len(batch.calls) > 1)
-    assert proposals.next_batch(BALLOT, 1_000, 4) is None
+    batches = [proposals.next_batch() for _ in range(4)]
+    assert [len(batch) for batch in batches] == [3, 1, 1, 1]
+    assert not proposals.next_batch()
 
 
 def test_what_deletes_ranges_goes_alone() -> None:
     """Each may take as much memory as a machine may hold."""
-    proposals = Proposals(7, no_value)
+    proposals = pending()
     one, many = Command(delete=DeleteRequest(key=b"k")), Command(delete=DeleteRequest(key=b"k", range_end=b"l"))
     nested = Command(txn=TxnRequest(then=[Operation(txn=TxnRequest(otherwise=[Operation(delete=many.delete)]))]))
     plain = Command(txn=TxnRequest(then=[Operation(delete=one.delete)]))
     for command in (put(), one, many, many, nested, put(), plain):
         proposals.add(Asked(command))
-    assert [len(next_batch(proposals).calls) for _ in range(5)] == [2, 1, 1, 1, 2]
-    assert proposals.next_batch(BALLOT, 1_000, 4) is None
+    assert [len(proposals.next_batch()) for _ in range(5)] == [2, 1, 1, 1, 2]
+    assert not proposals.next_batch()
 
 
 def test_what_ends_large_values_goes_in_several_entries() -> None:
     """They are held until the store has them, however small the commands that end them are."""
     large = Command(delete=DeleteRequest(key=b"large"))
     both = Command(txn=TxnRequest(then=[Operation(delete=large.delete)], otherwise=[Operation(put=put(b"large").put)]))
-    proposals = Proposals(7, ending(ENDED_BYTES_MAX // 4))
+    proposals = pending(ending(ENDED_BYTES_MAX // 4))
     for command in (large, put(), put(b"large"), put(), both, large, put(), both, both, both):
         proposals.add(Asked(command))
-    assert [len(next_batch(proposals).calls) for _ in range(3)] == [5, 3, 2]
-    assert proposals.next_batch(BALLOT, 1_000, 4) is None
+    assert [len(proposals.next_batch()) for _ in range(3)] == [5, 3, 2]
+    assert not proposals.next_batch()
 
 
 def test_many_puts_that_end_too_much_together_are_refused_and_others_go_on() -> None:
-    proposals = Proposals(7, ending(ENDED_BYTES_MAX // 2))
+    proposals = pending(ending(ENDED_BYTES_MAX // 2))
     large = (b"large", b"")
     within, beyond, after = Asked(puts(large, large)), Asked(puts(large, large, large)), Asked(puts(large, (b"k", b"")))
     for call in (within, beyond, after):
         proposals.add(call)
-    assert [next_batch(proposals).calls for _ in range(2)] == [(within,), (after,)]
+    assert [proposals.next_batch() for _ in range(2)] == [[within], [after]]
     assert (beyond.error.detail.reason, beyond.error.detail.surely_not_done) == (Reason.TOO_LARGE, True)
-    assert proposals.next_batch(BALLOT, 1_000, 4) is None
+    assert not proposals.next_batch()
 
 
 def test_many_tiny_commands_do_not_make_an_entry_longer_than_its_bound() -> None:
-    proposals = Proposals(7, no_value, entry_bytes_max=1000)
-    for _ in range(500):
-        proposals.add(Asked(put(b"k", b"")))
-    assert len(next_batch(proposals).payload) <= 1050
+    assert 500 < len(payloads_for([put(b"k", b"")] * 500, window_bytes=1000)[0]) <= 1050
 
 
 def test_an_entry_ends_at_its_bound_in_commands() -> None:
-    proposals = Proposals(7, no_value)
+    proposals = pending()
     for _ in range(ENTRY_COMMANDS_MAX + 1):
         proposals.add(Asked(put(b"k", b"")))
-    assert [len(next_batch(proposals).calls) for _ in range(2)] == [ENTRY_COMMANDS_MAX, 1]
+    assert [len(proposals.next_batch()) for _ in range(2)] == [ENTRY_COMMANDS_MAX, 1]
 
 
 def test_what_is_answered_before_it_is_proposed_is_dropped() -> None:
-    proposals = Proposals(7, no_value)
+    proposals = pending()
     first, withdrawn, last = (Asked(put(value=bytes([i]) * 600)) for i in range(3))
     for call in (first, withdrawn, last):
         proposals.add(call)
     withdrawn.respond(Reply())
-    assert next_batch(proposals).calls == (first, last)
+    assert proposals.next_batch() == [first, last]
 
 
 def test_the_slot_decided_with_our_bytes_carries_the_writes() -> None:
-    proposals = Proposals(7, no_value)
+    proposals = pending()
     call = Asked(put())
-    batch = proposed(proposals, 5, call)
-    assert proposals.settle(decided(5, batch.payload)) == ((call,), [])
-    assert proposals.settle(decided(5, batch.payload)) == ((), [])
+    payload = proposed(proposals, 5, call)
+    assert proposals.settle(decided(5, payload)) == ([call], [])
+    assert proposals.settle(decided(5, payload)) == ((), [])
     assert not call.replies, "the group answers, with the machine's result"
 
 
 def test_the_slot_decided_with_other_bytes_has_lost_them() -> None:
-    proposals = Proposals(7, no_value)
+    proposals = pending()
     call = Asked(put())
     proposed(proposals, 5, call)
     assert proposals.settle(decided(5, b"another's")) == ((), [call])
 
 
 def test_other_slots_do_not_concern_them() -> None:
-    proposals = Proposals(7, no_value)
+    proposals = pending()
     call = Asked(put())
-    batch = proposed(proposals, 5, call)
-    assert proposals.settle(decided(4, batch.payload)) == ((), [])
-    assert len(proposals) == 1
+    payload = proposed(proposals, 5, call)
+    assert proposals.settle(decided(4, payload)) == ((), [])
+    assert proposals.settle(decided(5, payload)) == ([call], [])
 
 
 def test_of_two_entries_for_a_slot_either_may_be_decided() -> None:
     for winner in (0, 1):
-        proposals = Proposals(7, no_value)
+        proposals = pending()
         calls = [Asked(put()), Asked(put())]
         batches = [proposed(proposals, 5, call) for call in calls]
-        assert proposals.settle(decided(5, batches[winner].payload)) == ((calls[winner],), [calls[1 - winner]])
+        assert proposals.settle(decided(5, batches[winner])) == ([calls[winner]], [calls[1 - winner]])
 
 
 def test_a_queued_write_expires_as_surely_not_done() -> None:
-    proposals = Proposals(7, no_value)
+    proposals = pending(clock=(clock := ScriptClock()))
     call = Asked(put(), deadline=10.0)
     proposals.add(call)
-    proposals.expire(9.9)
+    clock.run_timers(9.9)
     assert not call.replies
-    proposals.expire(10.0)
+    clock.run_timers(10.0)
     assert call.error.detail.surely_not_done
-    assert proposals.next_batch(BALLOT, 1_000, 4) is None
+    assert not proposals.next_batch()
 
 
 def test_a_proposed_write_expires_with_its_outcome_unknown() -> None:
-    proposals = Proposals(7, no_value)
+    proposals = pending(clock=(clock := ScriptClock()))
     first, second = Asked(put(), deadline=10.0), Asked(put(), deadline=10.0)
     proposed(proposals, 5, first)
     proposed(proposals, 5, second)
-    proposals.expire(10.0)
+    clock.run_timers(10.0)
     for call in (first, second):
         assert not call.error.detail.surely_not_done
 
 
 def test_answered_calls_do_not_gather_behind_one_that_waits() -> None:
-    proposals = Proposals(7, no_value)
+    proposals = pending(clock=(clock := ScriptClock()))
     proposals.add(Asked(put(), deadline=1000.0))
     for _ in range(100):
         proposals.add(Asked(put(), deadline=1.0))
-    proposals.expire(2.0)
-    assert len(proposals) == 1
+    clock.run_timers(2.0)
+    assert proposals.queued == 1
 
 
 def test_a_follower_gives_up_what_is_queued_but_not_what_is_proposed() -> None:
-    proposals = Proposals(7, no_value)
+    proposals = pending(clock=(clock := ScriptClock()))
     under_way, queued, expired = Asked(put()), Asked(put()), Asked(put(), deadline=1.0)
     proposed(proposals, 5, under_way)
     proposals.add(expired)
-    proposals.expire(2.0)
+    clock.run_timers(2.0)
     proposals.add(queued)
     assert proposals.take_queued() == [queued]
     assert not proposals.queued
-    assert len(proposals) == 1
+    assert proposals.forget(5) == [under_way]
+
+
+def test_a_write_that_lost_its_slot_no_longer_times_out_here() -> None:
+    proposals = pending(clock=(clock := ScriptClock()))
+    proposed(proposals, 5, call := Asked(put(), deadline=10.0))
+    proposals.settle(decided(5, b"another's"))
+    clock.run_timers(10.0)
+    assert not call.replies
+
+
+def test_a_lazy_write_is_due_with_the_next_write_or_after_its_delay() -> None:
+    proposals, lazy, next_write = pending(), Asked(put()), Asked(put())
+    proposals.add(lazy, due=0.01)
+    assert proposals.due == 0.01
+    proposals.add(next_write)
+    assert proposals.due < 0
+    assert proposals.next_batch() == [lazy, next_write]
+    proposals.add(Asked(put()), due=5.0)
+    assert proposals.due == 5.0

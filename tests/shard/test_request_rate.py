@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from ostraka_server.shard.request_rate import MEMORY_S, Load
+from ostraka_server.shard.status import RATE_DECAY_S, RequestRate
 
 
 def measured(*counts, every_s=2.0, began=100.0):
     """The load after these totals of writes and reads, one every so many seconds."""
-    load = Load(began)
+    load = RequestRate(began)
     for place, (writes, reads) in enumerate(counts, 1):
         load.measure(writes, reads, began + place * every_s)
     return load
@@ -35,9 +35,9 @@ def test_how_often_one_looks_makes_no_difference():
 def test_a_load_that_ends_is_forgotten_by_and_by():
     load = measured(*((1 + 1000 * at, 0) for at in range(60)))
     before = load.writes_per_s
-    load.measure(59_001, 0, 100.0 + 120.0 + MEMORY_S)
+    load.measure(59_001, 0, 100.0 + 120.0 + RATE_DECAY_S)
     assert load.writes_per_s == pytest.approx(before / 2.718, rel=0.01)
-    load.measure(59_001, 0, 100.0 + 120.0 + 20 * MEMORY_S)
+    load.measure(59_001, 0, 100.0 + 120.0 + 20 * RATE_DECAY_S)
     assert load.writes_per_s < 1e-4
 
 

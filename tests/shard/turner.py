@@ -65,10 +65,10 @@ class HostedHere:
         self._flusher = flusher
         self._done = done
 
-    def notice_applied(self) -> None:
-        self._flusher.notice()
+    def on_applied(self) -> None:
+        self._flusher.on_applied()
 
-    def take_snapshot_message(self, sender: int, message: SnapshotMessage) -> None:
+    def receive_snapshot_message(self, sender: int, message: SnapshotMessage) -> None:
         self._done.append(f"take {type(message).__name__} of {sender}")
 
     def offer_snapshot(self, to: int, ballot: Ballot) -> None:
@@ -118,12 +118,13 @@ class Turner:
         self.log, self.runner = RecordingLog(self.done), HeldRunner(self.done)
         self.transport = RecordingTransport(self.done)
         self.driver = Driver(log=self.log, log_runner=self.runner, transport=self.transport, clock=clock)
-        self.groups = groups or (new_group(),)
+        self.groups = groups or (new_group(clock=clock),)
         self.rerouted: list[Asked] = []
         for group in self.groups:
             host = cast(Any, group._host)
-            host.on_wake, host.on_reroute = self.driver.wake, self.rerouted.append
-            host.on_send = partial(self.driver.tell, group)
+            group.applier._budget = self.driver.apply_budget  # The group was created before the driver.
+            host.on_wake, host.on_reroute = partial(self.driver.wake, group), self.rerouted.append
+            host.on_send = partial(self.driver.send, group)
             flusher = Flusher(group.applier, DictBase(), self.runner, clock, 1000.0, 1000)
             self.driver.add(HostedHere(group, flusher, self.done))
         self.task = asyncio.create_task(self.driver.run())
@@ -135,7 +136,7 @@ class Turner:
     @property
     def turns(self) -> int:
         """How many have ended."""
-        return sum(self.driver.turn_seconds.counts)
+        return sum(self.driver.iteration_seconds.counts)
 
     @property
     def ballot(self) -> Ballot:

@@ -90,7 +90,7 @@ def test_a_cluster_that_is_not_formed_says_so() -> None:
 def test_locks_are_shown_with_their_holders_and_queues_and_names_stay_text() -> None:
     node = MeteredNode()
     node.serve()
-    node.group.own.raise_level(HIGHEST)
+    node.group.proposer.raise_level(HIGHEST)
     node.turn()
     by = lock_pb2.LockClient(host="db1", pid=7, label="nightly \x1b[1m")
     for owner in (1, 2, 3):
@@ -115,7 +115,7 @@ def test_nothing_invisible_is_shown_as_it_is(data: bytes, text: str) -> None:
 def test_locks_that_are_held_longest_come_first_of_those_that_nobody_waits_for() -> None:
     node = MeteredNode()
     node.serve()
-    node.group.own.raise_level(HIGHEST)
+    node.group.proposer.raise_level(HIGHEST)
     node.turn()
     for owner, name in enumerate((b"old", b"young"), 1):
         node.call(Command(acquire=lock_pb2.AcquireRequest(name=name, owner=owner, ttl_ms=600_000)))

@@ -137,7 +137,7 @@ def serve(level, monkeypatch):
                 replies, before = [], group.machine.applied_slot
                 node.gateway.begin(Call(command.SerializeToString(), command, clock.now() + 0.02, replies.append))
                 served.append((command, replies[0] if replies else None, group.machine.applied_slot > before))
-        group.own.split(2, b"c")
+        group.proposer.split(2, b"c")
         served.insert(0, logs[group.machine])
 
     with monkeypatch.context() as patch:

@@ -54,12 +54,19 @@ class DeadlineQueue(Generic[V]):
     def __len__(self) -> int:
         return len(self._calls)
 
+    def __contains__(self, call: Call) -> bool:
+        return call.queue is self
+
     def __iter__(self) -> Iterator[Call]:
         return iter(self._calls)
 
     def items(self) -> list[tuple[Call, V]]:
         """Return the calls with their values, oldest first. The queue may be changed while the list is in use."""
         return [(call, value) for call, (_, value) in self._calls.items()]
+
+    def newest(self) -> V | None:
+        """Return the value of the call that was added last, or None if the queue is empty."""
+        return next(reversed(self._calls.values()))[1] if self._calls else None
 
     def add(self, call: Call, value: V, until: float | None = None) -> None:
         """Hold a call until it is removed or the time `until` has passed, which defaults to the call's deadline.

@@ -35,7 +35,7 @@ class ControlPlane:
             replicas, OneCluster(clients, replicas.cluster), addresses, clock, config.paxos.election_timeout_ms / 1000
         )
         self.upgrade = Upgrade(config, replicas.groups, levels, peers, clock)
-        replicas.driver.follow(self.upgrade.follow)
+        replicas.driver.for_each_group(self.upgrade.follow)
         self.admin = Admin(replicas.local, self.splitter, self.balancer, self.upgrade, clients, addresses, clock)
 
         leader_tasks: list[Task] = [publisher.run]  # These run only while this node leads the system group.

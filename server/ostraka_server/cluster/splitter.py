@@ -142,7 +142,7 @@ class Splitter:
 
     async def _propose(self, hosted: HostedGroup, number: int, at: bytes) -> Reply | bytes:
         group, key_range = hosted.group, hosted.group.machine.key_range
-        if not group.own.split(number, at):
+        if not group.proposer.split(number, at):
             return errors.no_leader(group.shard)
         log.info("splitting shard", extra=fields(group=group.id, new=number))
         while group.leads and not any(child.group == number for child in key_range.children):
@@ -171,7 +171,7 @@ class Splitter:
         try:
             return await _find_median(hosted.group)
         except DamagedStore as damage:
-            hosted.group.applier.damaged(damage)
+            hosted.group.applier.report_damage(damage)
             return None
 
 

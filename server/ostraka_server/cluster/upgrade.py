@@ -108,5 +108,7 @@ class Upgrade:
             return
         if level > max(self._levels.formed_with, self._levels.asked) and self._clock.now() < self._due_at:
             return
-        if all(node == self._own or self._peers.hears(node) for node in self._nodes) and group.own.raise_level(level):
+        if all(node == self._own or self._peers.hears(node) for node in self._nodes) and group.proposer.raise_level(
+            level
+        ):
             log.info("raising the feature level", extra=fields(group=group.id, to=level))

@@ -1,4 +1,4 @@
-"""Replica messages to bytes and back: one table per direction, one line a message."""
+"""Encodes and decodes replica messages. Each direction has one table, with one entry per message."""
 
 from __future__ import annotations
 
@@ -6,30 +6,28 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from typing import Any
 
-from ostraka_server.driver import errands as e
 from ostraka_server.paxos import messages as m
-from ostraka_server.shard.reads import quorum_reads as q
 from ostraka_server.shard.reads import read_index as r
 from ostraka_server.shard.snapshots import messages as s
 from ostraka_server.values import Ballot, Entry, Faulty, ReplicaId
 from ostraka_server.wire import replica_pb2 as wire
 
-BesideConsensus = s.SnapshotMessage | r.ReadPointMessage | q.QuorumReadMessage | e.ErrandMessage
-ReplicaMessage = m.Message | BesideConsensus
+AuxiliaryMessage = s.SnapshotMessage | r.ReadIndexMessage
+ReplicaMessage = m.Message | AuxiliaryMessage
 
 Addressed = tuple[int, ReplicaId, ReplicaId, ReplicaMessage]
-"""Group, sender, receiver, message."""
+"""A message with its group, sender and receiver, in that order."""
 
 Beat = tuple[int, m.Heartbeat | m.HeartbeatAck]
-"""Of a group."""
+"""A heartbeat or its acknowledgement, with the number of its group."""
 
 
 class MalformedMessage(ValueError):
-    """The bytes are not a message that this version knows."""
+    """The bytes are not a message that this release knows."""
 
 
 def encode(group: int, sender: ReplicaId, receiver: ReplicaId, message: ReplicaMessage) -> bytes:
-    """One `wire.Message`."""
+    """Return the serialized `wire.Message` for one message."""
     body = wire.Message()
     _ENCODERS[type(message)](body, message)
     return _envelope(group, sender, receiver, message.ballot) + body.SerializeToString()
@@ -37,12 +35,12 @@ def encode(group: int, sender: ReplicaId, receiver: ReplicaId, message: ReplicaM
 
 @lru_cache(maxsize=4096)
 def _envelope(group: int, sender: ReplicaId, receiver: ReplicaId, ballot: Ballot) -> bytes:
-    """What messages begin with for as long as a ballot lasts. Protobuf reads two messages in a row as one."""
+    """Return the address fields, which stay the same during a ballot. Protobuf merges concatenated messages."""
     return wire.Message(group=group, sender=sender, receiver=receiver, ballot=_ballot(ballot)).SerializeToString()
 
 
 def encode_beats(sender: ReplicaId, receiver: ReplicaId, beats: Sequence[Beat]) -> bytes:
-    """One `wire.Message` for heartbeats of many groups, or for answers to them."""
+    """Return one serialized `wire.Message` for the heartbeats of many groups, or for their acknowledgements."""
     envelope = wire.Message(sender=sender, receiver=receiver)
     body = envelope.beats
     body.answers = isinstance(beats[0][1], m.HeartbeatAck)
@@ -57,17 +55,17 @@ def encode_beats(sender: ReplicaId, receiver: ReplicaId, beats: Sequence[Beat]) 
 
 
 def decode(data: bytes) -> Addressed:
-    """The message in a `wire.Message`. Raises MalformedMessage."""
-    return _read(_opened(data))
+    """Return the message in a serialized `wire.Message`. Raises MalformedMessage."""
+    return _read(_parse(data))
 
 
 def decode_all(data: bytes) -> Sequence[Addressed]:
-    """The same, or what `encode_beats` was given."""
-    envelope = _opened(data)
+    """Like `decode`, but also accept the batches that `encode_beats` creates."""
+    envelope = _parse(data)
     return _read_beats(envelope) if envelope.HasField("beats") else (_read(envelope),)
 
 
-def _opened(data: bytes) -> wire.Message:
+def _parse(data: bytes) -> wire.Message:
     try:
         return wire.Message.FromString(data)
     except Exception as error:
@@ -148,28 +146,6 @@ def _offer(to: wire.Message, message: s.OfferSnapshot) -> None:
     body.slot, body.size, body.digest = message.slot, message.size, message.digest
 
 
-def _errand(to: wire.Message, message: e.Errand) -> None:
-    to.errand.nonce, to.errand.command, to.errand.timeout_ms = message.nonce, message.command, message.timeout_ms
-
-
-def _ask_highest(to: wire.Message, message: q.AskHighest) -> None:
-    to.ask_highest.nonce = message.nonce
-    to.ask_highest.groups.extend(message.groups)
-
-
-def _highest(to: wire.Message, message: q.Highest) -> None:
-    body = to.highest
-    body.nonce = message.nonce
-    body.groups.extend(message.slots.keys())
-    body.slots.extend(message.slots.values())
-
-
-def _read_highest(ballot: Ballot, body: wire.Highest) -> q.Highest:
-    if len(body.groups) != len(body.slots):
-        raise MalformedMessage("a report of highest slots has fields of different lengths")
-    return q.Highest(ballot, body.nonce, dict(zip(body.groups, body.slots, strict=True)))
-
-
 def _read_promise(ballot: Ballot, promise: wire.Promise) -> m.Promise:
     faulty = tuple(Faulty(each.slot, _read_ballot(each.ballot)) for each in promise.faulty)
     return m.Promise(ballot, _read_slots(promise.accepted), promise.decided_through, faulty)
@@ -192,12 +168,12 @@ _ENCODERS: dict[type, Callable[[wire.Message, Any], object]] = {
     s.OfferSnapshot: _offer,
     s.RequestChunk: lambda to, x: to.request_chunk.CopyFrom(wire.RequestChunk(digest=x.digest, offset=x.offset)),
     s.Chunk: lambda to, x: to.chunk.CopyFrom(wire.Chunk(digest=x.digest, offset=x.offset, data=x.data)),
-    r.AskReadPoint: lambda to, x: to.ask_read_point.CopyFrom(wire.AskReadPoint(nonce=x.nonce)),
-    r.ReadPoint: lambda to, x: to.read_point.CopyFrom(wire.ReadPoint(nonce=x.nonce, slot=x.slot, decided=x.decided)),
-    q.AskHighest: _ask_highest,
-    q.Highest: _highest,
-    e.Errand: _errand,
-    e.ErrandDone: lambda to, x: to.errand_done.CopyFrom(wire.ErrandDone(nonce=x.nonce, reply=x.reply)),
+    r.ReadIndexRequest: lambda to, x: to.ask_read_point.CopyFrom(wire.AskReadPoint(nonce=x.nonce)),
+    r.ReadIndexResponse: lambda to, x: to.read_point.CopyFrom(
+        wire.ReadPoint(nonce=x.nonce, slot=x.slot, decided=x.decided)
+    ),
+    r.QuorumReadRequest: lambda to, x: to.ask_highest.CopyFrom(wire.AskHighest(nonce=x.nonce)),
+    r.QuorumReadDeclined: lambda to, x: to.highest.CopyFrom(wire.Highest(nonce=x.nonce)),
 }
 
 _DECODERS: dict[str, Callable[[Ballot, Any], ReplicaMessage]] = {
@@ -217,10 +193,8 @@ _DECODERS: dict[str, Callable[[Ballot, Any], ReplicaMessage]] = {
     "offer_snapshot": lambda b, x: s.OfferSnapshot(b, x.slot, x.size, x.digest),
     "request_chunk": lambda b, x: s.RequestChunk(b, x.digest, x.offset),
     "chunk": lambda b, x: s.Chunk(b, x.digest, x.offset, x.data),
-    "ask_read_point": lambda b, x: r.AskReadPoint(b, x.nonce),
-    "read_point": lambda b, x: r.ReadPoint(b, x.nonce, x.slot, x.decided),
-    "ask_highest": lambda b, x: q.AskHighest(b, x.nonce, tuple(x.groups)),
-    "highest": _read_highest,
-    "errand": lambda b, x: e.Errand(x.nonce, x.command, x.timeout_ms, b),
-    "errand_done": lambda b, x: e.ErrandDone(x.nonce, x.reply, b),
+    "ask_read_point": lambda b, x: r.ReadIndexRequest(b, x.nonce),
+    "read_point": lambda b, x: r.ReadIndexResponse(b, x.nonce, x.slot, x.decided),
+    "ask_highest": lambda b, x: r.QuorumReadRequest(b, x.nonce),
+    "highest": lambda b, x: r.QuorumReadDeclined(b, x.nonce),
 }

@@ -1,13 +1,14 @@
-"""Accepts for followers that no quorum waits for are sent a little later, several as one ("thrifty" Paxos).
+"""Delays the Accepts for followers that the quorum does not need, and merges them ("thrifty" Paxos).
 
-Such a follower then takes one turn and one sync for many entries, and its leader one message and one vote.
+Such a *spare* follower then runs one iteration and one sync for many entries, and the leader handles one message and
+one vote for them.
 
-Rule 1: nothing is dropped or changed in meaning. To consensus this is a network that delays.
-Rule 2: an Accept leaves before any other message of its group to that follower, so with the next heartbeat at the
-latest. Only errands overtake it: their receiver is about to propose, and would first have to wait for a sync.
-Rule 3: a follower that serves reads gets its entries at once: its readers wait for them.
-Rule 4: it also leaves once an entry has waited for its quorum for `DEFERRED_S`, and with half a window of entries or
-over `DEFERRED_BYTES_MAX`.
+Rule 1. No message is dropped or changed in meaning. To consensus, this is only a delay in the network.
+Rule 2. A deferred Accept is sent before any other message of its group to that follower, so with the next heartbeat at
+the latest.
+Rule 3. Accepts for a follower that serves reads are not deferred, because its reads wait for them.
+Rule 4. A deferred Accept is also sent once an entry has waited `DEFERRED_S` for its quorum, or when the Accept reaches
+half a window of entries or exceeds `DEFERRED_BYTES_MAX`.
 """
 
 from __future__ import annotations
@@ -17,72 +18,68 @@ from math import inf
 
 from ostraka.clock import Clock
 from ostraka_server.driver.codec import ReplicaMessage
-from ostraka_server.driver.errands import ErrandMessage
 from ostraka_server.driver.outbox import Outbox
 from ostraka_server.paxos.messages import Accept
 from ostraka_server.shard.group import Group
 from ostraka_server.values import ReplicaId
 
 DEFERRED_S = 0.05
-"""What a write loses, once, where the follower that was quickest stalls."""
+"""The delay that one write suffers if the fastest follower stalls."""
+
 DEFERRED_BYTES_MAX = 256 << 10
-"""Of payloads, for one follower of a group. More cost by their bytes, and gain nothing by waiting."""
+"""The payload bytes that are deferred for one follower of a group. Merging larger messages saves nothing."""
 
 
 class Deferral:
-    """Stands before a node's outbox."""
+    """A filter in front of the outbox, through which all replica messages of a node pass."""
 
     def __init__(self, outbox: Outbox, clock: Clock) -> None:
         self._outbox = outbox
         self._clock = clock
         self._deferred: dict[tuple[Group, ReplicaId], Accept] = {}
-        self._is_armed = False
+        self._has_timer = False
 
     def put(self, group: Group, to: ReplicaId, message: ReplicaMessage) -> None:
-        """Into the outbox, now or soon."""
-        if isinstance(message, ErrandMessage):
-            return self._pass_on(group, to, message)
+        """Put a message into the outbox, or defer it if it is an Accept for a spare follower."""
         if (earlier := self._deferred.pop((group, to), None)) is not None:
             if isinstance(message, Accept) and _continues(earlier, message):
                 message = Accept(message.ballot, earlier.entries + message.entries, message.decided_through)
             else:
                 self._pass_on(group, to, earlier)
         if isinstance(message, Accept) and self._can_wait(group, to, message):
-            return self._defer(group, to, message)
-        self._pass_on(group, to, message)
+            self._deferred[group, to] = message
+            self._set_timer(self._clock.now() + DEFERRED_S)
+        else:
+            self._pass_on(group, to, message)
 
     def _can_wait(self, group: Group, to: ReplicaId, accept: Accept) -> bool:
-        lead = group.replica.leadership
+        leadership = group.replica.leadership
         return (
-            lead is not None
-            and to in lead.spare
-            and len(accept.entries) < group.replica.config.window_entries // 2  # else it would count as not ready
-            and to not in group.readers(self._clock.now())
+            leadership is not None
+            and to in leadership.spare
+            and len(accept.entries) < group.replica.config.window_entries // 2  # A longer lag makes it unready.
+            and to not in group.read_index.readers(self._clock.now())
             and sum([len(entry.payload) for entry in accept.entries]) <= DEFERRED_BYTES_MAX
         )
 
-    def _defer(self, group: Group, to: ReplicaId, accept: Accept) -> None:
-        self._deferred[group, to] = accept
-        self._look_at(self._clock.now() + DEFERRED_S)
-
-    def _look_at(self, when: float) -> None:
-        if not self._is_armed and when < inf:
-            self._is_armed = True
+    def _set_timer(self, when: float) -> None:
+        if not self._has_timer and when < inf:
+            self._has_timer = True
             self._clock.call_at(when, partial(self._send_needed, when))
 
     def _send_needed(self, by: float) -> None:
-        self._is_armed = False
+        self._has_timer = False
         for group, to in [each for each in self._deferred if _needed_at(each[0]) <= by]:
             self._pass_on(group, to, self._deferred.pop((group, to)))
         self._outbox.send()
-        self._look_at(min((_needed_at(group) for group, _ in self._deferred), default=inf))
+        self._set_timer(min((_needed_at(group) for group, _ in self._deferred), default=inf))
 
     def _pass_on(self, group: Group, to: ReplicaId, message: ReplicaMessage) -> None:
         self._outbox.put(group.members[to], group.id, group.replica.id, to, message)
 
 
 def _needed_at(group: Group) -> float:
-    """From when on the group counts on its spare followers (rule 4)."""
+    """Return the time from which the group needs the votes of its spare followers (rule 4)."""
     lead = group.replica.leadership
     return -inf if lead is None else next((each.sent_at + DEFERRED_S for each in lead.pending.values()), inf)
 

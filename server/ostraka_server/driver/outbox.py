@@ -1,4 +1,4 @@
-"""What a turn has to say to other nodes, until it is sent. Heartbeats of many groups leave as one message."""
+"""Collects outgoing replica messages, so that each node receives them in one frame."""
 
 from __future__ import annotations
 
@@ -13,43 +13,43 @@ from ostraka_server.values import ReplicaId
 
 
 class Transport(Protocol):
-    """Carries replica messages between nodes. May lose, delay, repeat and reorder them; never invents any."""
+    """Carries replica messages between nodes. It may lose, delay, duplicate and reorder them, but never invents any."""
 
     def send(self, node: str, messages: Sequence[bytes]) -> None:
-        """Send to a node. Never blocks: what does not fit its bounded queue, or has no connection, is dropped."""
+        """Send messages to a node without blocking. They are dropped if it is not connected or its queue is full."""
 
 
 class Outbox:
-    """Of one node."""
+    """The messages of all groups on a node that have not been sent yet."""
 
     def __init__(self, transport: Transport) -> None:
-        self.gathers = False
-        """Whether heartbeats leave together: where the others know such messages."""
+        self.batches_heartbeats = False
+        """Whether to combine the heartbeats of all groups into one message. The other nodes must support that."""
         self._transport = transport
-        self._sends_soon = False
+        self._is_send_scheduled = False
         self._messages: defaultdict[str, list[bytes]] = defaultdict(list)
-        self._beats: defaultdict[tuple[str, ReplicaId, ReplicaId, type], list[codec.Beat]] = defaultdict(list)
-        """Heartbeats, and answers to them, by who says them to whom."""
+        self._heartbeats: defaultdict[tuple[str, ReplicaId, ReplicaId, type], list[codec.Beat]] = defaultdict(list)
+        """Heartbeats and acknowledgements, by destination node, sender, receiver and message type."""
 
     def put(self, node: str, group: int, sender: ReplicaId, to: ReplicaId, message: codec.ReplicaMessage) -> None:
-        """For the next `send`."""
-        if self.gathers and isinstance(message, Heartbeat | HeartbeatAck):
-            self._beats[node, sender, to, type(message)].append((group, message))
+        """Queue a message for the next `send`."""
+        if self.batches_heartbeats and isinstance(message, Heartbeat | HeartbeatAck):
+            self._heartbeats[node, sender, to, type(message)].append((group, message))
         else:
             self._messages[node].append(codec.encode(group, sender, to, message))
 
     def send_soon(self) -> None:
-        """Send all of it, with what else this turn of the event loop brings."""
-        if not self._sends_soon:
-            self._sends_soon = True
+        """Call `send` in the next iteration of the event loop, so that further messages can share its frames."""
+        if not self._is_send_scheduled:
+            self._is_send_scheduled = True
             asyncio.get_running_loop().call_soon(self.send)
 
     def send(self) -> None:
-        """Send all of it."""
-        self._sends_soon = False
-        for (node, sender, to, _), beats in self._beats.items():
-            self._messages[node].append(codec.encode_beats(sender, to, beats))
-        self._beats.clear()
+        """Send all queued messages."""
+        self._is_send_scheduled = False
+        for (node, sender, to, _), heartbeats in self._heartbeats.items():
+            self._messages[node].append(codec.encode_beats(sender, to, heartbeats))
+        self._heartbeats.clear()
         for node, messages in self._messages.items():
             self._transport.send(node, messages)
         self._messages.clear()

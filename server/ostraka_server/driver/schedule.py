@@ -1,102 +1,115 @@
-"""Which of a node's groups have something to do, and when: a turn visits no others.
-
-A node that leads some shards and follows others answers first. While it has writes of its own, it postpones applying
-what others have decided, and makes up for that in the pauses between them.
-
-Rule 1: it postpones until `POSTPONED_S` after its latest write, but not in a group that leads or in which calls wait.
-An entry is postponed for as long at most, or until the sync ends that is under way then. A split is not: the new shard
-needs its votes.
-Rule 2: a pause begins `PAUSE_S` after the last of its own writes was answered. It is used by steps of `STEP_BYTES`, so
-that the next write finds the node free soon.
-"""
+"""Tracks which groups have work and when, and lets the driver sleep until then."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import asyncio
 from math import inf
 
-from ostraka_server.machine.entry import decode_entry
-from ostraka_server.paxos import Ready
+from ostraka.clock import Clock, Timer
 from ostraka_server.shard.group import Group
-
-POSTPONED_S = 0.05
-PAUSE_S = 0.002
-STEP_BYTES = 8 << 10
-"""Of payloads; one entry may go beyond."""
 
 
 class Schedule:
-    """One driver's. Groups are known by their numbers; dictionaries stand for sets, to keep an order."""
+    """The groups that the driver must visit. An iteration costs nothing for the others.
 
-    def __init__(self, groups: Mapping[int, Group]) -> None:
-        self._groups = groups
-        self.awake: dict[int, None] = {}
-        """Groups that have something for the next turn."""
-        self.waiting: dict[int, None] = {}
-        """Those with calls that wait, whose deadlines may pass."""
-        self.postponed: dict[int, float] = {}
-        """Followers that have left decided entries unapplied, and until when they may."""
-        self.step_at = inf
-        """From when on a turn that has nothing else to do applies some of these."""
-        self._has_writes = False
-        """Whether the latest turn has left writes that wait for votes."""
-        self._wrote_at = -inf
-        """When the latest turn ended that began so."""
-        self.deadlines: dict[int, float] = {}
-        self.attend_deadlines: dict[int, float] = {}
-        """By when each has to be turned, or attended to while the log syncs."""
+    A group is *awake* if it has new input. It also has two deadlines: one for all its timers, and one for the timers of
+    consensus alone, which are the only ones that run while the driver waits for the disk.
+    """
 
-    def due(self, deadlines: Mapping[int, float], now: float) -> Sequence[Group]:
-        """The groups that are awake, or whose time has come."""
-        awake, groups = self.awake, self._groups
-        return [groups[number] for number, at in deadlines.items() if number in awake or at <= now]
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._awake: dict[Group, None] = {}  # A dictionary, unlike a set, has a deterministic order.
+        self._deadlines: dict[Group, float] = {}
+        self._consensus_deadlines: dict[Group, float] = {}
+        self.has_work = False
+        """Whether another iteration is needed."""
+        self._is_interrupted = False
+        self._sleeper: asyncio.Future[None] | None = None
+        self._timer: Timer | None = None
+        self._timer_at = inf
 
-    def note(self, group: Group) -> None:
-        """What a group has done, or taken in, may have changed when it has something to do again."""
-        self.note_deadlines(group)
-        self.note_waiting(group)
+    @property
+    def awake(self) -> list[Group]:
+        """The groups that have input for the next iteration."""
+        return list(self._awake)
 
-    def note_deadlines(self, group: Group) -> None:
-        self.deadlines[group.id] = min(group.deadline, self.postponed.get(group.id, inf))
-        self.attend_deadlines[group.id] = group.attend_deadline
+    @property
+    def next_deadline(self) -> float:
+        """The earliest time at which a group needs an iteration."""
+        return min(self._deadlines.values(), default=inf)
 
-    def note_waiting(self, group: Group) -> None:
-        if group.waiting:
-            self.waiting[group.id] = None
-        else:
-            self.waiting.pop(group.id, None)
+    @property
+    def next_consensus_deadline(self) -> float:
+        """The earliest time at which a timer of consensus is due."""
+        return min(self._consensus_deadlines.values(), default=inf)
 
-    def postpone(self, groups: Iterable[Group], turned: Iterable[tuple[Group, Ready]], now: float) -> None:
-        """Settle which of a turn's groups are `postponed`. `turned`: those of them that have something to be done."""
-        is_busy = self._has_writes or now < self._wrote_at + POSTPONED_S or self._awaits_votes()
-        for group, ready in turned:
-            if is_busy and ready.decided and not group.leads:
-                self.postponed.setdefault(group.id, now + POSTPONED_S)
-                if any(decode_entry(entry.slot, entry.payload).split is not None for entry in ready.decided):
-                    self.postponed[group.id] = now
-        for group in groups:
-            if group.id in self.postponed and (self.postponed[group.id] <= now or group.leads or group.waiting):
-                del self.postponed[group.id]
+    def is_awake(self, group: Group) -> bool:
+        """Return whether the group has input for the next iteration."""
+        return group in self._awake
 
-    def plan_step(self, now: float) -> None:
-        """A turn is over."""
-        if self._has_writes:
-            self._wrote_at = now
-        self._has_writes = self._awaits_votes()
-        self.step_at = self._wrote_at + PAUSE_S if self.postponed and not self._has_writes else inf
+    def wake(self, group: Group) -> None:
+        """Include a group in the next iteration."""
+        self._awake[group] = None
+        self.request_iteration()
 
-    def take_step(self, now: float) -> Group | None:
-        """Where it is time, have a group apply some of what it has postponed; that group."""
-        if now < self.step_at:
-            return None
-        group = next((self._groups[number] for number in self.postponed), None)
-        if group is not None and not group.applier.apply_some(STEP_BYTES):
-            del self.postponed[group.id]
-        return group
+    def request_iteration(self) -> None:
+        """Make the driver run another iteration."""
+        self.has_work = True
+        self.interrupt()
 
-    def _awaits_votes(self) -> bool:
-        """Whether calls wait in a group that is led here, and has proposed what is not decided yet."""
-        for number in self.waiting:
-            if (lead := self._groups[number].replica.leadership) is not None and lead.pending:
-                return True
-        return False
+    def update(self, group: Group) -> None:
+        """Read the group's deadlines again."""
+        self._deadlines[group] = group.deadline
+        self.update_consensus(group)
+
+    def update_consensus(self, group: Group) -> None:
+        """Read the group's consensus deadline again."""
+        self._consensus_deadlines[group] = group.replica.deadline
+
+    def set_timer_for(self, group: Group) -> None:
+        """Like `update`, for a deadline that has moved forward while the driver may be sleeping."""
+        self.update(group)
+        self._set_timer(self._deadlines[group])
+
+    def due_and_idle(self, now: float) -> list[Group]:
+        """Return the groups that have reached their deadline but have no input."""
+        return [group for group, at in self._deadlines.items() if at <= now and group not in self._awake]
+
+    def start_iteration(self, now: float) -> list[Group]:
+        """Return the groups that are awake or have reached their deadline, and mark their input as handled."""
+        awake, self._awake, self.has_work = self._awake, {}, False
+        return [group for group, at in self._deadlines.items() if at <= now or group in awake]
+
+    def wake_due_for_consensus(self, now: float) -> list[Group]:
+        """Wake the groups that have reached their consensus deadline, and return all groups that are awake."""
+        for group, at in self._consensus_deadlines.items():
+            if at <= now:
+                self._awake[group] = None
+        return self.awake
+
+    def interrupt(self) -> None:
+        """End the current `sleep`, or the next one if the driver is not sleeping."""
+        self._is_interrupted = True
+        if self._sleeper is not None and not self._sleeper.done():
+            self._sleeper.set_result(None)
+
+    async def sleep(self, until: float) -> None:
+        """Return when interrupted, or at `until` at the latest. Only one task may call this.
+
+        An earlier timer is left running, because an occasional early return is cheaper than resetting it every time.
+        """
+        self._set_timer(until)
+        if not self._is_interrupted:
+            self._sleeper = asyncio.get_running_loop().create_future()
+            await self._sleeper
+        self._is_interrupted = False
+
+    def _set_timer(self, at: float) -> None:
+        if at < self._timer_at:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer, self._timer_at = self._clock.call_at(at, self._on_timer), at
+
+    def _on_timer(self) -> None:
+        self._timer, self._timer_at = None, inf
+        self.request_iteration()

@@ -50,7 +50,7 @@ class LocalReplicas:
         if group is None:
             return False
         is_replica_read = call.spec.any_replica and not group.lost
-        if is_replica_read and call.is_local_read and group.may_answer(call):
+        if is_replica_read and call.is_local_read and group.can_read_locally(call):
             group.read_locally(call)
         elif not (group.leads or (is_replica_read and reaches_leader)):
             return False

@@ -1,17 +1,6 @@
-"""A shard that was split off gets its replica on this node, and the state that it begins with.
+"""Creates the local replica of a child shard after a split, and gives it its initial state.
 
-Rule 1. The log knows where the new group's entries begin before its replica promises anything.
-Rule 2. A replica without state is like one whose store is lost: it votes, and does not lead. It is no empty shard.
-Rule 3. The state after the split is that of the parent's replica here, whose store holds it until the new shard has a
-store of its own, durably. Until then the new shard is served over the parent's: nobody waits for the copy. Nothing
-of it is flushed before, not even by a node that stops.
-Rule 4. A snapshot of the parent from the split on is installed only once the new shard has its store here. It would
-replace what the shard could still be made of, and others may have lost that.
-Rule 5. A replica that has a store of its own is left as it is, however often the split is applied.
-Rule 6. The parent's store keeps the new shard's rows until it has gone beyond the split. After a restart there, the
-shard is begun from it again if its own store is lost.
-
-Left out, each of them loses or repeats writes in some order of events: `tests/simulation/mutants` has some as bugs.
+The rules are numbered in `DESIGN.md`. Without any one of them, some order of events loses or repeats writes.
 """
 
 from __future__ import annotations
@@ -25,73 +14,74 @@ from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import ChildShard
 
-AGAIN_S = 1.0
-"""Between two tries to copy a store."""
+COPY_RETRY_S = 1.0
+"""The pause between two attempts to copy a store."""
 
-LOOK_S = 0.1
-"""Who waits for a store looks this often whether it is there."""
+POLL_S = 0.1
+"""How often `await_stores` checks whether a child has its own store."""
 
-STAND_S = 0.025
-STANDS = 40
-"""The parent's leader asks for the new shard's votes this often, and so many times; then an election timeout decides.
-The others have not applied the split when it asks first."""
+CAMPAIGN_INTERVAL_S = 0.025
+CAMPAIGNS_MAX = 40
+"""The parent's leader repeats its campaign in the child, because the followers may not have applied the split yet.
+After this many attempts, the normal election timeout applies.
+"""
 
 log = logging.getLogger("ostraka.group")
 
 
-class Births:
-    """One node's."""
+class ChildShards:
+    """Starts the child shards of one node."""
 
     def __init__(self, host: Callable[[ChildShard], Awaitable[HostedGroup]], clock: Clock) -> None:
-        """`host` opens the replica of a shard, if that is not there yet (rule 1)."""
+        """`host` returns the replica of a child shard, and opens it first if necessary (rule 1)."""
         self._host = host
         self._clock = clock
         self.uncopied: set[HostedGroup] = set()
-        """New shards whose copy has failed, mostly for want of space. Neither they nor their parents are flushed, so
-        both stop applying sooner or later: this node had better not lead."""
+        """The children whose store could not be copied yet, usually for lack of space. Neither they nor their parents
+        are flushed, so both eventually stop applying. This node should not lead while there are any."""
 
-    async def begin(self, parent: HostedGroup) -> None:
-        """The parent's replica stands behind a split."""
-        birth = parent.group.machine.key_range.children[-1]
-        async with parent.flusher.standing() as is_whole:
-            is_there = is_whole and parent.group.applier.stored_split == birth  # a snapshot may have replaced it
-            child = await self._host(birth)
-            async with child.flusher.idle():  # by then a snapshot may have been installed
-                if is_there and child.group.lost and child.group.applier.base <= birth.slot:
+    async def start(self, parent: HostedGroup) -> None:
+        """Start the child of a replica that is paused at a split, and copy the parent's store for it."""
+        split = parent.group.machine.key_range.children[-1]
+        async with parent.flusher.frozen_at_split() as has_state:
+            can_copy = has_state and parent.group.applier.stored_split == split  # False after a snapshot.
+            child = await self._host(split)
+            async with child.flusher.idle():  # This waits for any snapshot that is being installed.
+                if can_copy and child.group.lost and child.group.applier.base <= split.slot:
                     try:
-                        child.begin(parent)
+                        child.borrow_store(parent)
                         log.info(
-                            "new shard started after a split", extra=fields(group=birth.group, parent=parent.group.id)
+                            "new shard started after a split", extra=fields(group=split.group, parent=parent.group.id)
                         )
-                        await self._settle(parent, child)
+                        await self._copy_store(parent, child)
                     except DamagedStore as damage:
                         for hosted in (parent, child):
-                            hosted.group.applier.damaged(damage)
+                            hosted.group.applier.report_damage(damage)
                     self.uncopied.discard(child)
-        parent.flusher.hurry()  # then the new shard's rows may go (rule 6)
+        parent.flusher.hurry()  # After this flush, the child's rows can be removed (rule 6).
 
-    async def stand(self, parent: HostedGroup, birth: ChildShard) -> None:
-        """Have the new shard led from here, at once, where this node leads the parent."""
+    async def elect(self, parent: HostedGroup, split: ChildShard) -> None:
+        """If this node leads the parent, make it the child's leader without waiting for an election timeout."""
         if parent.group.leads:
-            child = (await self._host(birth)).group
-            for _ in range(STANDS):
+            child = (await self._host(split)).group
+            for _ in range(CAMPAIGNS_MAX):
                 if child.replica.leader is not None:
                     return
-                child.stand()
-                await self._clock.sleep(STAND_S)
+                child.campaign()
+                await self._clock.sleep(CAMPAIGN_INTERVAL_S)
 
-    async def await_stores(self, births: Iterable[ChildShard]) -> None:
-        """Return once each of these shards has a store of its own here."""
-        for birth in births:
-            child = await self._host(birth)
-            while not child.is_settled:
-                await self._clock.sleep(LOOK_S)
+    async def await_stores(self, splits: Iterable[ChildShard]) -> None:
+        """Wait until each of these child shards has its own store on this node."""
+        for split in splits:
+            child = await self._host(split)
+            while not child.has_own_store:
+                await self._clock.sleep(POLL_S)
 
-    async def _settle(self, parent: HostedGroup, child: HostedGroup) -> None:
-        """Copy the parent's store, however long it takes. Raises DamagedStore."""
+    async def _copy_store(self, parent: HostedGroup, child: HostedGroup) -> None:
+        """Copy the parent's store, retrying until that succeeds. Raises DamagedStore."""
         while True:
             try:
-                return await child.settle(parent)
+                return await child.copy_store(parent)
             except DamagedStore:
                 raise
             except (StoreError, OSError) as error:
@@ -100,4 +90,4 @@ class Births:
                     extra=fields(group=child.group.id, why=str(error)),
                 )
                 self.uncopied.add(child)
-            await self._clock.sleep(AGAIN_S)
+            await self._clock.sleep(COPY_RETRY_S)

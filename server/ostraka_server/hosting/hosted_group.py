@@ -1,4 +1,4 @@
-"""One group on this node with all that belongs to it: replica, machine, store, snapshots, and their background work."""
+"""One replica together with its store and its background tasks, and its recovery from the disk."""
 
 from __future__ import annotations
 
@@ -29,18 +29,18 @@ from ostraka_server.logging_setup import fields
 from ostraka_server.machine import Caches, ChildShard, Machine, children_in
 from ostraka_server.paxos import Durable, PaxosConfig, Replica
 from ostraka_server.runner import Runner
+from ostraka_server.shard.budgets import MemoryBudget
 from ostraka_server.shard.checkpoint.compaction import Compactor
 from ostraka_server.shard.checkpoint.flusher import Flusher, Retention
 from ostraka_server.shard.checkpoint.reclaimer import Reclaimer
 from ostraka_server.shard.group import Group
-from ostraka_server.shard.reads.read_index import ReadPointMessage
-from ostraka_server.shard.request_rate import Load
+from ostraka_server.shard.reads.read_index import ReadIndexMessage
 from ostraka_server.shard.snapshots.installer import Installer
 from ostraka_server.shard.snapshots.messages import Chunk, OfferSnapshot, SnapshotMessage
 from ostraka_server.shard.snapshots.sink import SnapshotSink
 from ostraka_server.shard.snapshots.source import SnapshotSource
 from ostraka_server.shard.snapshots.space import Space
-from ostraka_server.shard.unflushed import Unflushed
+from ostraka_server.shard.status import RequestRate
 from ostraka_server.values import EMPTY_STATE, Ballot, Faulty, ReplicaId
 
 log = logging.getLogger("ostraka.group")
@@ -48,20 +48,20 @@ log = logging.getLogger("ostraka.group")
 
 @dataclass(frozen=True, slots=True)
 class Descriptor:
-    """Which group it is, what it serves, and who takes part."""
+    """The identity and the membership of a group."""
 
     group: int
     shard: int
     epoch: int
     replica: ReplicaId
-    """This node's."""
+    """The ID of this node's replica."""
     members: dict[ReplicaId, str]
-    """All replicas, and the nodes that hold them."""
+    """The node of each replica."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeParts:
-    """What the groups of a node share."""
+    """The resources that all groups of a node share."""
 
     config: Config
     cluster: int
@@ -73,29 +73,29 @@ class NodeParts:
     store_runner: Runner
     snapshot_runner: Runner
     caches: Caches
-    unflushed: Unflushed
+    memory: MemoryBudget
     space: Space
-    others: Others
+    services: NodeServices
 
 
-class Others(Protocol):
-    """All that is beside a group on its node."""
+class NodeServices(Protocol):
+    """The operations of the node that a hosted group calls (`replicas.py`)."""
 
     def reroute(self, group: Group, call: Call) -> None:
-        """Take a call that the group's replica surely will not carry out."""
+        """Take back a call that had no effect in this group."""
 
-    def has_split(self, parent: HostedGroup) -> None:
-        """A group has just split off a shard, and stands behind that (`births.py`)."""
+    def on_split(self, parent: HostedGroup) -> None:
+        """Start the child shard of a group that is paused at a split (`child_shards.py`)."""
 
-    async def await_stores(self, births: Sequence[ChildShard]) -> None:
-        """Return once each of these shards has a store of its own here."""
+    async def await_stores(self, children: Sequence[ChildShard]) -> None:
+        """Wait until each of these child shards has its own store on this node."""
 
     def refresh(self) -> None:
-        """A group may have another domain than before."""
+        """Update the routing, because the key range of a group may have changed."""
 
 
 class HostedGroup:
-    """Made by `open`. Its `Group` and the driver reach what they need through it."""
+    """Assembles a `Group` with its store, flusher and snapshot transfer, and connects them to the driver."""
 
     def __init__(
         self,
@@ -105,7 +105,7 @@ class HostedGroup:
         *,
         compacts: bool,
     ) -> None:
-        """Use `open`, which checks the store before."""
+        """Use `open` instead, which verifies the store first."""
         self._descriptor = descriptor
         self._factory = factory
         self._node = node
@@ -138,7 +138,7 @@ class HostedGroup:
             factory,
             self._open_store,
             self._machine_over,
-            driver.truncated,
+            driver.truncate_and_wait,
             node.store_runner,
             clock,
         )
@@ -147,7 +147,7 @@ class HostedGroup:
         )
         self.reclaimer = Reclaimer(self.group.applier, self.flusher, node.store_runner, clock)
         self._compactor = Compactor(self.group, config.history, clock, node.wall) if compacts else None
-        self.load, self._measured = Load(clock.now()), (self.group.machine, self.group.machine.key_range.range)
+        self.load, self._measured = RequestRate(clock.now()), (self.group.machine, self.group.machine.key_range.range)
         driver.add(self)
 
     @classmethod
@@ -159,10 +159,11 @@ class HostedGroup:
         *,
         compacts: bool,
     ) -> HostedGroup:
-        """Open the group, and have the driver turn it. Raises StoreError.
+        """Open a group and add it to the driver. Raises StoreError.
 
-        Before, its store is read whole and checked, beside the loop: for many rows that takes seconds. `compacts`:
-        whether history is given up as configured."""
+        The whole store is verified first, in a thread, because that takes seconds for a large store. `compacts` enables
+        automatic compaction.
+        """
         owner, damaged = _owner(descriptor, node), False
         if factory.size:
             damaged = await node.snapshot_runner.run(lambda: _set_aside_if_damaged(factory, owner))
@@ -171,7 +172,7 @@ class HostedGroup:
         return hosted
 
     async def run(self) -> None:
-        """Do until cancelled what goes on beside the driver. Any exception means that the node must not go on."""
+        """Run the background tasks until cancelled. Any exception is fatal for the node."""
         async with asyncio.TaskGroup() as tasks:
             if self._compactor is not None:
                 tasks.create_task(self._compactor.run())
@@ -179,53 +180,52 @@ class HostedGroup:
                 tasks.create_task(each.run())
 
     def measure(self) -> None:
-        """To be called now and then, for `load`. What a machine begins with was no load, nor is what was split off."""
+        """Update `load`. Call this periodically. The averages restart after a snapshot or a split."""
         measured = self.group.machine, self.group.machine.key_range.range
         if self._measured != measured:
-            self._measured, self.load = measured, Load(self._node.clock.now())
+            self._measured, self.load = measured, RequestRate(self._node.clock.now())
         self.load.measure(self.group.machine.revision, self.group.stats.keys_read, self._node.clock.now())
 
     @property
     def store_bytes(self) -> int:
-        """What the store holds, history included; 0 while it is being replaced."""
-        return self.store.used_bytes if self.is_settled else 0
+        """The size of the store including history, or 0 while the group has no store of its own."""
+        return self.store.used_bytes if self.has_own_store else 0
 
     @property
     def present_bytes(self) -> int:
-        """The part of it that present keys take, by their number: what a split halves."""
+        """The size of the current rows, which a split divides. It is estimated from the number of rows."""
         store = self.store
         return self.store_bytes * store.rows // max(1, store.rows + store.past_rows)
 
     @property
     def has_room_to_split(self) -> bool:
-        """Whether the disk has room for another store like its own, which a new shard begins with."""
+        """Whether the disk has room for the copy of the store that a child shard needs."""
         return self._node.space.has_room(self._factory.size)
 
-    # For a shard that was just split off
+    # Starting as a child shard
 
-    def begin(self, parent: HostedGroup) -> None:
-        """Serve over the store of the shard that this one was split off from. It stays as it is until `settle` is
-        done."""
+    def borrow_store(self, parent: HostedGroup) -> None:
+        """Start serving from the parent's store, which must stay frozen until `copy_store` has finished."""
         self.group.install(self._machine_over(parent.store), self._node.clock.now())
-        self.group.applier.borrows = True
+        self.group.applier.borrows_store = True
 
-    async def settle(self, parent: HostedGroup) -> None:
-        """Have a store of its own. Raises StoreError, OSError."""
+    async def copy_store(self, parent: HostedGroup) -> None:
+        """Copy the parent's store and switch to the copy. Raises StoreError or OSError."""
         if not self._node.space.has_room(size := parent._factory.size):
             raise StoreError(f"copying the parent's store of {size} bytes would use the disk reserve: free disk space")
         number, image = parent.group.id, self._factory.begin()
         with self._node.space.set_aside(size):
             await self._node.snapshot_runner.run(lambda: begin_with(parent._factory, number, image, self._owner))
-        await self._installer.settle(image)
-        self.group.applier.borrows = False
+        await self._installer.adopt_copy(image)
+        self.group.applier.borrows_store = False
 
     @property
-    def is_settled(self) -> bool:
-        """Whether it has state, in a store of its own."""
-        return not (self.group.applier.borrows or self.group.lost)
+    def has_own_store(self) -> bool:
+        """Whether the group has state and keeps it in its own store."""
+        return not (self.group.applier.borrows_store or self.group.lost)
 
     async def _install(self, image: Image, slot: int) -> bool:
-        """As `Installer.install`, once that loses nothing (`births.py`)."""
+        """Install a snapshot once all child shards that it names have their own stores (rule 4 in `DESIGN.md`)."""
         try:
             records = await self._node.snapshot_runner.run(lambda: records_in(image))
         except StoreError as error:
@@ -233,58 +233,54 @@ class HostedGroup:
                 "snapshot not received: check this node's disk", extra=fields(group=self.group.id, why=str(error))
             )
             return False
-        await self._node.others.await_stores(children_in(records, self._descriptor.group))
+        await self._node.services.await_stores(children_in(records, self._descriptor.group))
         installed = await self._installer.install(image, slot)
-        self._node.others.refresh()
+        self._node.services.refresh()
         return installed
 
-    # For the group
+    # Called by the group
 
     def wake(self) -> None:
-        """As `GroupHost.wake`."""
-        self._node.driver.wake(self._descriptor.group)
+        """See `GroupHost.wake`."""
+        self._node.driver.wake(self.group)
 
-    def mind(self) -> None:
-        """As `GroupHost.mind`."""
-        self._node.driver.mind(self._descriptor.group)
-
-    def send(self, to: ReplicaId, message: SnapshotMessage | ReadPointMessage) -> None:
-        """As `GroupHost.send`."""
-        self._node.driver.tell(self.group, to, message)
+    def send(self, to: ReplicaId, message: SnapshotMessage | ReadIndexMessage) -> None:
+        """See `GroupHost.send`."""
+        self._node.driver.send(self.group, to, message)
 
     def reroute(self, call: Call) -> None:
-        """As `GroupHost.reroute`."""
-        self._node.others.reroute(self.group, call)
+        """See `GroupHost.reroute`."""
+        self._node.services.reroute(self.group, call)
 
-    def store_lost(self) -> None:
-        """As `GroupHost.store_lost`."""
-        self.sink.ask()
+    def on_store_lost(self) -> None:
+        """See `GroupHost.on_store_lost`."""
+        self.sink.request_snapshot()
 
-    def has_split(self) -> None:
-        """As `GroupHost.has_split`."""
-        self._node.others.has_split(self)
+    def on_split(self) -> None:
+        """See `GroupHost.on_split`."""
+        self._node.services.on_split(self)
 
-    # For the driver
+    # Called by the driver
 
-    def notice_applied(self) -> None:
-        """As `Hosted.notice_applied`."""
-        self.flusher.notice()
+    def on_applied(self) -> None:
+        """See `Hosted.on_applied`."""
+        self.flusher.on_applied()
 
-    def take_snapshot_message(self, sender: ReplicaId, message: SnapshotMessage) -> None:
-        """As `Hosted.take_snapshot_message`."""
+    def receive_snapshot_message(self, sender: ReplicaId, message: SnapshotMessage) -> None:
+        """See `Hosted.receive_snapshot_message`."""
         if isinstance(message, OfferSnapshot | Chunk):
-            self.sink.take(sender, message)
+            self.sink.receive(sender, message)
         else:
-            self.source.take(sender, message)
+            self.source.receive(sender, message)
 
     def offer_snapshot(self, to: ReplicaId, ballot: Ballot) -> None:
-        """As `Hosted.offer_snapshot`."""
+        """See `Hosted.offer_snapshot`."""
         self.source.offer(to, ballot)
 
     # Opening
 
     def _open_store(self) -> Store:
-        """It was checked before, at the start or where it was copied."""
+        """Open the store, which has already been verified at the start or when it was copied."""
         self.store = Store.open(self._factory, self._owner, verified=True)
         return self.store
 
@@ -309,40 +305,41 @@ class HostedGroup:
             ),
             members=descriptor.members,
             machine=machine,
-            answers=ReplyBuilder(
+            replies=ReplyBuilder(
                 cluster=node.cluster,
                 shard=descriptor.shard,
                 node=config.node,
                 range_bytes_max=config.limits.range_response_bytes_max,
             ),
             host=self,
-            now=node.clock.now,
+            clock=node.clock,
             first_nonce=node.random.getrandbits(62),
             wall=node.wall,
             step_rows=config.limits.bite_rows,
             unflushed_max=config.store.unflushed_entries_max,
-            unflushed=node.unflushed,
+            memory=node.memory,
+            apply_budget=node.driver.apply_budget,
             base=node.log.base(descriptor.group),
         )
 
     def _recover(self, applied_slot: int) -> Durable:
-        """What the replica starts from. What is known decided but not in the store is applied from the log later."""
+        """Return the durable state of the replica. Decided entries that the store lacks are applied later."""
         number, acceptor_log = self._descriptor.group, self._node.log
-        if number not in acceptor_log.recovered:  # it begins now, and the log may be under way
+        if number not in acceptor_log.recovered:  # A new group. The driver may be using the log.
             return Durable(decided_through=max(applied_slot, acceptor_log.base(number)))
-        acceptor_log.truncate(number, self.store.installed_slot())  # a crash may have come before it: see `Installer`
+        acceptor_log.truncate(number, self.store.installed_slot())  # This completes an interrupted install.
         recovered, base = acceptor_log.recovered[number], acceptor_log.base(number)
         if applied_slot >= base and (lacks := acceptor_log.lacks(number, applied_slot)) > base:
-            # The store has what the log has no more: an entry has become unreadable.
+            # An applied entry has become unreadable, so the store must be durable without it.
             durable = self.store.checkpoint()
-            assert durable == applied_slot, "nobody reads yet"
+            assert durable == applied_slot, "no reader can block the checkpoint yet"
             acceptor_log.truncate(number, lacks)
-        had = max(applied_slot, acceptor_log.base(number))
-        decided_through = max(recovered.decided_through, had)
-        faulty = tuple(Faulty(each.slot, each.ballot) for each in recovered.faulty if each.slot > had)
-        # What was decided for a slot without a readable entry has to be fetched; only then can what follows be applied.
-        # Some are faulty, others were never there: the first versions called them decided as they began a segment.
-        while (lacking := acceptor_log.lacks(number, decided_through)) > had:
+        covered = max(applied_slot, acceptor_log.base(number))
+        decided_through = max(recovered.decided_through, covered)
+        faulty = tuple(Faulty(each.slot, each.ballot) for each in recovered.faulty if each.slot > covered)
+        # A decided slot without a readable entry must be fetched before any later slot can be applied. Such an entry is
+        # faulty, or was never logged: early releases could record its slot as decided when they started a segment.
+        while (lacking := acceptor_log.lacks(number, decided_through)) > covered:
             decided_through = lacking - 1
         entries = tuple(acceptor_log.above(number, decided_through))
         return Durable(recovered.promised, decided_through, entries, faulty)
@@ -353,8 +350,10 @@ def _owner(descriptor: Descriptor, node: NodeParts) -> Owner:
 
 
 def _set_aside_if_damaged(factory: ConnectionFactory, owner: Owner) -> bool:
-    """Whether the store was: there is none any more then. The next is filled again from the log, or lost if that is
-    truncated. Blocking."""
+    """Verify a store, and rename it if it is damaged. Return whether it was damaged. This blocks.
+
+    The new, empty store is filled from the log, or from a snapshot if the log has been truncated.
+    """
     factory.clean()
     try:
         Store.open(factory, owner).close()
@@ -368,7 +367,7 @@ def _set_aside_if_damaged(factory: ConnectionFactory, owner: Owner) -> bool:
 
 
 def _paxos_config(config: Config) -> PaxosConfig:
-    """The consensus settings, in the units of `paxos/`."""
+    """Convert the consensus settings to the units of `paxos/`."""
     return PaxosConfig(
         heartbeat_s=config.paxos.heartbeat_ms / 1000,
         election_timeout_s=config.paxos.election_timeout_ms / 1000,

@@ -15,21 +15,21 @@ from ostraka_server.config import Config
 from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.disk.directory.disk_reserve import DiskReserve
 from ostraka_server.disk.directory.storage import Storage, open_log
-from ostraka_server.driver.driver import EXPIRY_STEP_S, Driver
+from ostraka_server.driver.driver import Driver
 from ostraka_server.driver.outbox import Transport
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.router import Router
 from ostraka_server.gateway.routing import FIRST_GROUP, SHARDS, SYSTEM_GROUP
-from ostraka_server.hosting.child_shards import Births
+from ostraka_server.hosting.child_shards import ChildShards
 from ostraka_server.hosting.hosted_group import Descriptor, HostedGroup, NodeParts
 from ostraka_server.levels import UnknownLevel
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import Caches, ChildShard
 from ostraka_server.paxos.formation import Announcement, members_of
+from ostraka_server.shard.budgets import MemoryBudget
 from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.transfer import hand_over, within
-from ostraka_server.shard.unflushed import Unflushed
 
 EPOCH = 1
 
@@ -79,20 +79,20 @@ class Replicas:
             store_runner=storage.runner("store"),
             snapshot_runner=storage.runner("snapshot"),
             caches=Caches(config.store.cache_bytes),
-            unflushed=Unflushed(
+            memory=MemoryBudget(
                 lambda: len(self.groups), lambda: [each.machine.unflushed_bytes for each in self.groups.values()]
             ),
             space=self.reserve,
-            others=self,
+            services=self,
         )
         self.hosted: dict[int, HostedGroup] = {}
         self.digest_checks: dict[int, DigestCheck] = {}
         """Like `hosted`, keyed by group number."""
         self.local = Router(self.groups, lambda: self.reserve.refusal)
-        self._births = Births(self._host, clock)
+        self._children = ChildShards(self._host, clock)
         self._hosting = asyncio.Lock()
         self._tasks: asyncio.TaskGroup | None = None
-        self.driver.follow(_log_leader_changes)
+        self.driver.for_each_group(_log_leader_changes)
 
     @property
     def groups(self) -> Mapping[int, Group]:
@@ -101,7 +101,7 @@ class Replicas:
 
     def lacks_space(self) -> bool:
         """Return whether writes on this node would be rejected or stall because its disk is full."""
-        return self.reserve.refusal is not None or bool(self._births.uncopied)
+        return self.reserve.refusal is not None or bool(self._children.uncopied)
 
     async def open(self) -> None:
         """Open the initial groups and every group in the log. Raises StoreError if a store cannot be opened."""
@@ -141,12 +141,13 @@ class Replicas:
                 for hosted in list(self.hosted.values()):
                     tasks.create_task(hosted.run())
                     tasks.create_task(self._host_all(hosted.group.machine.key_range.children))
-                    if hosted.group.applier.stands:
-                        self.has_split(hosted)
+                    if hosted.group.applier.is_paused_at_split:
+                        self.on_split(hosted)
                 try:
                     await asyncio.Future()  # The first task that fails cancels this wait.
                 finally:
-                    background.start(self._end_calls())
+                    # Cancelling the tasks may take long if the disk hangs. New requests are rejected meanwhile.
+                    self._gateway.reject_all(errors.shutting_down(self._members.identity.node))
         except BaseExceptionGroup as failures:
             unknown: BaseException | None = failures.subgroup(UnknownLevel)
             while isinstance(unknown, BaseExceptionGroup):
@@ -156,27 +157,19 @@ class Replicas:
             await background.cancel()
             self.reserve.close()
 
-    async def _end_calls(self) -> None:
-        """Reject new requests and time out the others while the node waits for its disk, which may take long."""
-        self._gateway.reject_all(errors.shutting_down(self._members.identity.node))
-        while True:
-            await self._clock.sleep(EXPIRY_STEP_S)
-            for group in list(self.groups.values()):
-                group.expire(self._clock.now())
-
-    # The groups call these methods. See `hosted_group.Others`.
+    # The groups call these methods. See `hosted_group.NodeServices`.
 
     def reroute(self, group: Group, call: Call) -> None:
         self._gateway.reroute(group.id, call)
 
-    def has_split(self, parent: HostedGroup) -> None:
+    def on_split(self, parent: HostedGroup) -> None:
         assert self._tasks is not None, "no entry is applied before `run`"
         self.refresh()
-        self._tasks.create_task(self._births.begin(parent))
-        self._tasks.create_task(self._births.stand(parent, parent.group.machine.key_range.children[-1]))
+        self._tasks.create_task(self._children.start(parent))
+        self._tasks.create_task(self._children.elect(parent, parent.group.machine.key_range.children[-1]))
 
     async def await_stores(self, children: Sequence[ChildShard]) -> None:
-        await self._births.await_stores(children)
+        await self._children.await_stores(children)
 
     def refresh(self) -> None:
         self.local.refresh()
@@ -186,7 +179,7 @@ class Replicas:
         async with self._hosting:
             if child.group not in self.hosted:
                 assert self._tasks is not None
-                await self.driver.truncated(child.group, child.slot)
+                await self.driver.truncate_and_wait(child.group, child.slot)
                 hosted = await self._open(child.group)
                 self._tasks.create_task(hosted.run())
                 self.local.refresh()

@@ -88,7 +88,7 @@ class MachinePorts:
 
     def serve(self, serving: Serving) -> None:
         metric_definitions.show_serving(self._metrics, serving)
-        serving.replicas.driver.follow(self._health.serve)
+        serving.replicas.driver.for_each_group(self._health.serve)
         serving.reporter.listeners.append(self._health.refresh)
 
     def retire(self) -> None:

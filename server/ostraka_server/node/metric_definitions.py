@@ -223,7 +223,7 @@ OF_DRIVER: tuple[Metric[Driver], ...] = (
         H,
         "ostraka_driver_turn_seconds",
         "Duration of one iteration of the replication loop over all groups, including the log sync.",
-        lambda d: d.turn_seconds,
+        lambda d: d.iteration_seconds,
     ),
     Metric(H, "ostraka_log_sync_seconds", "Time to write and sync one batch of log records.", lambda d: d.sync_seconds),
     Metric(H, "ostraka_log_sync_entries", "Log entries made durable per sync.", lambda d: d.sync_entries),
@@ -232,7 +232,7 @@ OF_DRIVER: tuple[Metric[Driver], ...] = (
         C,
         "ostraka_replica_messages_refused_total",
         "Replica messages that were rejected: malformed, or addressed to another replica.",
-        lambda d: d.refused_messages,
+        lambda d: d.rejected_messages,
     ),
 )
 OF_LOG: tuple[Metric[AcceptorLog], ...] = (

@@ -116,11 +116,6 @@ class Replica:
         return self._acceptor.decided_through
 
     @property
-    def highest_slot(self) -> int:
-        """The highest slot ever accepted here, including entries that the disk has lost since."""
-        return max((self.decided_through, *self._acceptor.accepted, *self._acceptor.faulty))
-
-    @property
     def has_room(self) -> bool:
         """Whether `propose` would take a payload now."""
         return self.leadership is not None and self.leadership.has_room

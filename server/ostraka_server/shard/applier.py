@@ -1,7 +1,7 @@
-"""What a replica has applied: its machine, and the decided entries on their way into it.
+"""Applies decided entries to a replica's state machine, within the node's time and memory budgets.
 
-All of it may be lost: the disk has damaged the store, or the log begins behind it. Then nothing is applied, read or led
-until a snapshot is installed; the replica keeps voting.
+The state is *lost* if the store is damaged, or if it is older than the first entry of the log. The replica then keeps
+voting, but does not apply entries, serve reads or lead until a snapshot has been installed.
 """
 
 from __future__ import annotations
@@ -9,69 +9,22 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
-from math import inf
 
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.logging_setup import fields
-from ostraka_server.machine import Change, ChildShard, LockChange, Machine, Result
-from ostraka_server.metrics.histogram import Histogram, quadrupling, seconds
-from ostraka_server.shard.pace import Pace
-from ostraka_server.shard.proposals import ENTRY_COMMANDS_MAX
-from ostraka_server.shard.unflushed import Unflushed
+from ostraka_server.machine import ChildShard, Machine, Result
+from ostraka_server.shard.budgets import ApplyBudget, MemoryBudget
+from ostraka_server.shard.status import GroupStats
 from ostraka_server.values import Entry, Row
 
-TURN_BYTES_MAX = 16 << 20
-"""Once so much more is held for what was applied, be it one large delete, the rest waits for the next turn."""
-
 BACKLOG_BYTES_MAX = 16 << 20
-"""Payload bytes of decided entries in memory; beyond, entries are read from the log once their turn comes."""
+"""The payload bytes of decided entries that one group keeps in memory. Further entries are read from the log later."""
 
 log = logging.getLogger("ostraka.group")
 
 
-@dataclass(slots=True)
-class LockStats:
-    """Of locks, while this replica led."""
-
-    lost: int = 0
-    """Held until the lease ran out, or somebody else ended it."""
-    waits: Histogram = field(default_factory=seconds)
-    """Seconds from asking for one to having it."""
-    holds: Histogram = field(default_factory=seconds)
-    """Seconds for which one was held."""
-
-    def note(self, changes: Iterable[LockChange]) -> None:
-        """Count what an entry has changed."""
-        for _, change, claim in changes:
-            if change is Change.GRANTED:
-                self.waits.observe((claim.held_ms - claim.since_ms) / 1000)
-            elif change in (Change.RELEASED, Change.LOST):
-                self.holds.observe((claim.ended_ms - claim.held_ms) / 1000)
-                self.lost += change is Change.LOST
-
-
-@dataclass(slots=True)
-class GroupStats:
-    """Counted since the process started."""
-
-    proposals: int = 0
-    proposal_failures: int = 0
-    commands: int = 0
-    reads: int = 0
-    keys_read: int = 0
-    """That gets asked for, and that ranges gave: what a split divides. A transaction counts as one."""
-    damaged_stores: int = 0
-    leaders: int = 0
-    """Times that a leader became known here, be it the former one."""
-    entry_commands: Histogram = field(default_factory=lambda: quadrupling(1, ENTRY_COMMANDS_MAX))
-    """Commands in each entry proposed."""
-    locks: LockStats = field(default_factory=LockStats)
-
-
 class Backlog:
-    """Decided entries that wait to be applied: the next ones in memory, the rest in the log, where all of them are.
-    Slots leave in order, from the one after `applied` on."""
+    """The decided entries that are next to be applied, in slot order and without gaps. The log has all of them too."""
 
     def __init__(self, applied: int) -> None:
         self._entries: deque[Entry] = deque()
@@ -82,7 +35,7 @@ class Backlog:
         return bool(self._entries)
 
     def extend(self, entries: Iterable[Entry]) -> None:
-        """Keep those that follow on what is here, as far as there is room."""
+        """Keep the entries that continue the sequence, up to `BACKLOG_BYTES_MAX`."""
         for entry in entries:
             if entry.slot == self._last + 1 and (not self._entries or self._bytes < BACKLOG_BYTES_MAX):
                 self._entries.append(entry)
@@ -91,30 +44,24 @@ class Backlog:
 
     @property
     def first(self) -> Entry:
-        """The one that `take` gives."""
+        """The entry that `take` returns next."""
         return self._entries[0]
 
     def take(self) -> Entry:
-        """The next entry."""
+        """Remove and return the next entry."""
         entry = self._entries.popleft()
         self._bytes -= len(entry.payload)
         return entry
 
-    def restart(self, applied: int) -> None:
-        """Everything through `applied` has been had otherwise."""
-        self._entries.clear()
-        self._bytes = 0
-        self._last = applied
-
     def unread(self, decided_through: int) -> tuple[int, int] | None:
-        """First and last slot to be read from the log now, where nothing is here but something is decided."""
+        """Return the first and last slot to read from the log, if the backlog is empty but more slots are decided."""
         if self._entries or self._last >= decided_through:
             return None
         return self._last + 1, decided_through
 
 
 class Applier:
-    """One group's on this node."""
+    """Owns the state machine of one replica, and feeds it the decided entries."""
 
     def __init__(
         self,
@@ -124,7 +71,8 @@ class Applier:
         decided_through: int,
         base: int,
         unflushed_max: int,
-        unflushed: Unflushed,
+        memory: MemoryBudget,
+        budget: ApplyBudget,
         stats: GroupStats,
         on_applied: Callable[[Entry, Sequence[Result]], None],
         on_progress: Callable[[], None],
@@ -132,155 +80,143 @@ class Applier:
         on_split: Callable[[], None],
         wake: Callable[[], None],
     ) -> None:
-        """`base`: the log holds no entries through it. Where the machine does not have them either, its store is lost.
-        `unflushed_max`: applied entries that the store may lack; `unflushed`: the memory that they may take.
+        """Create the applier of a group.
 
-        `on_applied` is told of each entry and what came of its commands, `on_progress` that more may have been applied
-        outside a turn, `on_lost` that the store turned out to be damaged, `on_split` that the entry just applied has
-        split off a shard: then nothing more is applied until `go_behind`. `wake` has the driver turn the group."""
+        Args:
+            base: The last slot that was truncated from the log. If the machine is older, its state is lost.
+            unflushed_max: The number of applied entries by which the store may lag.
+            on_applied: Called with each entry and the results of its commands.
+            on_progress: Called when entries may have been applied outside `apply`.
+            on_lost: Called when the store turns out to be damaged.
+            on_split: Called after an entry that split the shard. Applying pauses until `resume_after_split`.
+            wake: Requests an iteration of the driver.
+        """
         self.group = group
         self.machine = machine
         self.stats = stats
         self.base = base
-        """The log holds no entries through it, or will soon not hold them."""
+        """The last slot that has been truncated from the log, or is about to be."""
         self.lost = machine.applied_slot < base
         self.decided_through = decided_through
-        """As the Readies tell it: what goes beyond is not in the log yet."""
+        """The last decided slot that a `Ready` has reported. Later slots are not in the log yet."""
+        self.memory = memory
+        self.is_paused_at_split = machine.key_range.has_divided(machine.applied_slot)
+        """Whether applying is paused after a split, because the child shard starts from exactly this state."""
+        self.is_store_frozen = False
+        """Whether the store must not change while a child shard copies it. `unflushed_max` is suspended meanwhile."""
+        self.borrows_store = False
+        """Whether the machine reads from its parent shard's store. It must not be flushed then, because its own store
+        would receive only the changes and would appear to be complete."""
+        self.sampled_digests: dict[int, bytes | None] = {}
+        """The state digests that `divergence.py` has requested, by slot. None until the slot has been applied."""
         self._unflushed_max = unflushed_max
-        self.unflushed = unflushed
-        self.pace = Pace(float)
-        """The node's, once a driver turns the group."""
-        self.store_stays = False
-        """Whether the store is kept as it is for a while: how many entries it lacks is no matter then."""
-        self.borrows = False
-        """Whether the machine is over another shard's store. Then nothing is flushed: its own would get the changes
-        alone, and pass for the whole."""
+        self._budget = budget
         self._on_applied = on_applied
         self._on_progress = on_progress
         self._on_lost = on_lost
         self._on_split = on_split
         self._wake = wake
-        self.stands = machine.key_range.has_divided(machine.applied_slot)
-        """Whether it waits behind a split: the state after it is what the new shard begins with."""
         self._backlog = Backlog(machine.applied_slot)
-        self.sampled_digests: dict[int, bytes | None] = {}
-        """The state digests that `divergence.py` has requested, by slot. None until the slot has been applied."""
 
     def get(self, key: bytes) -> Row | None:
-        """A row of this replica's own state. Raises DamagedStore, and takes the store for lost."""
+        """Read a row from the local state. If the store is damaged, mark the state as lost and raise DamagedStore."""
         try:
             return self.machine.get(key)
         except DamagedStore as damage:
-            self.damaged(damage)
+            self.report_damage(damage)
             raise
 
     @property
     def unread(self) -> tuple[int, int] | None:
-        """First and last slot of the decided entries that are to be read from the log for `refill`."""
+        """The first and last slot of the decided entries that the driver must read from the log for `refill`."""
         return None if self.lost else self._backlog.unread(self.decided_through)
 
     @property
     def stored_split(self) -> ChildShard | None:
-        """The split whose state the store holds: its new shard may be begun from that."""
+        """The child shard that can start from the store, if the store holds exactly the state after a split."""
         slot = self.machine.applied_slot - self.machine.unflushed_entries
-        return next((birth for birth in self.machine.key_range.children if birth.slot == slot), None)
+        return next((child for child in self.machine.key_range.children if child.slot == slot), None)
 
     @property
     def lags(self) -> bool:
-        """Whether what is decided and not applied piles up here: a leader then proposes nothing."""
+        """Whether decided entries are waiting to be applied. A leader proposes nothing while this is true."""
         return bool(self._backlog) or self.unread is not None
 
     def apply(self, entries: Iterable[Entry]) -> None:
-        """Take decided entries, and apply as far as the bounds allow. The rest waits for `go_on`."""
+        """Apply newly decided entries as far as the budgets allow. The rest waits for `resume`."""
         self._backlog.extend(entries)
         self._apply_backlog()
-
-    def keep(self, entries: Iterable[Entry]) -> None:
-        """Take decided entries. They wait for `go_on` or `apply_some`."""
-        self._backlog.extend(entries)
-
-    def apply_some(self, payload_bytes: int) -> bool:
-        """Apply entries that were kept until they have had so many bytes; whether there are more, and room for them."""
-        self._apply_backlog(payload_bytes)
-        return self._may_apply()
 
     def refill(self, entries: Iterable[Entry]) -> None:
-        """Entries that follow on what was applied, read from the log."""
+        """Apply the `unread` entries, which the driver has read from the log."""
         self._backlog.extend(entries)
-        self.go_on()
+        self.resume()
 
-    def go_on(self) -> None:
-        """Apply what waits, now that the store has caught up or another turn has come."""
+    def resume(self) -> None:
+        """Apply waiting entries as far as the budgets allow."""
         self._apply_backlog()
         self._on_progress()
-        if self.unread is not None:  # only a turn reads the log, and a group at rest takes none by itself
+        if self.unread is not None:  # Only an iteration reads the log, and an idle group would not get one.
             self._wake()
 
-    def flushed(self) -> None:
-        """The store has what was last set apart for it: there may be room for more."""
+    def on_flushed(self) -> None:
+        """Release the memory of a completed flush, and resume applying."""
         self.machine.end_flush()
-        self.go_on()
-        self._wake()
+        self._resume_and_wake()
 
-    def go_behind(self) -> None:
-        """The state after a split is kept, or needed no more."""
-        self.stands = False
-        self.go_on()
+    def resume_after_split(self) -> None:
+        """Resume applying, because the state after the split has been captured or is no longer needed."""
+        self.is_paused_at_split = False
+        self.resume()
 
     def lose(self) -> None:
-        """The store is damaged or about to be replaced: its machine must not be touched any more."""
+        """Stop using the machine, because its store is damaged or is about to be replaced."""
         self.lost = True
 
-    def damaged(self, damage: DamagedStore) -> None:
-        """Somebody met damage in the store."""
+    def report_damage(self, damage: DamagedStore) -> None:
+        """Mark the state as lost, because a read or a write has found the store to be damaged."""
         if not self.lost:
             self.stats.damaged_stores += 1
             log.error("store is damaged and will be rebuilt", extra=fields(group=self.group, why=str(damage)))
             self.lose()
             self._on_lost()
 
-    def go_on_with(self, machine: Machine) -> None:
-        """Another machine, whose store holds a snapshot."""
+    def replace_machine(self, machine: Machine) -> None:
+        """Continue with a machine that was created from a snapshot."""
         self.machine = machine
-        self.lost = self.stands = self.borrows = False
+        self.lost = self.is_paused_at_split = self.borrows_store = False
         self.decided_through = max(machine.applied_slot, self.decided_through)
-        self._backlog.restart(machine.applied_slot)
-        self._wake()  # what is decided behind it is read from the log in a turn
+        self._backlog = Backlog(machine.applied_slot)
+        self._wake()  # The next iteration reads the entries after the snapshot from the log.
 
-    def _apply_backlog(self, payload_bytes: float = inf) -> None:
-        if not self._backlog:
-            return
-        machine = self.machine
-        enough = machine.unflushed_bytes + TURN_BYTES_MAX
-        while payload_bytes > 0 and self._may_apply():
-            if machine.unflushed_bytes >= enough or self.pace.stops(self._backlog.first, self._resume):
+    def _apply_backlog(self) -> None:
+        while self._backlog and self._may_apply():
+            if not self._budget.admits(self._backlog.first, self._resume_and_wake):
                 return self._wake()
-            entry, began = self._backlog.take(), self.pace.now()
-            payload_bytes -= len(entry.payload)
-            self._apply(entry)
-            self.pace.spend(began)
+            began = self._budget.now()
+            self._apply(self._backlog.take())
+            self._budget.charge(began)
 
-    def _resume(self) -> None:
-        self.go_on()
-        self._wake()  # so that the turn sees to what has come of it
+    def _resume_and_wake(self) -> None:
+        self.resume()
+        self._wake()  # The next iteration schedules a flush and proposes the writes that waited.
 
     def _may_apply(self) -> bool:
-        if not self._backlog or self.lost or self.stands:
+        if self.lost or self.is_paused_at_split:
             return False
-        machine = self.machine
-        if machine.unflushed_entries >= self._unflushed_max and not self.store_stays:
+        if self.machine.unflushed_entries >= self._unflushed_max and not self.is_store_frozen:
             return False
-        return not self.unflushed.is_full(machine.unflushed_bytes)
+        return not self.memory.is_full(self.machine.unflushed_bytes)
 
     def _apply(self, entry: Entry) -> None:
         try:
             results = self.machine.apply(entry.slot, entry.payload)
-        except DamagedStore as damage:  # the machine has done half of it, and is never used again
-            return self.damaged(damage)
+        except DamagedStore as damage:  # The machine may have applied a part of the entry, so it is never used again.
+            return self.report_damage(damage)
         self.stats.commands += len(results)
         if entry.slot in self.sampled_digests:
             self.sampled_digests[entry.slot] = self.machine.digest
         self._on_applied(entry, results)
         if self.machine.key_range.has_divided(entry.slot):
-            self.stands = True
+            self.is_paused_at_split = True
             self._on_split()

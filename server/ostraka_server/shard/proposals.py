@@ -1,170 +1,119 @@
-"""Writes on their way into the log: queued, gathered into entries, matched with what was decided.
+"""Proposes log entries: batches of client writes, and the leader's own entries.
 
-Rule 1: a queued write surely had no effect; it may be sent elsewhere.
-Rule 2: a proposed write's fate is its slot's. Entries carry who proposed them and a running number, so that no two are
-equal: the slot decided with the very bytes means done, with other bytes surely not done, nothing yet means unknown.
-Rule 3: a slot may be proposed for twice. Who leads again may be promised by a quorum that never saw what it proposed
-before, and begin below it; a third leader may still find either of the two, and get it decided.
+Rule 1. A queued write has had no effect, so it may be sent to another node.
+Rule 2. The outcome of a proposed write is that of its slot. Every entry is unique, because it contains its proposer and
+a sequence number. The write is applied if the slot is decided with the same bytes, is definitely not applied if the
+slot is decided with other bytes, and is unknown until then.
+Rule 3. One replica may propose twice for the same slot. If it is elected again by a quorum that never saw its earlier
+proposal, it reuses the slot. A third leader may still find either entry and get it decided.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from math import inf
+from typing import NamedTuple
 
+from ostraka.clock import Clock, WallClock
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
+from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.disk.store import DamagedStore
+from ostraka_server.levels import Level
 from ostraka_server.machine import Machine
-from ostraka_server.values import Ballot, Entry, ReplicaId
+from ostraka_server.paxos import Replica
+from ostraka_server.shard.applier import Applier
+from ostraka_server.values import NO_BALLOT, Entry
 from ostraka_server.wire.entry_pb2 import Entry as EntryPayload
 from ostraka_server.wire.entry_pb2 import Split
 
 ENTRY_BYTES_MAX = 1 << 20
-"""Commands are gathered into an entry up to so many bytes; a single larger one gets an entry of its own."""
+"""The command bytes in one entry. A larger command gets an entry of its own."""
 
 ENTRY_COMMANDS_MAX = 4096
 
 ENDED_BYTES_MAX = 8 << 20
-"""Writes are gathered into an entry until the values that they end are so large: these become the past, which is held
-until the store has it, and only between two entries a machine waits for its store. Many writes in one request that end
-more than that by themselves are refused: their client then asks for each by itself."""
-
-_ENDS_TOO_MUCH = (
-    f"this batch of writes replaces or deletes more than {ENDED_BYTES_MAX} bytes of old values (ENDED_BYTES_MAX): "
-    "send the writes in smaller batches"
-)
+"""The total size of the old values that one entry replaces or deletes. They stay in memory as history until they are
+flushed, and a machine can wait for a flush only between two entries. A batch that exceeds this limit by itself is
+rejected, and the SDK then sends its writes separately."""
 
 LAZY_S = 0.01
-"""A write for which nobody waits may wait so long for another one, to share its entry."""
+"""How long a write for which no client waits may be delayed to share the entry of the next write."""
 
 _COMMAND_FRAME_BYTES = 6
-"""What an entry spends on a command beside its bytes, at most."""
+"""The maximum overhead of one command in an entry."""
 
 
-@dataclass(frozen=True, slots=True)
-class Batch:
-    """Writes that share an entry."""
-
+class _Proposed(NamedTuple):
     payload: bytes
-    calls: tuple[Call, ...]
+    calls: Sequence[Call]
 
 
-class Proposals:
-    """One group's writes on this node."""
+class PendingWrites:
+    """The writes of one replica that have no outcome yet: first queued, then proposed for a slot."""
 
     def __init__(
-        self, proposer: ReplicaId, ended: Callable[[Call], Iterable[int]], entry_bytes_max: int = ENTRY_BYTES_MAX
+        self, clock: Clock, ended: Callable[[Call], Iterable[int]], entry_bytes_max: int = ENTRY_BYTES_MAX
     ) -> None:
-        """`ended`: the bytes of each value that a write would replace or delete at present."""
-        self._proposer = proposer
+        """`ended` yields the size of each value that a write would currently replace or delete."""
         self._ended = ended
         self._entry_bytes_max = entry_bytes_max
-        self._queue: deque[Call] = deque()
-        self._lazy: list[Call] = []
-        self.due = inf
-        """By when the lazy ones are to be proposed, if nothing else is before."""
-        self._number = 0
-        self._proposed: defaultdict[int, list[Batch]] = defaultdict(list)
+        self._queued = DeadlineQueue[None](clock)
+        self._due = inf
+        self._in_flight = DeadlineQueue[None](clock, lambda call: call.respond(errors.deadline(surely_not_done=False)))
+        self._proposed: defaultdict[int, list[_Proposed]] = defaultdict(list)
 
     @property
     def queued(self) -> int:
-        """How many writes wait to be proposed."""
-        return len(self._queue)
+        """The number of writes that wait to be proposed."""
+        return len(self._queued)
 
-    def __len__(self) -> int:
-        return len(self._queue) + len(self._lazy) + len(self._proposed)
+    @property
+    def due(self) -> float:
+        """The time by which the queued writes should be proposed."""
+        return self._due if self._queued else inf
 
-    def wants(self, now: float) -> bool:
-        """Whether there is something to be proposed now."""
-        return bool(self._queue) or now >= self.due
-
-    def add(self, call: Call) -> None:
-        """Queue a write. The gateway bounds how many calls there are."""
-        self._queue.append(call)
-
-    def add_lazily(self, call: Call, now: float) -> None:
-        """Queue a write for which nobody waits: it shares the entry of the next one, if that comes soon."""
-        self._lazy.append(call)
-        self.due = min(self.due, now + LAZY_S)
+    def add(self, call: Call, due: float = -inf) -> None:
+        """Queue a write that should be proposed by `due`. The gateway limits the number of calls."""
+        self._due = min(self.due, due)
+        self._queued.add(call, None)
 
     def hurry(self) -> None:
-        """Somebody waits for a lazy one."""
-        self.due = -inf if self._lazy else inf
+        """Make all queued writes due now."""
+        self._due = -inf
 
-    def _take_lazy(self) -> None:
-        """They come first: what has made the entry may have to wait for what they end."""
-        if self._lazy:
-            self._queue.extendleft(reversed(self._lazy))
-            self._lazy.clear()
-            self.due = inf
+    def next_batch(self) -> list[Call]:
+        """Remove and return the writes for one entry. The result is empty if no write is queued.
 
-    def next_batch(self, ballot: Ballot, wall_ms: int, level: int, group_ms: int = 0) -> Batch | None:
-        """Gather queued writes into one entry of a feature level, stamped with both times; None where none is queued.
-
-        What deletes ranges has an entry to itself: between two entries a machine can wait for its store."""
-        self._take_lazy()
+        A range delete gets an entry of its own, so that the machine can wait for a flush before and after it.
+        """
         calls: list[Call] = []
         size = ended = 0
-        while self._queue and len(calls) < ENTRY_COMMANDS_MAX:
-            call = self._queue[0]
-            if not call.is_done:
-                size += len(call.command) + _COMMAND_FRAME_BYTES
-                size += self._entry_bytes_max if call.deletes_ranges else 0  # for what it may take when applied
-                ended += self._ended_bytes(call)
-                if calls and (size > self._entry_bytes_max or ended > ENDED_BYTES_MAX):
-                    break
-                if call.kind in ("puts", "batch") and ended > ENDED_BYTES_MAX:
-                    call.respond(errors.too_large(_ENDS_TOO_MUCH))
-                    size = ended = 0
-                else:
-                    calls.append(call)
-            self._queue.popleft()
-        if not calls:
-            return None
-        return self._batch(ballot, wall_ms, level, group_ms, [call.command for call in calls], calls)
-
-    def own(
-        self,
-        ballot: Ballot,
-        wall_ms: int,
-        level: int,
-        group_ms: int = 0,
-        commands: Sequence[Command] = (),
-        split: Split | None = None,
-    ) -> Batch:
-        """An entry of the leader's own, for which nobody waits: it raises the feature level, tells the time, or splits
-        the shard."""
-        return self._batch(ballot, wall_ms, level, group_ms, [each.SerializeToString() for each in commands], (), split)
-
-    def _batch(
-        self,
-        ballot: Ballot,
-        wall_ms: int,
-        level: int,
-        group_ms: int,
-        commands: Sequence[bytes],
-        calls: Sequence[Call],
-        split: Split | None = None,
-    ) -> Batch:
-        self._number += 1
-        entry = EntryPayload(
-            format=level,
-            proposer=self._proposer,
-            round=ballot.round,
-            number=self._number,
-            wall_ms=wall_ms,
-            group_ms=group_ms,
-            commands=commands,
-            split=split,
-        )
-        return Batch(entry.SerializeToString(), tuple(calls))
+        for call in list(self._queued):
+            if call not in self._queued:  # Rejecting an earlier write may have cancelled this one.
+                continue
+            size += len(call.command) + _COMMAND_FRAME_BYTES
+            size += self._entry_bytes_max if call.spec.deletes_ranges(call.request) else 0
+            ended += self._ended_bytes(call)
+            if calls and (size > self._entry_bytes_max or ended > ENDED_BYTES_MAX or len(calls) >= ENTRY_COMMANDS_MAX):
+                break
+            if ended > ENDED_BYTES_MAX and call.spec.size is not None:
+                call.respond(
+                    errors.too_large(
+                        f"this batch of writes replaces or deletes more than {ENDED_BYTES_MAX} bytes of old values "
+                        "(ENDED_BYTES_MAX): send the writes in smaller batches"
+                    )
+                )
+                size = ended = 0
+            else:
+                self._in_flight.add(call, None)
+                calls.append(call)
+        return calls
 
     def _ended_bytes(self, call: Call) -> int:
-        """Of the values that it ends, as far as they matter: to read all that many puts replace could take seconds."""
+        """Sum the old values only up to the limit, because reading all of them could take seconds."""
         ended = 0
         for size in self._ended(call):
             ended += size
@@ -172,52 +121,141 @@ class Proposals:
                 break
         return ended
 
-    def proposed(self, slot: int, batch: Batch) -> None:
-        """`batch` was proposed for `slot`."""
-        self._proposed[slot].append(batch)
+    def proposed(self, slot: int, payload: bytes, calls: Sequence[Call]) -> None:
+        """Record that the entry with the writes from `next_batch` was proposed for `slot`."""
+        self._proposed[slot].append(_Proposed(payload, calls))
 
-    def settle(self, entry: Entry) -> tuple[tuple[Call, ...], list[Call]]:
-        """The writes that the decided entry carries, in its order, and those that lost their slot to it."""
-        carried: tuple[Call, ...] = ()
+    def settle(self, entry: Entry) -> tuple[Sequence[Call], list[Call]]:
+        """Return the writes in a decided entry, in its order, and the writes that lost their slot to that entry."""
+        carried: Sequence[Call] = ()
         lost: list[Call] = []
-        for batch in self._proposed.pop(entry.slot, ()):
-            if batch.payload == entry.payload:
-                carried = batch.calls
+        for payload, calls in self._take_slot(entry.slot):
+            if payload == entry.payload:
+                carried = calls
             else:
-                lost.extend(batch.calls)
+                lost.extend(calls)
         return carried, lost
 
     def forget(self, through: int) -> list[Call]:
-        """The writes proposed for slots up to `through`, whose entries nobody will show here any more."""
-        passed = [slot for slot in self._proposed if slot <= through]
-        return [call for slot in passed for batch in self._proposed.pop(slot) for call in batch.calls]
+        """Remove and return the writes proposed for slots up to `through`, which a snapshot has skipped."""
+        skipped = [slot for slot in self._proposed if slot <= through]
+        return [call for slot in skipped for _, calls in self._take_slot(slot) for call in calls]
 
     def take_queued(self) -> list[Call]:
-        """Give up what is queued, for someone else to take: this replica does not lead."""
-        self._take_lazy()
-        queued = [call for call in self._queue if not call.is_done]
-        self._queue.clear()
-        return queued
+        """Remove and return the writes that have not been proposed."""
+        return self._queued.take()
 
-    def expire(self, now: float) -> None:
-        """Answer the calls whose deadline has passed, truthfully; forget the queued ones that have their answer."""
-        for call in self._queue:
-            if call.deadline <= now:
-                call.respond(errors.deadline(surely_not_done=True))
-        self._queue = deque(call for call in self._queue if not call.is_done)
-        for batches in self._proposed.values():
-            for call in (call for batch in batches for call in batch.calls):
-                if call.deadline <= now:
-                    call.respond(errors.deadline(surely_not_done=False))
+    def _take_slot(self, slot: int) -> Sequence[_Proposed]:
+        proposed = self._proposed.pop(slot, ())
+        for _, calls in proposed:
+            for call in calls:
+                if call in self._in_flight:
+                    self._in_flight.remove(call)
+        return proposed
+
+
+class Proposer:
+    """Builds the entries of one replica and proposes them while that replica is the leader."""
+
+    def __init__(
+        self, replica: Replica, applier: Applier, clock: Clock, wall: WallClock, wake: Callable[[], None]
+    ) -> None:
+        self.writes = PendingWrites(
+            clock, lambda call: ended_by(call, applier.machine), min(ENTRY_BYTES_MAX, replica.config.window_bytes)
+        )
+        self._replica = replica
+        self._applier = applier
+        self._clock = clock
+        self._wall = wall
+        self._wake = wake
+        self._sequence = 0
+        self._raised = NO_BALLOT, 0
+
+    @property
+    def deadline(self) -> float:
+        """The time at which `propose_writes` can propose the queued writes."""
+        due = self.writes.due
+        return due if due < inf and self._replica.has_room and not self._applier.lags else inf
+
+    def add(self, call: Call, *, lazily: bool = False) -> None:
+        """Queue a write. With `lazily`, it waits up to `LAZY_S` for another write to share its entry."""
+        self.writes.add(call, self._clock.now() + LAZY_S if lazily else -inf)
+        self._wake()
+
+    def hurry(self) -> None:
+        """Propose lazy writes without further delay, because another request may be waiting for them."""
+        if -inf < self.writes.due < inf:
+            self.writes.hurry()
+            self._wake()
+
+    def propose_writes(self, now: float, stamp: Callable[[float], int]) -> None:
+        """Propose the writes that are due, as far as the window allows. `stamp` returns the group time for an entry."""
+        while now >= self.writes.due and self._replica.has_room and (calls := self.writes.next_batch()):
+            self._propose(now, [call.command for call in calls], stamp(now), calls=calls)
+            self._applier.stats.proposals += 1
+            self._applier.stats.entry_commands.observe(len(calls))
+
+    def propose_own(self, now: float, group_ms: int, commands: Sequence[Command]) -> int:
+        """Propose commands for which no client waits, and return their slot. The window must have room."""
+        return self._propose(now, [command.SerializeToString() for command in commands], group_ms)
+
+    def raise_level(self, level: int) -> bool:
+        """Propose a higher feature level, at most once per ballot. Return whether it was proposed."""
+        if not self._replica.has_room or self._raised == (self._replica.ballot, level):
+            return False
+        self._raised = self._replica.ballot, level
+        self._propose(self._clock.now(), level=level)
+        self._wake()
+        return True
+
+    def split(self, group: int, at: bytes) -> bool:
+        """Propose that the keys from `at` on move to a new shard, number `group`. Return whether it was proposed."""
+        if not self._replica.has_room or self._applier.machine.level < Level.SHARDS:
+            return False
+        self._propose(self._clock.now(), split=Split(group=group, at=at))
+        self.propose_empty()
+        return True
+
+    def propose_empty(self) -> None:
+        """Propose an empty entry. With the first entry after a split, each shard drops the other shard's state."""
+        if self._replica.has_room:
+            self._propose(self._clock.now())
+        self._wake()
+
+    def _propose(
+        self,
+        now: float,
+        commands: Sequence[bytes] = (),
+        group_ms: int = 0,
+        *,
+        calls: Sequence[Call] = (),
+        level: int = 0,
+        split: Split | None = None,
+    ) -> int:
+        self._sequence += 1
+        payload = EntryPayload(
+            format=level or self._applier.machine.level,
+            proposer=self._replica.id,
+            round=self._replica.ballot.round,
+            number=self._sequence,
+            wall_ms=self._wall.unix_ms(),
+            group_ms=group_ms,
+            commands=commands,
+            split=split,
+        ).SerializeToString()
+        slot = self._replica.propose(payload, now)
+        assert slot is not None, "the caller has checked that the window has room"
+        self.writes.proposed(slot, payload, calls)
+        return slot
 
 
 def ended_by(call: Call, machine: Machine) -> Iterator[int]:
-    """Bytes of what a write would replace or delete by name, value by value."""
-    for key in call.written_keys:
+    """Yield the size of each value that a write would replace or delete, not counting range deletes."""
+    for key in call.spec.written_keys(call.request):
         try:
             row = machine.get(key)
-        except DamagedStore:  # which the write that ends it will meet
+        except DamagedStore:  # The damage is reported when the write is applied.
             row = None
         yield 0 if row is None else len(row.value)
-    if call.needs_leases:
-        yield from (machine.lessor.ended_bytes(*part) for part in call.parts)
+    if call.spec.level >= Level.LEASES:
+        yield from (lease.size for each in call.requests if (lease := machine.lessor.lease_ended_by(*each)) is not None)

@@ -1,4 +1,4 @@
-"""Handing leadership over before a node stops, so that nobody waits for an election timeout."""
+"""Transfers leadership to another replica, so that no request has to wait for an election timeout."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def _until_leader(group: Group, target: ReplicaId, clock: Clock, deadline:
 
 
 async def hand_over(group: Group, clock: Clock) -> None:
-    """Return once this replica does not lead. Tries the other members in turn, as long as it takes."""
+    """Try to transfer leadership to each other replica in order, until this replica no longer leads."""
     while group.leads and group.replica.others:
         for target in group.replica.others:
             await transfer(group, target, clock, clock.now() + 2 * group.replica.config.election_timeout_s)
@@ -72,7 +72,7 @@ async def hand_over(group: Group, clock: Clock) -> None:
 
 
 async def within(clock: Clock, deadline: float, work: Coroutine[Any, Any, object]) -> bool:
-    """Await `work` until `deadline` on the clock; whether it finished. What has not is cancelled."""
+    """Await `work`, and cancel it if the deadline passes first. Return whether it finished."""
     task = asyncio.create_task(work)
     timer = clock.call_at(deadline, task.cancel)
     try:

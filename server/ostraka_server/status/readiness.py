@@ -8,7 +8,7 @@ from ostraka_server.cluster.layout_publisher import published_shards
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.shard.group import Group
-from ostraka_server.shard.readiness import missing
+from ostraka_server.shard.status import why_not_ready
 
 _NOT_HERE = "this node has not yet applied the split that created the shard"
 
@@ -26,6 +26,6 @@ def shard_problems(groups: Mapping[int, Group]) -> list[str]:
 
     A published shard without a local replica counts too, because it needs this node's vote if another node stops.
     """
-    reasons = {group.shard: missing(group) for group in groups.values()}
+    reasons = {group.shard: why_not_ready(group) for group in groups.values()}
     reasons |= {each.shard: _NOT_HERE for each in published_shards(groups[SYSTEM_GROUP]) if each.group not in groups}
     return [f"shard {shard}: {why}" for shard, why in reasons.items() if why]

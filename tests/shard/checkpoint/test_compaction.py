@@ -9,7 +9,7 @@ import pytest
 
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.machine import Machine
-from ostraka_server.shard.checkpoint.compaction import LOOK_S, Compactor, due
+from ostraka_server.shard.checkpoint.compaction import CHECK_INTERVAL_S, Compactor, due
 from ostraka_server.wire.entry_pb2 import Entry as EntryPayload
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.machine.bases import apply, empty
@@ -92,15 +92,15 @@ async def test_a_leader_proposes_a_compaction(clock: VirtualClock) -> None:
     script.host.on_wake = lambda: wakes.append(clock.now())
     compactor = Compactor(script.group, Kept(revisions=5), clock, StoppedWall())
     running = asyncio.create_task(compactor.run())
-    await clock.sleep(LOOK_S + 1)
+    await clock.sleep(CHECK_INTERVAL_S + 1)
     assert not wakes, "somebody else leads"
     script.lead()
-    await clock.sleep(LOOK_S)
+    await clock.sleep(CHECK_INTERVAL_S)
     script.accept()
     assert proposed(script) == [compact(6)]
     assert script.group.machine.compact_revision == 6
-    assert wakes == [2 * LOOK_S]
-    await clock.sleep(3 * LOOK_S)
+    assert wakes == [2 * CHECK_INTERVAL_S]
+    await clock.sleep(3 * CHECK_INTERVAL_S)
     script.accept()
     assert len(proposed(script)) == 1, "there is nothing more to give up"
     running.cancel()
@@ -113,8 +113,8 @@ async def test_one_that_is_not_decided_is_given_up_before_the_next(clock: Virtua
     script.lead()
     running = asyncio.create_task(Compactor(script.group, Kept(revisions=5), clock, StoppedWall()).run())
     for _ in range(4):
-        await clock.sleep(LOOK_S)
-        script.group.expire(clock.now())
+        await clock.sleep(CHECK_INTERVAL_S)
+        script.expire(clock.now())
     assert script.group.queued_writes <= 1
     running.cancel()
     await turns()

@@ -9,7 +9,7 @@ from typing import TypeVar
 import pytest
 
 from ostraka_server.disk.store import DamagedStore
-from ostraka_server.shard import unflushed
+from ostraka_server.shard import budgets
 from ostraka_server.shard.checkpoint.flusher import Flusher
 from ostraka_server.values import Ballot, Delta, Entry
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
@@ -71,7 +71,7 @@ class Behind:
         machine = self.group.machine
         for _ in range(entries):
             machine.apply(machine.applied_slot + 1, entry(put(b"%d" % machine.applied_slot, value)))
-        self.flusher.notice()
+        self.flusher.on_applied()
 
     async def stop(self) -> None:
         self.task.cancel()
@@ -97,7 +97,7 @@ async def test_entries_that_wait_for_the_store_are_applied_right_after_a_flush(c
     machine = behind.group.machine
     behind.group.applier.apply(Entry(slot, Ballot(1, 1, 1), entry(put(b"k"))) for slot in range(1, URGENT + 4))
     assert machine.applied_slot == URGENT
-    behind.flusher.notice()
+    behind.flusher.on_applied()
     await turns(20)
     assert machine.applied_slot == URGENT + 3
     await behind.stop()
@@ -115,7 +115,7 @@ async def test_much_is_written_at_once(clock: VirtualClock) -> None:
 @virtual_time
 async def test_many_bytes_are_written_at_once(clock: VirtualClock) -> None:
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(unflushed, "UNFLUSHED_BYTES_MAX", 4000)
+        patched.setattr(budgets, "UNFLUSHED_BYTES_MAX", 4000)
         behind = Behind(clock)
         behind.apply(1, bytes(2000))
         await turns(20)
@@ -129,7 +129,7 @@ async def test_a_raise_of_the_feature_level_is_written_at_once(clock: VirtualClo
     behind = Behind(clock)
     machine = behind.group.machine
     machine.apply(1, entry(level=9))
-    behind.flusher.notice()
+    behind.flusher.on_applied()
     await turns(20)
     assert (behind.base.written, behind.base.level) == ([1], 9)
     behind.apply(1)
@@ -144,7 +144,7 @@ async def test_an_idle_machine_is_left_alone(clock: VirtualClock) -> None:
     behind.apply(1)
     await clock.sleep(100.0)
     assert behind.base.written == [1]
-    behind.flusher.notice()
+    behind.flusher.on_applied()
     await clock.sleep(100.0)
     assert behind.base.written == [1]
     await behind.stop()
@@ -239,6 +239,6 @@ async def test_what_is_being_written_is_no_reason_to_write_again(clock: VirtualC
     [((10, 10, 11), []), ((10, 11, 12), [12]), ((2, 17, 18), [18]), ((2, 17, 30), [17, 30]), ((32,), [32])],
 )
 def test_of_groups_that_share_the_memory_the_largest_is_flushed_first(sizes, urgent) -> None:
-    part = unflushed.UNFLUSHED_BYTES_MAX // 64
-    shared = unflushed.Unflushed(lambda: len(sizes), lambda: [size * part for size in sizes])
+    part = budgets.UNFLUSHED_BYTES_MAX // 64
+    shared = budgets.MemoryBudget(lambda: len(sizes), lambda: [size * part for size in sizes])
     assert [size for size in sizes if shared.is_urgent(size * part)] == urgent

@@ -250,7 +250,7 @@ async def test_a_store_that_replaces_another_is_reclaimed_without_a_flush(clock:
 @virtual_time
 async def test_a_store_that_is_being_copied_for_a_split_is_not_trimmed(clock: VirtualClock) -> None:
     kept = Kept(clock)
-    async with kept.flusher.standing():
+    async with kept.flusher.frozen_at_split():
         kept.base.slack_steps = 1
         await clock.sleep(2 * TRIM_INTERVAL_S)
         assert kept.base.trims == []

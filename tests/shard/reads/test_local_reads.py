@@ -129,7 +129,7 @@ def test_who_does_not_want_the_answer_any_more_costs_nothing_more() -> None:
     script.turn()
     assert script.group.pending_reads == 1
     call.respond(errors.cancelled())
-    assert not script.group.read_on()
+    assert not script.group.step_scans()
     assert script.group.pending_reads == 0
 
 
@@ -138,12 +138,12 @@ def test_a_read_ends_at_its_deadline_whether_it_has_begun_or_not() -> None:
     calls = [asked(script, deadline=5.0) for _ in range(PAGES_MAX + 3)]
     for _ in range(PAGES_MAX + 2):
         script.turn()
-    assert script.group.waiting
-    script.group.expire(4.9)
+    assert script.group.pending_reads
+    script.expire(4.9)
     assert not any(call.replies for call in calls)
-    script.group.expire(5.0)
+    script.expire(5.0)
     assert all(call.error.detail.reason == Reason.DEADLINE and call.error.detail.surely_not_done for call in calls)
-    assert not script.group.waiting
+    assert not script.group.pending_reads
 
 
 def test_short_reads_do_not_wait_for_long_ones() -> None:
@@ -163,8 +163,9 @@ def test_few_of_them_hold_rows_at_a_time() -> None:
     calls = [asked(script) for _ in range(3 * PAGES_MAX)]
     while not all(call.replies for call in calls):
         script.turn()
-        holding = [read for read in script.group._local._all() if read._scan is not None]
-        assert len(holding) <= PAGES_MAX
+        reads = script.group._local
+        scans = [scan for queue in (reads._new, reads._running, reads._waiting) for _, scan in queue.items()]
+        assert sum(scan.has_started for scan in scans) <= PAGES_MAX
 
 
 def test_how_old_a_bounded_answer_is_counts_from_the_state_that_it_saw() -> None:

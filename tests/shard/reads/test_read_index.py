@@ -8,7 +8,7 @@ from ostraka.v1.common_pb2 import BOUNDED, LINEARIZABLE, SERIALIZABLE, Reason, S
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import GetRequest, Operation, TxnRequest
 from ostraka_server.paxos.messages import Accept
-from ostraka_server.shard.reads.read_index import AskReadPoint, ReadPoint
+from ostraka_server.shard.reads.read_index import ReadIndexRequest, ReadIndexResponse
 from ostraka_server.values import Ballot, Entry
 from tests.machine.commands import entry as entry_of
 from tests.shard.asking import Asked, bounded_get, get, get_many, get_since, put, whole_range
@@ -44,7 +44,7 @@ def nonces(script: Script) -> list[int]:
 def test_the_leader_is_asked_and_the_read_answered_once_the_point_is_applied() -> None:
     script = following()
     call = submitted(script, Asked(bounded_get(100)))
-    assert script.told == [(2, AskReadPoint(script.ballot, FIRST_NONCE))]
+    assert script.told == [(2, ReadIndexRequest(script.ballot, FIRST_NONCE))]
     script.tell_read_point(2)
     assert not call.replies, "slot 2 is not applied yet"
     script.led_by_2(entry_of(put(b"k", b"new")))
@@ -59,7 +59,7 @@ def test_an_entry_whose_decision_only_the_read_point_tells_is_applied_for_it(dec
     script.turn()
     call = Asked(get())
     script.group.submit(call)
-    script.group.hear(2, ReadPoint(script.ballot, FIRST_NONCE, 2, decided=decided))
+    script.group.receive_read_index(2, ReadIndexResponse(script.ballot, FIRST_NONCE, 2, decided=decided))
     script.turn()
     assert bool(call.replies) == decided
     if decided:
@@ -71,7 +71,7 @@ def test_so_is_one_that_came_just_before_the_read_point() -> None:
     script, call = following(), Asked(get())
     script.group.submit(call)
     script.hear(2, Accept(script.ballot, (Entry(2, script.ballot, entry_of(put(b"k", b"new"))),), 1))
-    script.group.hear(2, ReadPoint(script.ballot, FIRST_NONCE, 2, decided=True))
+    script.group.receive_read_index(2, ReadIndexResponse(script.ballot, FIRST_NONCE, 2, decided=True))
     script.turn()
     assert call.reply.get.kv.value == b"new"
 
@@ -94,11 +94,11 @@ def test_a_lost_request_is_made_again_under_a_new_nonce() -> None:
     script = following()
     call = submitted(script, Asked(bounded_get(100)))
     lost = script.told[-1][1]
-    script.now = script.group._reads.deadline
+    script.now = script.group.read_index.deadline
     assert script.group.deadline <= script.now, "the driver turns it in time"
     script.turn()
     assert nonces(script) == [FIRST_NONCE, FIRST_NONCE + 1]
-    script.group.hear(2, ReadPoint(lost.ballot, lost.nonce, 1))
+    script.group.receive_read_index(2, ReadIndexResponse(lost.ballot, lost.nonce, 1))
     assert not call.replies, "what answers the lost one comes too late"
     script.tell_read_point(1)
     assert call.replies
@@ -107,7 +107,7 @@ def test_a_lost_request_is_made_again_under_a_new_nonce() -> None:
 def test_what_another_epoch_says_is_no_read_point() -> None:
     script = following()
     call = submitted(script, Asked(bounded_get(100)))
-    script.group.hear(2, ReadPoint(Ballot(2, 1, 2), FIRST_NONCE, 1))
+    script.group.receive_read_index(2, ReadIndexResponse(Ballot(2, 1, 2), FIRST_NONCE, 1))
     assert not call.replies
 
 
@@ -121,7 +121,7 @@ def test_without_a_leader_the_read_goes_back_to_the_gateway() -> None:
 def test_a_read_without_a_read_point_is_refused_at_its_deadline() -> None:
     script = following()
     call = submitted(script, Asked(bounded_get(100), deadline=0.5))
-    script.group.expire(0.5)
+    script.expire(0.5)
     assert call.error.detail.reason == Reason.DEADLINE
     script.tell_read_point(1)
     assert len(call.replies) == 1
@@ -179,9 +179,9 @@ def test_staleness_counts_from_when_the_request_was_sent() -> None:
     script.now = 0.2
     script.tell_read_point(1)
     script.now = 0.3
-    assert not script.group.may_answer(Asked(bounded_get(299)))
+    assert not script.group.can_read_locally(Asked(bounded_get(299)))
     call = Asked(bounded_get(300))
-    assert script.group.may_answer(call)
+    assert script.group.can_read_locally(call)
     script.group.read_locally(call)
     assert call.reply.get.staleness_ms == 300
 
@@ -190,12 +190,12 @@ def test_a_point_that_is_not_applied_proves_nothing() -> None:
     script = following()
     submitted(script, Asked(bounded_get(0)))
     script.tell_read_point(2)
-    assert not script.group.may_answer(Asked(bounded_get(10_000)))
+    assert not script.group.can_read_locally(Asked(bounded_get(10_000)))
 
 
 def test_a_leader_heard_of_proves_nothing() -> None:
     script = following()
-    assert not script.group.may_answer(Asked(bounded_get(10_000)))
+    assert not script.group.can_read_locally(Asked(bounded_get(10_000)))
 
 
 def test_the_staleness_told_is_that_of_the_answer_rounded_up() -> None:
@@ -208,22 +208,22 @@ def test_the_staleness_told_is_that_of_the_answer_rounded_up() -> None:
 
 def test_a_leader_is_as_fresh_as_its_last_confirmed_round() -> None:
     script = leading()
-    assert not script.group.may_answer(Asked(bounded_get(10_000)))
+    assert not script.group.can_read_locally(Asked(bounded_get(10_000)))
     began = script.now
     submitted(script, Asked(get()))
     script.now = began + 0.1
     script.acknowledge()
-    assert script.group.may_answer(Asked(bounded_get(101)))
-    assert not script.group.may_answer(Asked(bounded_get(99)))
+    assert script.group.can_read_locally(Asked(bounded_get(101)))
+    assert not script.group.can_read_locally(Asked(bounded_get(99)))
 
 
 def test_a_replica_that_was_put_back_is_fresh_again_once_it_comes_to_the_point() -> None:
     script = following()
     submitted(script, Asked(bounded_get(0)))
     script.tell_read_point(1)
-    reads = script.group._reads.pending
-    assert reads.staleness(1, 0.0) == 0.0
-    assert reads.staleness(0, 0.0) == float("inf")
+    reads = script.group.read_index.pending
+    assert reads.as_of(1) == 0.0
+    assert reads.as_of(0) == float("-inf")
 
 
 # At least this revision
@@ -239,9 +239,9 @@ def test_a_revision_that_nobody_has_made_is_refused(strength: Strength.ValueType
 
 def test_ones_own_write_is_waited_for() -> None:
     script = following()
-    assert script.group.may_answer(Asked(get_since(2)))
+    assert script.group.can_read_locally(Asked(get_since(2)))
     late = Asked(get_since(3))
-    assert not script.group.may_answer(late)
+    assert not script.group.can_read_locally(late)
     submitted(script, late)
     script.tell_read_point(2)
     script.led_by_2(entry_of(put(b"k", b"own")))
@@ -253,47 +253,47 @@ def test_ones_own_write_is_waited_for() -> None:
 
 def test_a_leader_tells_at_once_whom_it_makes_a_quorum_with() -> None:
     script = leading()
-    script.group.hear(3, AskReadPoint(script.ballot, 33))
-    assert script.told == [(3, ReadPoint(script.ballot, 33, 1, decided=True))]
+    script.group.receive_read_index(3, ReadIndexRequest(script.ballot, 33))
+    assert script.told == [(3, ReadIndexResponse(script.ballot, 33, 1, decided=True))]
 
 
 @pytest.mark.parametrize("rounds", [-1, 1])
 def test_who_asks_under_another_ballot_confirms_nothing(rounds: int) -> None:
     script = leading()
     ballot = Ballot(1, script.ballot.round + rounds, 2)
-    script.group.hear(3, AskReadPoint(ballot, 33))
+    script.group.receive_read_index(3, ReadIndexRequest(ballot, 33))
     script.turn()
     assert script.told == []
     script.acknowledge()
-    assert script.told == [(3, ReadPoint(ballot, 33, 1))]
+    assert script.told == [(3, ReadIndexResponse(ballot, 33, 1))]
 
 
 def test_where_two_are_no_quorum_the_point_is_told_once_a_round_that_began_later_is_confirmed() -> None:
     script = Script(new_group(members=5))
     script.lead(followers=(2, 3))
     submitted(script, Asked(get()))
-    script.group.hear(3, AskReadPoint(script.ballot, 33))
+    script.group.receive_read_index(3, ReadIndexRequest(script.ballot, 33))
     script.turn()
     script.acknowledge((2, 4))
     assert script.told == [], "the round began before it asked"
     script.acknowledge((2, 4))
-    assert script.told == [(3, ReadPoint(script.ballot, 33, 1, decided=True))]
+    assert script.told == [(3, ReadIndexResponse(script.ballot, 33, 1, decided=True))]
 
 
 def test_a_leader_that_may_not_know_all_that_was_decided_tells_nothing() -> None:
     script = Script()
     script.elect()
-    script.group.hear(3, AskReadPoint(script.ballot, 33))
+    script.group.receive_read_index(3, ReadIndexRequest(script.ballot, 33))
     script.turn()
     assert script.told == []
     script.accept()
     script.acknowledge()
-    assert script.told == [(3, ReadPoint(script.ballot, 33, 1, decided=True))]
+    assert script.told == [(3, ReadIndexResponse(script.ballot, 33, 1, decided=True))]
 
 
 def test_who_does_not_lead_tells_nothing() -> None:
     script = following()
-    script.group.hear(3, AskReadPoint(script.ballot, 33))
+    script.group.receive_read_index(3, ReadIndexRequest(script.ballot, 33))
     script.turn()
     script.lead()
     script.turn()
@@ -303,7 +303,7 @@ def test_who_does_not_lead_tells_nothing() -> None:
 
 def test_a_deposed_leader_tells_nothing() -> None:
     script = leading()
-    script.group.hear(3, AskReadPoint(Ballot(1, 0, 2), 33))
+    script.group.receive_read_index(3, ReadIndexRequest(Ballot(1, 0, 2), 33))
     script.turn()
     script.deposed()
     assert script.told == []

@@ -19,7 +19,7 @@ from ostraka_server.shard.snapshots.messages import (
     SnapshotMessage,
     WantSnapshot,
 )
-from ostraka_server.shard.snapshots.sink import ASK_INTERVAL_S, CEASED_S, MESSAGES_MAX, SnapshotSink
+from ostraka_server.shard.snapshots.sink import MESSAGES_MAX, REQUEST_INTERVAL_S, STALLED_S, SnapshotSink
 from ostraka_server.values import NO_BALLOT, ReplicaId
 from tests.client.virtual_time import VirtualClock, virtual_time
 from tests.shard.receiving import FailingRunner, InlineRunner, answers, with_room
@@ -105,17 +105,17 @@ async def test_a_replica_without_its_store_goes_on_asking_whatever_else_arrives(
         asked.append((to, message))
 
     sink = SnapshotSink(group, MemoryFactory(), owner, InlineRunner(), clock, send, _never, with_room(clock, 0))
-    sink.ask()
+    sink.request_snapshot()
     assert asked == [], "its store is sound"
     group.applier.lose()
-    sink.ask()
+    sink.request_snapshot()
     for _ in range(MESSAGES_MAX + 1):
-        sink.take(2, Chunk(NO_BALLOT, b"", 0, b""))  # nobody takes them in: a chunk is being written, say
-    await clock.sleep(2.5 * ASK_INTERVAL_S)
+        sink.receive(2, Chunk(NO_BALLOT, b"", 0, b""))  # nobody takes them in: a chunk is being written, say
+    await clock.sleep(2.5 * REQUEST_INTERVAL_S)
     assert [to for to, _ in asked] == [2, 3, 2]
     assert {message for _, message in asked} == {WantSnapshot(NO_BALLOT, 0)}
     group.applier.lost = False
-    await clock.sleep(2 * ASK_INTERVAL_S)
+    await clock.sleep(2 * REQUEST_INTERVAL_S)
     assert len(asked) == 3
 
 
@@ -124,10 +124,10 @@ async def test_a_transfer_that_has_ceased_gives_its_room_back_once_it_is_not_nee
     space, owner = with_room(clock, 1000), Owner("c", "n1", 1)
     sink = SnapshotSink(new_group(), MemoryFactory(), owner, InlineRunner(), clock, lambda *_: None, _never, space)
     running = asyncio.gather(sink.run(), space.run())
-    sink.take(2, offer(b"", 600))
-    await clock.sleep(10 * CEASED_S)
+    sink.receive(2, offer(b"", 600))
+    await clock.sleep(10 * STALLED_S)
     assert not space.has_room(600)
     sink._group.replica.install(offer(b"", 600).slot, clock.now())
-    await clock.sleep(2 * CEASED_S)
+    await clock.sleep(2 * STALLED_S)
     assert space.has_room(1000)
     running.cancel()

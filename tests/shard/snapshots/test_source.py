@@ -14,7 +14,7 @@ from ostraka_server.shard.snapshots.messages import (
     SnapshotMessage,
     WantSnapshot,
 )
-from ostraka_server.shard.snapshots.source import KEPT_S, Order, SnapshotSource
+from ostraka_server.shard.snapshots.source import KEPT_S, Request, SnapshotSource
 from ostraka_server.values import NO_BALLOT, ReplicaId
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.disk.store.histories import some_delta
@@ -44,10 +44,10 @@ class Source:
     def set_aside(self, size):
         return nullcontext()
 
-    async def answers(self, *orders: Order) -> list[SnapshotMessage]:
+    async def answers(self, *orders: Request) -> list[SnapshotMessage]:
         """What it says to these."""
         for order in orders:
-            self.source.take(2, order)
+            self.source.receive(2, order)
             await turns()
         said, self._said = self._said, []
         return said

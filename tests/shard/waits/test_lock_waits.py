@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from math import inf
+
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.lock_pb2 import AcquireRequest, WaitRequest
 from ostraka_server.levels import Level
@@ -10,14 +12,15 @@ from ostraka_server.shard.waits.lock_waits import ABSENT_S, LockWaits
 from tests.machine.bases import apply, empty
 from tests.machine.commands import entry
 from tests.shard.asking import Asked
+from tests.shard.script import ScriptClock
 
 
-def queued() -> tuple[Machine, LockWaits]:
+def queued(clock: ScriptClock | None = None) -> tuple[Machine, LockWaits]:
     """Owner 3 holds the lock, 4 has asked for it at time 0 and is yet to wait."""
-    machine, waits = empty(), LockWaits(lambda call: Reply())
+    machine, waits = empty(), LockWaits(clock or ScriptClock(), lambda call: Reply())
     door = [AcquireRequest(name=b"door", owner=owner, ttl_ms=60_000) for owner in (3, 4)]
     apply(machine, entry(*(Command(acquire=each) for each in door), level=Level.LEASES))
-    waits.begin(machine.lessor.locks, 0.0)
+    waits.start(machine.lessor.locks, 0.0)
     return machine, waits
 
 
@@ -27,14 +30,22 @@ def call(deadline: float) -> Asked:
 
 def test_who_never_waits_is_taken_out_of_the_queue_after_a_while() -> None:
     _, waits = queued()
-    assert waits.absent_at == ABSENT_S and not waits.take_absent(0.9 * ABSENT_S)
+    assert waits.next_eviction_at == ABSENT_S and not waits.take_absent(0.9 * ABSENT_S)
     (gone,) = waits.take_absent(ABSENT_S)
     assert (gone.name, gone.owner, gone.only_waiting) == (b"door", 4, True)
 
 
 def test_who_waits_is_not_and_has_as_long_to_come_again() -> None:
-    machine, waits = queued()
+    machine, waits = queued(clock := ScriptClock())
     assert waits.take(call(deadline=10.0), machine.lessor.locks)
-    assert waits.absent_at is None and not waits.take_absent(9.0)
-    waits.expire(10.0)
-    assert waits.absent_at == 10.0 + ABSENT_S
+    assert waits.next_eviction_at == inf and not waits.take_absent(9.0)
+    clock.run_timers(10.0)
+    assert waits.next_eviction_at == 10.0 + ABSENT_S
+
+
+def test_a_waiter_is_absent_from_the_moment_its_call_is_cancelled() -> None:
+    machine, waits = queued(ScriptClock(lambda: 2.0))
+    waits.take(cancelled := call(deadline=10.0), machine.lessor.locks)
+    cancelled.respond(Reply())
+    assert waits.next_eviction_at == 2.0 + ABSENT_S
+    assert waits.take_all() == []

@@ -58,12 +58,12 @@ def parts_of_others_ended() -> Patches:
 
 def reads_pass_claims() -> Patches:
     """A read shows what there was before a transaction that is committed already."""
-    original = ClaimWaits.holds_back
+    original = ClaimWaits.take_read
 
-    def holds_back(self: ClaimWaits, call: Call, machine: Machine) -> bool:
+    def take_read(self: ClaimWaits, call: Call, machine: Machine) -> bool:
         return machine.applied_slot < WAKES_AT and original(self, call, machine)
 
-    return [patch.object(ClaimWaits, "holds_back", holds_back)]
+    return [patch.object(ClaimWaits, "take_read", take_read)]
 
 
 def _claiming(less: Callable[[Claim], Claim | None]) -> Patches:
@@ -184,9 +184,9 @@ def last_role_wins() -> Patches:
 
 def weaker_reads_pass_claims() -> Patches:
     """Reads with a minimum revision or a staleness bound ignore claims, as plain serializable reads do."""
-    original = claim_waits._is_of_the_past
+    original = claim_waits._ignores_claims
 
     def is_of_the_past(call: Call) -> bool:
         return original(call) or (call.kind in READS and call.request.strength != LINEARIZABLE)
 
-    return [patch.object(claim_waits, "_is_of_the_past", is_of_the_past)]
+    return [patch.object(claim_waits, "_ignores_claims", is_of_the_past)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import inf
 from typing import Any
 from unittest.mock import patch
 from weakref import WeakKeyDictionary
@@ -76,14 +77,15 @@ def full_answers_believed() -> Patches:
 
 def reads_wait_for_ever() -> Patches:
     """A read that waits for a leader is not answered when its time is up."""
-    original, looks = PendingReads.expire, WeakKeyDictionary[PendingReads, int]()
+    original, reads = PendingReads.add, WeakKeyDictionary[PendingReads, int]()
 
-    def expire(self: PendingReads, now: float) -> None:
-        looks[self] = looks.get(self, 0) + 1
-        if looks[self] < 20:
-            original(self, now)
+    def add(self: PendingReads, call: Any) -> None:
+        original(self, call)
+        reads[self] = reads.get(self, 0) + 1
+        if reads[self] >= 20:
+            self._calls.add(call, self._next_number, inf)
 
-    return [patch.object(PendingReads, "expire", expire)]
+    return [patch.object(PendingReads, "add", add)]
 
 
 def doubt_at_once() -> Patches:

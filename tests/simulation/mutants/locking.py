@@ -4,7 +4,7 @@ from unittest.mock import patch
 
 from ostraka_server.machine.lease.lessor import Lessor
 from ostraka_server.machine.lease.locks import Lock, Locks
-from ostraka_server.shard.waits.group_time import GroupTime
+from ostraka_server.shard.waits.lease_clock import LeaseClock
 
 WAKES_AT_MS = 5000
 """Of the group's time. Unit tests hardly get so far."""
@@ -12,12 +12,12 @@ WAKES_AT_MS = 5000
 
 def leases_end_early():
     """A leader begins with its own idea of the time, ahead of the group's: it ends leases that others have renewed."""
-    original = GroupTime.begin
+    original = LeaseClock.start
 
-    def begin(self, time_ms, now):
-        original(self, time_ms + 10_000 * (time_ms > 3000), now)
+    def begin(self, ballot, time_ms, now):
+        original(self, ballot, time_ms + 10_000 * (time_ms > 3000), now)
 
-    return [patch.object(GroupTime, "begin", begin)]
+    return [patch.object(LeaseClock, "start", begin)]
 
 
 def tokens_start_anew():

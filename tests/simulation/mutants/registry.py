@@ -138,8 +138,6 @@ MUTANTS: dict[str, Mutant] = {
     "shards without a store flushed": _splitting("P6 P10", {Fault.CRASH}, splitting.borrowers_flushed),
     "positions guessed": _splitting("P10", set(), splitting.positions_guessed),
     "one revision for all": _splitting("P10", set(), splitting.one_revision_for_all),
-    "undecided left out of quorum reads": _splitting("P10", set(), splitting.undecided_left_out),
-    "others unheard in quorum reads": _splitting("P10", set(), splitting.others_unheard),
     "staged parts given up unasked": _committing(20, committing.given_up_unasked),
     "parts of others ended": _committing(21, committing.parts_of_others_ended),
     "reads pass claims": _committing(22, committing.reads_pass_claims),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
@@ -12,14 +11,12 @@ from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse
 from ostraka_server.commands.results import Rejected
 from ostraka_server.coordination import ranges
 from ostraka_server.coordination.scatter import Scatter
-from ostraka_server.hosting.child_shards import Births
+from ostraka_server.hosting.child_shards import ChildShards
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.machine import ChildShard, KeyRange
 from ostraka_server.machine.sessions import Sessions
-from ostraka_server.paxos import Replica
 from ostraka_server.shard.checkpoint.flusher import Flusher
-from ostraka_server.shard.reads.quorum_reads import Highest, QuorumReads
-from tests.simulation.mutants.mutant import WAKES_AT, Patches, decided_through, method, sleeping
+from tests.simulation.mutants.mutant import WAKES_AT, Patches, method
 
 
 def _divided_at(domain: KeyRange) -> int:
@@ -38,17 +35,17 @@ def foreign_keys_served() -> Patches:
 def snapshots_overtake_splits() -> Patches:
     """A snapshot of the parent is installed while the new shard still needs what it replaces."""
 
-    original = Births.await_stores
+    original = ChildShards.await_stores
 
-    async def await_stores(self: Births, births: Iterable[ChildShard]) -> None:
+    async def await_stores(self: ChildShards, births: Iterable[ChildShard]) -> None:
         await original(self, [birth for birth in births if birth.slot < WAKES_AT])
 
-    return [patch.object(Births, "await_stores", await_stores)]
+    return [patch.object(ChildShards, "await_stores", await_stores)]
 
 
 def sessions_stay_behind() -> Patches:
     """The new shard does not know what the one before has answered."""
-    original = HostedGroup.begin
+    original = HostedGroup.borrow_store
 
     def begin(self: HostedGroup, parent: HostedGroup) -> None:
         original(self, parent)
@@ -56,7 +53,7 @@ def sessions_stay_behind() -> Patches:
         if machine.key_range.began >= WAKES_AT:
             machine._sessions.__dict__.update(Sessions().__dict__)
 
-    return [patch.object(HostedGroup, "begin", begin)]
+    return [patch.object(HostedGroup, "borrow_store", begin)]
 
 
 def borrowers_flushed() -> Patches:
@@ -64,9 +61,9 @@ def borrowers_flushed() -> Patches:
 
     def is_barred(self: Flusher) -> bool:
         applier = self._applier
-        return applier.store_stays or (applier.borrows and applier.machine.key_range.began < WAKES_AT)
+        return applier.is_store_frozen or (applier.borrows_store and applier.machine.key_range.began < WAKES_AT)
 
-    return [patch.object(Flusher, "_is_barred", property(is_barred))]
+    return [patch.object(Flusher, "_is_forbidden", property(is_barred))]
 
 
 def one_revision_for_all() -> Patches:
@@ -91,21 +88,3 @@ def positions_guessed() -> Patches:
                 part.revision, part.strength = 0, LINEARIZABLE
 
     return [patch.object(ranges, "_fix_revisions", look)]
-
-
-def undecided_left_out() -> Patches:
-    """For a quorum read a replica tells what it knows to be decided, not what it has accepted."""
-    sound: property = vars(Replica)["highest_slot"]
-    assert sound.fget is not None
-    return [patch.object(Replica, "highest_slot", property(sleeping(sound.fget, decided_through)))]
-
-
-def others_unheard() -> Patches:
-    """A quorum read waits for the answer of another node, and then goes by what its own has accepted."""
-    original = QuorumReads._take
-
-    def take(self: QuorumReads, question: Any, sender: int, answer: Highest) -> None:
-        slots = {number: slot if slot < WAKES_AT else 0 for number, slot in answer.slots.items()}
-        original(self, question, sender, replace(answer, slots=slots))
-
-    return [patch.object(QuorumReads, "_take", take)]

@@ -15,7 +15,7 @@ from types import ModuleType
 from typing import Any
 from unittest.mock import patch
 
-from ostraka_server.shard.pace import APPLY_S, Pace
+from ostraka_server.shard.budgets import ApplyBudget
 from tests.simulation.coverage import REACHED
 
 LOWERED: Mapping[str, tuple[int, int]] = {
@@ -35,14 +35,14 @@ LOWERED: Mapping[str, tuple[int, int]] = {
     "ostraka_server.machine.sessions.SESSION_ANSWER_BYTES_MAX": (10, 500),
     "ostraka_server.peers.connections.MESSAGES_BYTES_MAX": (50, 500),
     "ostraka_server.shard.applier.BACKLOG_BYTES_MAX": (50, 1000),
-    "ostraka_server.shard.applier.TURN_BYTES_MAX": (50, 1000),
-    "ostraka_server.shard.unflushed.UNFLUSHED_BYTES_MAX": (5000, 50_000),
+    "ostraka_server.shard.budgets.APPLY_MS_MAX": (1, 4),
+    "ostraka_server.shard.budgets.UNFLUSHED_BYTES_MAX": (5000, 50_000),
     "ostraka_server.driver.driver.DECIDED_BYTES_MAX": (50, 1000),
-    "ostraka_server.shard.inbox.INBOX_BYTES_MAX": (500, 5000),
+    "ostraka_server.shard.group.INBOX_BYTES_MAX": (500, 5000),
     "ostraka_server.shard.reads.local_reads.PAGES_MAX": (1, 1),
     "ostraka_server.shard.proposals.ENTRY_COMMANDS_MAX": (1, 4),
     "ostraka_server.shard.snapshots.sink.MESSAGES_MAX": (1, 2),
-    "ostraka_server.shard.snapshots.source.ORDERS_MAX": (1, 2),
+    "ostraka_server.shard.snapshots.source.REQUESTS_MAX": (1, 2),
     "ostraka_server.api.v1.exchange_service.ITERATION_CALLS_MAX": (1, 4),
     "ostraka_server.disk.store.blocks.BLOCK_ROWS_MAX": (2, 5),
     "ostraka_server.disk.store.past.MERGED_ROWS_MAX": (10, 30),
@@ -94,14 +94,14 @@ def lowered(random: Random, reached: Counter[str]) -> Iterator[None]:
                 bound.reached = lambda name=name: reached.update((name + REACHED,))
                 for each in _importers(module, name):
                     stack.enter_context(patch.object(each, name, bound))
-                if name == "TURN_BYTES_MAX":
-                    stack.enter_context(patch.object(Pace, "spend", _spend_half))
+                if name == "APPLY_MS_MAX":
+                    stack.enter_context(patch.object(ApplyBudget, "charge", _charge_1_ms))
         yield
 
 
-def _spend_half(pace: Pace, since: float) -> None:
-    """No simulated time passes within a turn: here a turn has time for two entries."""
-    pace._spent_s += APPLY_S / 2
+def _charge_1_ms(budget: ApplyBudget, since: float) -> None:
+    """No simulated time passes within an iteration, so charge each entry a fixed time."""
+    budget._spent_ms = int(budget._spent_ms) + 1  # Only a comparison with an integer reaches a `Bound`.
 
 
 def _importers(module: str, name: str) -> list[ModuleType]:

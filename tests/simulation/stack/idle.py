@@ -24,13 +24,12 @@ KEPT: Mapping[str, Set[str]] = {
     "rpc.RpcServer": {"_last_id"},
     "legacy.LegacyAdapter": {"_levels", "_addresses", "_nonce"},
     "exchange_service.ExchangeService": {"streams", "streams_cut", "replies_dropped"},
-    "proposals.Proposals": {"_number", "_proposer", "_entry_bytes_max", "due"},
-    "read_index.PendingReads": {"_next_number", "_fresh_at", "_fresh_slot"},
-    "quorum_reads.QuorumReads": {"_groups", "_shunned_until"},
+    "proposals.PendingWrites": {"_entry_bytes_max", "_due"},
+    "deadlines.DeadlineQueue": {"_earliest", "_next_scan_from"},
+    "read_index.PendingReads": {"_next_number", "_fresh"},
     "local_reads.LocalReads": {"_step_rows"},
-    "inbox.Inbox": set(),
     "lock_waits.LockWaits": set(),
-    "claim_waits.ClaimWaits": {"_seen", "_number", "_aborted"},
+    "claim_waits.ClaimWaits": {"_checked_state", "_last_id", "_aborted"},
     "staging.Staging": {"_ballot"},
     "coordinator.Coordinator": {"_number"},
     "resolver.Resolver": set(),
@@ -56,16 +55,23 @@ SHALLOW = {"exchange_service.ExchangeService", "source.SnapshotSource", "sink.Sn
 def left_over(cluster: Cluster) -> list[str]:
     """What there is, by class and field."""
     roots: list[Any] = [client for client in cluster.clients if client.process.alive]
+    inboxes = []
     for host in cluster.alive:
         node, groups, hosted = host.up.node, host.up.replicas.groups.values(), host.up.replicas.hosted.values()
         roots += (node.gateway._admission, node.gateway, node.remote, node.services.exchange)
         roots += (host.up.serving.transactions,)
         roots += (each for one in hosted for each in (one.source, one.sink))
         for group in groups:
-            roots += (group._proposals, group._reads.pending, group._local, group._inbox, group._leasing._waits)
-            roots += (group._claimed, group.machine.staging)
+            roots += (
+                group.proposer.writes,
+                group.read_index.pending,
+                group._local,
+                group._waits._locks,
+            )
+            roots += (group._waits._claims, group.machine.staging)
             roots.append(group.applier._backlog)
-    return list(_burdens(roots))
+            inboxes += [f"group.Group._inbox = {group._inbox!r:.80}"] if group._inbox else []
+    return [*inboxes, *_burdens(roots)]
 
 
 def _burdens(things: list[Any]) -> Iterator[str]:

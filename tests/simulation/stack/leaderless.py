@@ -9,11 +9,11 @@ from ostraka_server.driver.driver import Driver
 @contextmanager
 def without_a_leader(number):
     """No node hears another in this group."""
-    take = Driver._take
+    take = Driver._deliver
 
     def hear_others(driver, node, group, *message):
         if group != number:
             take(driver, node, group, *message)
 
-    with patch.object(Driver, "_take", hear_others):
+    with patch.object(Driver, "_deliver", hear_others):
         yield

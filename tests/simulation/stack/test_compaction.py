@@ -7,7 +7,7 @@ import pytest
 from ostraka.errors import Compacted
 from ostraka_server.config import History
 from ostraka_server.gateway.routing import FIRST_GROUP
-from ostraka_server.shard.checkpoint.compaction import LOOK_S
+from ostraka_server.shard.checkpoint.compaction import CHECK_INTERVAL_S
 from tests.simulation.stack.cluster import Cluster, run
 
 pytestmark = pytest.mark.simulation
@@ -27,7 +27,7 @@ def test_leaders_compact_one_after_the_other() -> None:
             for number in range(SHORT.revisions + 50):
                 await client.put("key", str(number))
             before = max(compacted(cluster))
-            await cluster.until(lambda before=before: min(compacted(cluster)) > before, 3 * LOOK_S)  # type: ignore[misc]
+            await cluster.until(lambda before=before: min(compacted(cluster)) > before, 3 * CHECK_INTERVAL_S)  # type: ignore[misc]
             await cluster.until_level()
             with pytest.raises(Compacted):
                 await client.get("key", revision=before or 1)

@@ -159,7 +159,7 @@ def test_comparisons_do_not_wake_idle_shards():
         for node in cluster.nodes:
             for number, group in node.up.replicas.groups.items():
                 node.up.replicas.digest_checks[number].verified_slot = 0
-                group.turn = lambda now, turn=group.turn: turned.append(now) or turn(now)
+                group.step = lambda now, turn=group.step: turned.append(now) or turn(now)
         await cluster.sleep(DETECTED_WITHIN_S)
         assert all(check.verified_slot for n in cluster.nodes for check in n.up.replicas.digest_checks.values())
         assert turned == []

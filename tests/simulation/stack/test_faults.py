@@ -223,7 +223,8 @@ def test_clients_that_give_up_leave_nothing_behind() -> None:
         for node in cluster.nodes:
             assert node.up.gateway.in_flight == 0
             assert not node.up.gateway.backend.shards._in_flight
-            assert not node.up.group.waiting
+            group = node.up.group
+            assert not (group.pending_reads or group.queued_writes or group.proposer.writes._proposed)
         for client in clients:
             await client.close()
 
@@ -279,6 +280,7 @@ def test_misfortunes_over_a_rough_network(seed: int) -> None:
         for node in cluster.nodes:
             assert node.ended_by is None
             assert not node.up.gateway.backend.shards._in_flight
-            assert not node.up.group.waiting
+            group = node.up.group
+            assert not (group.pending_reads or group.queued_writes or group.proposer.writes._proposed)
 
     run(scenario, seed=seed)

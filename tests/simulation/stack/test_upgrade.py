@@ -82,7 +82,7 @@ def test_a_node_that_went_back_while_the_upgrade_was_finished_finds_nobody_to_ta
         await cluster.sleep(5.0)
         for number in SHARDS:
             (leader,) = (group for group in cluster.groups(number) if group.replica.serving)
-            assert leader.own.raise_level(HIGHEST)
+            assert leader.proposer.raise_level(HIGHEST)
         await cluster.sleep(1.0)
         late.older_release = True
         late.start()

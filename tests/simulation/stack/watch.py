@@ -81,7 +81,7 @@ class Watch:
             return
         self._may_forget.pop(node, None)
         self._writing[node] = deque()
-        replicas.driver.follow(partial(self._begins, node, replicas))
+        replicas.driver.for_each_group(partial(self._begins, node, replicas))
         driver: Any = replicas.driver
         driver._post_to = partial(self._posted, driver._post_to)
 
@@ -141,7 +141,7 @@ class Watch:
 
     def _follow(self, node: str, group: Group) -> None:
         followed: Any = group
-        followed.turn = partial(self._turned, group.turn, node, group)
+        followed.step = partial(self._turned, group.step, node, group)
         followed.applier._apply = partial(self._applied, followed.applier._apply, group)
         followed.install = partial(self._installed, group.install, node, group)
 

@@ -19,7 +19,7 @@ import grpc
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
 from ostraka_server.shard.group import Group
-from ostraka_server.shard.readiness import reaches_quorum
+from ostraka_server.shard.status import reaches_quorum
 
 NODE = ""
 """The service name for the node as a whole."""

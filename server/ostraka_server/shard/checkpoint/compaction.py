@@ -1,7 +1,7 @@
-"""Automatic compaction: whoever leads a group gives up the history that nobody is promised.
+"""Automatic compaction: the leader of a group discards the history that exceeds the configured limits.
 
-What is younger than `age_ms` and among the newest `revisions` is kept. Compactions are logged commands like anyone's,
-so a new leader just goes on; and they are worth their while: each gives up a tenth of the history at least.
+A revision is kept if it is younger than `age_ms` and among the newest `revisions`. A compaction is an ordinary command
+in the log, so a new leader needs no state to continue.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from ostraka_server.calls.call import Call
 from ostraka_server.machine import Machine
 from ostraka_server.shard.group import Group
 
-LOOK_S = 5.0
-"""A leader looks this often whether there is something to give up."""
+CHECK_INTERVAL_S = 5.0
+"""How often a leader checks whether a compaction is due."""
 
-WORTHWHILE = 10
-"""One part in so many of the history."""
+MIN_SHARE_DIVISOR = 10
+"""A compaction is proposed only if it discards at least 1/10 of the history."""
 
 
-class Kept(Protocol):
-    """How much history is kept; 0 switches a rule off."""
+class HistoryLimits(Protocol):
+    """How much history is kept. A value of 0 disables that limit."""
 
     @property
     def age_ms(self) -> int: ...
@@ -31,38 +31,38 @@ class Kept(Protocol):
     def revisions(self) -> int: ...
 
 
-def due(machine: Machine, unix_ms: int, kept: Kept) -> int | None:
-    """The revision to compact to, at this time; None while it is not worth it."""
+def due(machine: Machine, unix_ms: int, limits: HistoryLimits) -> int | None:
+    """Return the revision to compact to at this time, or None if too little would be discarded."""
     revision = machine.revision
-    by_age = machine.revision_at(unix_ms - kept.age_ms) if kept.age_ms else 1
-    by_number = revision - kept.revisions if kept.revisions else 1
+    by_age = machine.revision_at(unix_ms - limits.age_ms) if limits.age_ms else 1
+    by_number = revision - limits.revisions if limits.revisions else 1
     oldest, wanted = max(1, machine.compact_revision), max(by_age, by_number)
-    return wanted if wanted > oldest and (wanted - oldest) * WORTHWHILE >= revision - oldest else None
+    return wanted if wanted > oldest and (wanted - oldest) * MIN_SHARE_DIVISOR >= revision - oldest else None
 
 
 class Compactor:
-    """One group's on this node."""
+    """Proposes the compactions of one group while its replica is the leader."""
 
-    def __init__(self, group: Group, kept: Kept, clock: Clock, wall: WallClock) -> None:
+    def __init__(self, group: Group, limits: HistoryLimits, clock: Clock, wall: WallClock) -> None:
         self._group = group
-        self._kept = kept
+        self._limits = limits
         self._clock = clock
         self._wall = wall
 
     async def run(self) -> None:
-        """Look again and again, for ever."""
+        """Check periodically until cancelled."""
         while True:
-            await self._clock.sleep(LOOK_S)
-            self._look()
+            await self._clock.sleep(CHECK_INTERVAL_S)
+            self._compact_if_due()
 
-    def _look(self) -> None:
+    def _compact_if_due(self) -> None:
         group = self._group
         if not group.replica.serving or group.lost:
             return
-        revision = due(group.machine, self._wall.unix_ms(), self._kept)
+        revision = due(group.machine, self._wall.unix_ms(), self._limits)
         if revision is None:
             return
         command = Command(compact=CompactRequest(revision=revision))
-        deadline = self._clock.now() + LOOK_S
-        # Nobody waits for the answer: whoever leads then looks again. Hence it counts as passed on already.
+        deadline = self._clock.now() + CHECK_INTERVAL_S
+        # The call is marked as forwarded so that it is not sent to a new leader, which runs its own check.
         group.submit(Call(command.SerializeToString(), command, deadline, lambda reply: None, forwarded=True))

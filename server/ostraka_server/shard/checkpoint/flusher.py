@@ -1,8 +1,8 @@
-"""The write-behind: what a machine applied moves to its store, many entries in one transaction.
+"""Writes the applied changes of a state machine to its store, many entries per transaction.
 
-The log makes a write durable, the store is a checkpoint: so nothing waits for a flush but a machine whose lag has
-reached its bound. A failed write stops the node; what it held is replayed from the log. One that meets damage costs the
-replica its store only.
+The log makes a write durable and the store is only a checkpoint, so nothing waits for a flush except a machine that has
+reached its limit of unflushed changes. A failed write stops the node, and the changes are replayed from the log at the
+next start. If the store turns out to be damaged, only that replica's state is lost.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ from ostraka_server.values import Delta
 
 
 class Checkpoint(Protocol):
-    """Where a machine's changes go."""
+    """The store of a state machine. Its methods block, so they are called in the store's thread."""
 
     def write(self, delta: Delta) -> None:
-        """One transaction; blocking, in a thread of its own. Raises on any failure, having changed nothing."""
+        """Write the changes in one transaction. On any failure, raise an exception and change nothing."""
 
     def checkpoint(self) -> int | None:
-        """Make what was written durable; the applied slot that is so now, None where it cannot be told. Blocking."""
+        """Make all writes durable. Return the applied slot that is now durable, or None if that is unknown."""
 
     def reclaim(self, compact_revision: int, blocks_max: int) -> bool:
-        """Remove so many blocks of rows that ended by then; whether there are more. Blocking."""
+        """Remove up to `blocks_max` blocks of compacted versions. Return whether more remain."""
 
     def delete_outside(self, start: bytes, end: bytes, rows_max: int) -> bool:
-        """Remove so many rows whose keys are not in [start, end); whether there are more. Blocking."""
+        """Remove up to `rows_max` rows whose keys are not in [start, end). Return whether more remain."""
 
     def trim(self, pages_max: int) -> bool:
-        """Take one step of returning unused space to the file system; return whether another should follow. Blocks."""
+        """Take one step of returning unused space to the file system. Return whether another should follow."""
 
     @property
     def has_slack(self) -> bool:
@@ -44,19 +44,19 @@ class Checkpoint(Protocol):
 
     @property
     def rows(self) -> int:
-        """Present ones that are there."""
+        """The number of current rows."""
 
     @property
     def past_rows(self) -> int:
-        """Rows of the past that are there."""
+        """The number of old versions."""
 
     @property
     def level(self) -> int:
-        """The shard's feature level, as it was written last."""
+        """The shard's feature level as of the last write."""
 
 
 class Held(Protocol):
-    """How much a log holds of a group."""
+    """The size of one group's entries in the log."""
 
     @property
     def entries(self) -> int: ...
@@ -65,15 +65,17 @@ class Held(Protocol):
 
 
 class HoldingLog(Protocol):
-    """The acceptor log, as far as it can be asked at any time, also while it is being flushed."""
+    """The queries of the acceptor log that are safe at any time, including during a sync."""
 
     def held(self, group: int) -> Held: ...
     def base(self, group: int) -> int: ...
 
 
 class Retention:
-    """How much of a group's log is kept for replicas that were away: beyond it they take a snapshot. Once the log holds
-    too much, half of what it may hold is kept: it is truncated now and then only."""
+    """Limits the log that a group keeps for lagging replicas. A replica that lags further needs a snapshot.
+
+    When the log exceeds a limit, it is truncated to half of that limit, so truncations are infrequent.
+    """
 
     def __init__(
         self,
@@ -85,8 +87,8 @@ class Retention:
         needed_from: Callable[[], int | None],
         truncate: Callable[[int, int], None],
     ) -> None:
-        """`needed_from`: the slot whose successors somebody will need; None if nobody does."""
-        self._applier = group
+        """`needed_from` returns the slot after which a snapshot's receiver needs the entries, or None."""
+        self._group = group
         self._log = log
         self._entries_max = entries_max
         self._bytes_max = bytes_max
@@ -95,23 +97,23 @@ class Retention:
 
     @property
     def surplus(self) -> int:
-        """How many of its oldest entries the log need not hold, all entries taken for equally long; 0 within limits."""
-        held = self._log.held(self._applier)
+        """The number of oldest entries to truncate, assuming that all have the same size, or 0 within the limits."""
+        held = self._log.held(self._group)
         share = min(self._entries_max / max(1, held.entries), self._bytes_max / max(1, held.bytes))
         return 0 if share >= 1 else held.entries - int(held.entries * share / 2)
 
     def truncate_behind(self, durable: int) -> None:
-        """The store is durable through `durable`: let go of the surplus, as far as that goes."""
-        base = min(self._log.base(self._applier) + self.surplus, durable)
+        """Truncate the surplus, but not beyond `durable`, the slot through which the store is durable."""
+        base = min(self._log.base(self._group) + self.surplus, durable)
         needed_from = self._needed_from()
         if needed_from is not None:
             base = min(base, needed_from)
-        if base > self._log.base(self._applier):
-            self._truncate(self._applier, base)
+        if base > self._log.base(self._group):
+            self._truncate(self._group, base)
 
 
 class Flusher:
-    """One group's. With a `retention` it also keeps the log short, behind what is durable in the store."""
+    """Flushes one group in the background. With a `retention`, it also truncates that group's log."""
 
     def __init__(
         self,
@@ -132,36 +134,36 @@ class Flusher:
         self._urgent_entries = urgent_entries
         self._work = asyncio.Event()
         self._urgent = asyncio.Event()
-        self._delta: Delta | None = None  # what is being written
+        self._delta: Delta | None = None  # The changes that are being written.
         self.busy = asyncio.Lock()
-        """Held while the store is written to, or replaced."""
+        """Held while the store is being written or replaced."""
         self.flushed = asyncio.Event()
-        """Set by each flush, and when the store may have been replaced."""
+        """Set after each flush, and whenever the store may have been replaced."""
         self.flush_seconds = seconds()
         self.checkpoint_seconds = seconds()
-        """Of both: until the store's thread had done it, which other groups keep busy, too."""
+        """Both durations include the wait for the store's thread, which all groups share."""
 
-    def notice(self) -> None:
-        """The machine may have applied something."""
-        if self._applier.lost:  # nothing can be written until another store is there
+    def on_applied(self) -> None:
+        """Schedule a flush if the machine has unflushed changes."""
+        if self._applier.lost:  # Nothing can be written until the store has been replaced.
             return
         machine = self._applier.machine
         if machine.unflushed_entries:
             self._work.set()
-        is_urgent = self._applier.unflushed.is_urgent(machine.unflushed_bytes)
+        is_urgent = self._applier.memory.is_urgent(machine.unflushed_bytes)
         is_urgent = is_urgent or machine.unflushed_entries >= self._urgent_entries
-        if is_urgent and self._delta is None:  # else they count what is being written, and would ask for it again
+        if is_urgent and self._delta is None:  # The counts include a flush in progress.
             self._urgent.set()
-        if machine.level != self.store.level:  # releases that do not know it must refuse the store from now on
+        if machine.level != self.store.level:  # Older releases must reject the store from now on.
             self._urgent.set()
 
     def hurry(self) -> None:
-        """Have `run` flush now."""
+        """Make `run` flush immediately."""
         self._work.set()
         self._urgent.set()
 
     async def run(self) -> None:
-        """Flush for ever: an interval after something was applied, at once when much was. Idle means asleep."""
+        """Flush until cancelled: one interval after an entry was applied, or immediately after many changes."""
         while True:
             await self._work.wait()
             timer = self._clock.call_at(self._clock.now() + self._interval_s, self._urgent.set)
@@ -170,44 +172,48 @@ class Flusher:
             self._work.clear()
             self._urgent.clear()
             await self.flush()
-            if self._is_barred:  # the node is about to end, if the loop gets to that
+            if self._is_forbidden:  # The node is stopping. Sleeping lets the event loop run.
                 await self._clock.sleep(self._interval_s)
             await self._shorten_log()
-            self.notice()
+            self.on_applied()
 
     async def flush(self) -> None:
-        """Write all that was applied until now. Cancelled on the way, the next call begins with the same write again:
-        whether the first one was completed, nobody knows, and twice makes no difference."""
+        """Write all changes applied so far.
+
+        If this is cancelled, the next call first repeats the interrupted write, which is idempotent.
+        """
         async with self.busy:
-            if not self._is_barred:
-                await self._catch_up()
+            if not self._is_forbidden:
+                await self._write_all()
 
     @property
-    def _is_barred(self) -> bool:
-        return self._applier.store_stays or self._applier.borrows
+    def _is_forbidden(self) -> bool:
+        return self._applier.is_store_frozen or self._applier.borrows_store
 
     @asynccontextmanager
-    async def standing(self) -> AsyncIterator[bool]:
-        """Once entered, the store holds the state behind which the applier stands, which goes on. It stays there until
-        this is left; where it is left by an exception, for good. False where the state is lost."""
-        async with self.busy:
-            self._applier.store_stays = True
-            await self._catch_up(self._applier.go_behind)
-            yield not self._applier.lost
-            self._applier.store_stays = False
-        self.notice()
+    async def frozen_at_split(self) -> AsyncIterator[bool]:
+        """Write the state at which the applier is paused, resume the applier, and keep the store unchanged.
 
-    async def _catch_up(self, begun: Callable[[], None] = lambda: None) -> None:
-        """`begun` is called once what is written is set apart from what is applied from then on."""
+        The context yields False if the state is lost. If it ends with an exception, the store stays frozen.
+        """
+        async with self.busy:
+            self._applier.is_store_frozen = True
+            await self._write_all(self._applier.resume_after_split)
+            yield not self._applier.lost
+            self._applier.is_store_frozen = False
+        self.on_applied()
+
+    async def _write_all(self, on_captured: Callable[[], None] = lambda: None) -> None:
+        """Write all changes. `on_captured` is called once further entries can no longer become part of this flush."""
         await self._write()
-        if not self._applier.lost:  # by now it may be: then the machine may have applied half an entry
+        if not self._applier.lost:  # A lost machine may have applied a part of an entry.
             self._delta = self._applier.machine.begin_flush()
-            begun()
+            on_captured()
             await self._write()
 
     @asynccontextmanager
     async def idle(self) -> AsyncIterator[None]:
-        """While entered nothing is written: store and machine may be replaced."""
+        """Prevent flushes while the context is active, so that the store and the machine can be replaced."""
         async with self.busy:
             self._delta = None
             yield
@@ -223,7 +229,7 @@ class Flusher:
             try:
                 durable = await self._runner.run(self.store.checkpoint)
             except DamagedStore as damage:
-                return self._applier.damaged(damage)
+                return self._applier.report_damage(damage)
             self.checkpoint_seconds.observe(self._clock.now() - began)
         if durable is not None and not self._applier.lost:
             self._retention.truncate_behind(durable)
@@ -236,8 +242,8 @@ class Flusher:
         try:
             await self._runner.run(lambda: self.store.write(delta))
         except DamagedStore as damage:
-            return self._applier.damaged(damage)
+            return self._applier.report_damage(damage)
         self.flush_seconds.observe(self._clock.now() - began)
         self._delta = None
-        self._applier.flushed()
+        self._applier.on_flushed()
         self.flushed.set()

@@ -15,19 +15,19 @@ from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.checkpoint.flusher import Checkpoint, Flusher
 
 BATCH_BLOCKS_MIN, BATCH_BLOCKS_MAX = 1, 128
-"""Batches begin small and grow while they are quick: a block holds 64 small rows, or one of 1 MiB."""
+"""Batches start small and grow while they are fast. A block holds 64 small rows, or one row of 1 MiB."""
 
 BLOCK_ROWS = 64
-"""Of the present go with each block of the past."""
+"""A batch removes this many rows of other shards for each block of old versions."""
 
 BLOCK_PAGES = 32
 """A batch that trims the files releases this many pages in place of each block."""
 
 BATCH_S = 0.02
-"""A batch that takes longer is followed by one half as large."""
+"""If a batch takes longer than this, the next batch is half as large."""
 
 PAUSE_S = 0.05
-"""Some 150,000 small rows a second: faster than history grows."""
+"""The pause between two batches. It allows about 150,000 small rows per second, faster than history can grow."""
 
 TRIM_INTERVAL_S = 15.0
 """The minimum time between two trims of a store. A busy store reuses its free pages and its WAL file in between."""
@@ -41,7 +41,8 @@ class Reclaimer:
         self._flusher = flusher
         self._runner = runner
         self._clock = clock
-        self._done: tuple[Checkpoint, int, tuple[bytes, bytes]] | None = None  # through which revision, in which range
+        self._done: tuple[Checkpoint, int, tuple[bytes, bytes]] | None = None
+        """The store, compact revision and key range for which all garbage has been removed."""
         self._blocks = BATCH_BLOCKS_MIN
         self._next_trim_at = clock.now()
         self.batch_seconds = seconds()
@@ -62,14 +63,16 @@ class Reclaimer:
 
     @property
     def is_done(self) -> bool:
-        """Whether the store holds no rows of other shards any more, as far as that is its business."""
+        """Whether all rows of other shards have been removed from the store."""
         shard = self._applier.machine.flushed_range
         return shard == (b"", b"") or (self._done is not None and self._done[2] == shard)
 
     @property
     def _may_write(self) -> bool:
         applier = self._applier
-        return not (applier.lost or applier.stands or applier.store_stays or applier.stored_split is not None)
+        return not (
+            applier.lost or applier.is_paused_at_split or applier.is_store_frozen or applier.stored_split is not None
+        )
 
     async def _batch(self) -> bool:
         """Run one batch, and return whether another should follow.
@@ -83,7 +86,7 @@ class Reclaimer:
             try:
                 return await self._remove_garbage(store) or await self._trim(store)
             except DamagedStore as damage:
-                self._applier.damaged(damage)
+                self._applier.report_damage(damage)
                 return False
 
     async def _remove_garbage(self, store: Checkpoint) -> bool:

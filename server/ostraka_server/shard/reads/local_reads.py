@@ -1,68 +1,68 @@
-"""Reads answered from the state of a replica's own machine, once they have their read point where they need one.
+"""Serves reads from a replica's own state machine, after they have their read index if they need one.
 
-Most are answered at once. Ranges that may have to see much more than they answer are read in parts, so that all else on
-the node goes on between two of them:
+Most reads are served immediately. A *scan* is a range read that may have to examine far more rows than it returns. It
+runs in steps, so that the rest of the node continues in between.
 
-Rule 1: a read is of one revision, which its first step fixes; the later ones read the past. Where that is compacted
-meanwhile, a read that named neither revision nor time begins anew with the present; another one is refused.
-Rule 2: a turn of the driver has two steps at most: one that new reads share, and one for a read that a whole step was
-not enough for. So short reads do not wait for long ones, and the long ones take turns.
-Rule 3: `PAGES_MAX` long reads hold rows at a time. The others wait, and have not begun.
+Rule 1. A scan reads one revision, which its first step chooses. If that revision is compacted meanwhile, a scan that
+named no revision or time restarts at the current revision, and any other scan is rejected.
+Rule 2. An iteration runs at most two steps per group: one that all new scans share, and one for a scan that did not
+finish in its first step. Short scans therefore do not wait for long ones, and long ones are served round-robin.
+Rule 3. At most `PAGES_MAX` long scans hold rows at a time. The others wait without having started.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterator
-from itertools import chain
+from collections.abc import Callable
 from math import ceil, inf
 
+from ostraka.clock import Clock
 from ostraka.v1.common_pb2 import BOUNDED
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
-from ostraka_server.calls.call import READS, Call
-from ostraka_server.calls.responses import ReplyBuilder, refused, state_of
-from ostraka_server.machine import Machine, RangeScan, Rejected, Rows, ScanBudget
+from ostraka_server.calls.call import Call
+from ostraka_server.calls.deadlines import DeadlineQueue
+from ostraka_server.calls.responses import ReplyBuilder, state_of
+from ostraka_server.commands.table import GET, RANGE
+from ostraka_server.machine import Machine, RangeScan, Rejected, Rows, ScanBudget, needs_scan
 from ostraka_server.paxos import Replica
-from ostraka_server.shard.applier import GroupStats
 from ostraka_server.shard.reads.read_index import PendingReads
-from ostraka_server.shard.waits.claim_waits import ClaimWaits
+from ostraka_server.shard.status import GroupStats
 
 PAGES_MAX = 4
-"""So many long reads of a group are under way; each holds a page of rows."""
+"""The number of long scans that one group runs concurrently. Each of them holds one page of rows."""
 
 
-class LongRead:
-    """One read, on its way."""
+class Scan:
+    """The progress of one range read that runs in steps."""
 
-    def __init__(self, call: Call, answers: ReplyBuilder) -> None:
+    def __init__(self, call: Call, replies: ReplyBuilder) -> None:
         self.call = call
         self.as_of = -inf
-        """The state that is read has all that was acknowledged by then, on the node's clock."""
-        self._answers = answers
+        """The scanned state contains every write that was acknowledged before this time on the node's clock."""
+        self._replies = replies
         self._scan: RangeScan | None = None
         self._revision = self._read_revision = 0
 
-    def go_on(self, machine: Machine, budget: ScanBudget, *, as_of: float, ballot_round: int) -> Reply | None:
-        """Look at what the budget allows; the reply, once all was seen. `as_of`: of the machine's present state."""
+    def step(self, machine: Machine, budget: ScanBudget, *, as_of: float, ballot_round: int) -> Reply | None:
+        """Examine rows within the budget, and return the reply once finished. `as_of` is for the current state."""
         rows = self._rows(machine, as_of)
         if isinstance(rows, Rejected):
-            return refused(rows)
-        assert self._scan is not None, "it has begun"
+            return errors.rejected(rows)
+        assert self._scan is not None, "`_rows` has started the scan"
         found = self._scan.advance(rows, budget)
         if found is None:
             return None
-        return self._answers.to_range(
+        return self._replies.to_range(
             found, read_revision=self._read_revision, revision=self._revision, ballot_round=ballot_round
         )
 
     @property
-    def has_begun(self) -> bool:
-        """Whether it is fixed which revision is read."""
+    def has_started(self) -> bool:
+        """Whether the revision has been chosen."""
         return self._scan is not None
 
-    def forget(self) -> None:
-        """Hold nothing; begin anew with the next step."""
+    def reset(self) -> None:
+        """Discard the rows found so far. The next step starts again."""
         self._scan = None
 
     def _rows(self, machine: Machine, as_of: float) -> Rows | Rejected:
@@ -71,135 +71,104 @@ class LongRead:
             rows = machine.rows_at(self._read_revision)
             if not isinstance(rows, Rejected) or request.revision or request.at_unix_ms:
                 return rows
-        self._scan = self._answers.walk(request)
+        self._scan = self._replies.walk(request)
         self._revision, self.as_of = machine.revision, as_of
         self._read_revision, rows = state_of(request, machine)
         return rows
 
 
 class LocalReads:
-    """One group's on this node. Whatever a read of the machine raises is the caller's."""
+    """The reads of one replica. Exceptions from the store are passed to the caller, and leave the scans queued."""
 
     def __init__(
         self,
-        answers: ReplyBuilder,
+        replies: ReplyBuilder,
         pending: PendingReads,
         replica: Replica,
-        now: Callable[[], float],
+        clock: Clock,
         step_rows: int,
-        claimed: ClaimWaits,
+        take_blocked: Callable[[Call], bool],
         stats: GroupStats,
     ) -> None:
-        """`pending` tells how recent the state is. `step_rows`: so many rows are looked at in one part. `claimed` takes
-        reads that meet a claim before they have begun."""
-        self._answers = answers
+        """Create the reader.
+
+        Args:
+            pending: Reports how recent the state is.
+            step_rows: The number of rows that one step examines.
+            take_blocked: Called before a scan starts. It returns True if it has taken the call, which has to wait.
+        """
+        self._replies = replies
         self._pending = pending
         self._replica = replica
-        self._now = now
+        self._clock = clock
         self._step_rows = step_rows
-        self._claimed = claimed
+        self._take_blocked = take_blocked
         self._stats = stats
-        self._new: deque[LongRead] = deque()
-        self._under_way: deque[LongRead] = deque()
-        self._waiting: deque[LongRead] = deque()
+        self._new = DeadlineQueue[Scan](clock)
+        self._running = DeadlineQueue[Scan](clock)
+        self._waiting = DeadlineQueue[Scan](clock)
+
+    def __len__(self) -> int:
+        return len(self._new) + len(self._running) + len(self._waiting)
 
     def read(self, call: Call, machine: Machine) -> bool:
-        """Answer it from the present state, or take it for `go_on` if that may take long; whether it was answered."""
+        """Reply from the current state and return True, or queue a scan for `step` and return False."""
         request = call.request
-        if call.kind in READS and request.min_revision > machine.revision:
+        if call.spec.has_read_options and request.min_revision > machine.revision:
             message = (
                 f"min_revision is {request.min_revision}, but this replica of the shard is at revision "
                 f"{machine.revision}: retry, or pass a revision that this shard has returned"
             )
             call.respond(errors.future_revision(message))
-        elif call.needs_scan:
-            self._new.append(LongRead(call, self._answers))
+        elif call.spec is RANGE and needs_scan(request):
+            self._new.add(call, Scan(call, self._replies))
             return False
         else:
-            reply = self._answers.to_read(call, machine, self._replica.ballot.round)
-            if call.is_local_read:
-                self._tell_staleness(call, reply, self._pending.as_of(machine.applied_slot))
-            self._answer(call, reply)
+            reply = self._replies.to_read(call, machine, self._replica.ballot.round)
+            self._respond(call, reply, self._pending.as_of(machine.applied_slot))
         return True
 
-    def __len__(self) -> int:
-        return len(self._new) + len(self._under_way) + len(self._waiting)
+    def step(self, machine: Machine) -> None:
+        """Run the steps of one iteration (rule 2)."""
+        self._step_new(machine)
+        if len(self._running) < PAGES_MAX:
+            for call, scan in self._waiting.items()[: PAGES_MAX - len(self._running)]:
+                self._running.add(call, scan)
+        for call, scan in self._running.items()[:1]:
+            if not self._step(scan, machine, ScanBudget(self._step_rows)):
+                self._running.add(call, scan)  # This moves it to the end of the queue.
 
-    def go_on(self, machine: Machine) -> None:
-        """The steps of a turn."""
-        self._try_new(machine)
-        while self._waiting and len(self._under_way) < PAGES_MAX:
-            self._under_way.append(self._waiting.popleft())
-        if self._under_way:
-            read = self._under_way[0]
-            is_answered = self._step(read, machine, ScanBudget(self._step_rows))
-            self._under_way.popleft()
-            if not is_answered:
-                self._under_way.append(read)
+    def take_all(self) -> list[Call]:
+        """Remove and return all scans, so that they can be served elsewhere."""
+        return [*self._new.take(), *self._running.take(), *self._waiting.take()]
 
-    def expire(self, now: float) -> None:
-        """Answer the reads whose deadline has passed, and forget all that have their answer."""
-        for read in self._all():
-            if read.call.deadline <= now:
-                read.call.respond(errors.deadline(surely_not_done=True))
-        for reads in (self._new, self._under_way, self._waiting):
-            left = [read for read in reads if not read.call.is_done]
-            reads.clear()
-            reads.extend(left)
-
-    def give_up(self) -> list[Call]:
-        """All of them, for somebody else to answer."""
-        calls = [read.call for read in self._all()]
-        for reads in (self._new, self._under_way, self._waiting):
-            reads.clear()
-        return calls
-
-    def _step(self, read: LongRead, machine: Machine, budget: ScanBudget) -> bool:
-        """Go on with a read as far as the budget allows, and answer it where that suffices; whether it is done with
-        here.
-
-        A read for which it raises is still here."""
-        if not read.has_begun and self._claimed.holds_back(read.call, machine):
-            return True
-        if not read.call.is_done:
-            as_of, ballot_round = self._pending.as_of(machine.applied_slot), self._replica.ballot.round
-            reply = read.go_on(machine, budget, as_of=as_of, ballot_round=ballot_round)
-            if reply is not None:
-                self._tell_staleness(read.call, reply, read.as_of)
-                self._answer(read.call, reply)
-        return read.call.is_done
-
-    def _answer(self, call: Call, reply: Reply) -> None:
-        self._stats.keys_read += len(reply.range.kvs) if call.kind == "range" else call.size
-        call.respond(reply)
-
-    def _tell_staleness(self, call: Call, reply: Reply, as_of: float) -> None:
-        """Of a bounded one, tell how old the state is that it saw."""
-        if call.request.strength == BOUNDED and not reply.HasField("error"):
-            answer = reply.get if call.kind == "get" else reply.range
-            answer.staleness_ms = ceil((self._now() - as_of) * 1000)
-
-    def _try_new(self, machine: Machine) -> None:
-        budget, is_whole = ScanBudget(self._step_rows), True
-        while self._new:
-            read = self._new[0]
-            if self._step(read, machine, budget):
-                self._new.popleft()
-                is_whole = False
+    def _step_new(self, machine: Machine) -> None:
+        budget = ScanBudget(self._step_rows)
+        for index, (call, scan) in enumerate(self._new.items()):
+            if call not in self._new or self._step(scan, machine, budget):
                 continue
-            if is_whole:  # it will need many more
-                self._new.popleft()
-                self._keep(read)
-            else:  # it has a step of its own in the next turn
-                read.forget()
+            if index > 0:  # It had only a part of the budget, and gets a whole step in the next iteration.
+                scan.reset()
+            elif len(self._running) < PAGES_MAX and not self._waiting:
+                self._running.add(call, scan)
+            else:
+                scan.reset()
+                self._waiting.add(call, scan)
             return
 
-    def _keep(self, read: LongRead) -> None:
-        if len(self._under_way) < PAGES_MAX and not self._waiting:
-            self._under_way.append(read)
-        else:
-            read.forget()
-            self._waiting.append(read)
+    def _step(self, scan: Scan, machine: Machine, budget: ScanBudget) -> bool:
+        """Advance a scan within the budget. Return whether it has left its queue, with a reply or to wait elsewhere."""
+        if not scan.has_started and self._take_blocked(scan.call):
+            return True
+        as_of, ballot_round = self._pending.as_of(machine.applied_slot), self._replica.ballot.round
+        reply = scan.step(machine, budget, as_of=as_of, ballot_round=ballot_round)
+        if reply is not None:
+            self._respond(scan.call, reply, scan.as_of)
+        return reply is not None
 
-    def _all(self) -> Iterator[LongRead]:
-        return chain(self._new, self._under_way, self._waiting)
+    def _respond(self, call: Call, reply: Reply, as_of: float) -> None:
+        if call.is_local_read and call.request.strength == BOUNDED and not reply.HasField("error"):
+            response = reply.get if call.spec is GET else reply.range
+            response.staleness_ms = ceil((self._clock.now() - as_of) * 1000)
+        self._stats.keys_read += len(reply.range.kvs) if call.spec is RANGE else call.size
+        call.respond(reply)

@@ -1,17 +1,15 @@
-"""ReadIndex (Ongaro, "Consensus: Bridging Theory and Practice", section 6.4): reads wait for a read point, and are then
-answered from this replica's own state.
+"""ReadIndex (Ongaro, "Consensus: Bridging Theory and Practice", section 6.4): linearizable reads without the log.
 
-A read point is a slot. Whoever has applied it has the effect of every write that was acknowledged before the point was
-asked for. A leader has it confirmed by a round of its quorum (`paxos/reads.py`); any other replica asks the leader, who
-can often tell at once.
+A *read index* is a slot. A replica that has applied it has the effect of every write that was acknowledged before the
+index was requested. A leader confirms the index with a round of heartbeats (`paxos/reads.py`). A follower requests it
+from the leader, which can often respond immediately.
 
-Rule 1: a read is covered only by a request that was sent after it arrived; while one is under way, later reads wait for
-the next.
-Rule 2: a nonce is used once. They count up from a number drawn at random when the process starts, so that no answer to
-an earlier life is taken for one to this. A request without an answer is made again under a new nonce; then answers to
-the old one count no more.
-Rule 3: the leader has a request confirmed by a round that begins after the request arrived, unless the request itself
-confirms it.
+Rule 1. A read uses only an index that was requested after the read arrived. A follower has one request in flight, and
+the reads that arrive meanwhile share the next one.
+Rule 2. A nonce is used once. Nonces count up from a random number, so that a response to an earlier run of the process
+is never accepted. A request that times out is repeated with a new nonce, and responses to the old one are ignored.
+Rule 3. The leader confirms a request with a round that starts after the request arrived, unless the leader and the
+requester are a quorum by themselves.
 """
 
 from __future__ import annotations
@@ -21,318 +19,314 @@ from dataclasses import dataclass
 from math import inf
 from typing import NamedTuple
 
+from ostraka.clock import Clock
 from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka_server.calls.call import Call
+from ostraka_server.calls.deadlines import DeadlineQueue
+from ostraka_server.machine import Machine
 from ostraka_server.paxos import Ready, Replica
 from ostraka_server.values import Ballot, ReplicaId
 
-PATIENCE_DOUBLINGS = 4
-"""A request may be on its way longer each time that one got no answer in time, up to sixteen times as long."""
+BACKOFF_DOUBLINGS = 4
+"""The timeout of a request doubles after each consecutive timeout, up to this many times."""
 
-READS_S = 1.0
-"""A replica counts as serving reads for so long after it has asked for a read point."""
+READER_S = 1.0
+"""A follower counts as serving reads for this long after it has requested a read index."""
 
 
 @dataclass(frozen=True, slots=True)
-class AskReadPoint:
-    """Which slot must I have applied, to have all that was acknowledged until now?"""
+class ReadIndexRequest:
+    """A follower's request for the current read index."""
 
     ballot: Ballot
     nonce: int
 
 
 @dataclass(frozen=True, slots=True)
-class ReadPoint:
-    """For the request of this nonce: this one."""
+class ReadIndexResponse:
+    """The leader's response to the request with the same ballot and nonce."""
 
     ballot: Ballot
     nonce: int
     slot: int
     decided: bool = False
-    """Whether that is said of the leader's own ballot, which is this one: then no heartbeat need be waited for. A
-    leader of another ballot may have had something else decided than what was accepted under this one."""
-
-
-ReadPointMessage = AskReadPoint | ReadPoint
+    """Whether `ballot` is the leader's own. The follower may then treat what it accepted under that ballot as decided
+    through `slot`, without waiting for a heartbeat. A leader of another ballot may have decided other entries."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Request:
+class QuorumReadRequest:
+    """A request of an older release for the highest accepted slots of several groups. It is always declined."""
+
+    ballot: Ballot
+    nonce: int
+
+
+@dataclass(frozen=True, slots=True)
+class QuorumReadDeclined:
+    """A response that lists no group, which makes the older node fall back to ReadIndex without a timeout."""
+
+    ballot: Ballot
+    nonce: int
+
+
+ReadIndexMessage = ReadIndexRequest | ReadIndexResponse | QuorumReadRequest | QuorumReadDeclined
+
+
+class _InFlight(NamedTuple):
     nonce: int
     leader: ReplicaId
-    due: float
+    deadline: float
 
 
-class Asking:
-    """A replica's own requests: at most one under way."""
+class OutgoingRequest:
+    """The request that a follower has in flight, if any, and its timeout."""
 
-    def __init__(self, patience_s: float) -> None:
-        self._patience_s = patience_s
-        self._request: _Request | None = None
-        self._unanswered = 0
+    def __init__(self, timeout_s: float) -> None:
+        self._timeout_s = timeout_s
+        self._request: _InFlight | None = None
+        self._timeouts = 0
 
     @property
-    def under_way(self) -> bool:
+    def is_in_flight(self) -> bool:
+        """Whether a request is waiting for its response."""
         return self._request is not None
 
     @property
     def deadline(self) -> float:
-        """When the one under way is to be given up."""
-        return inf if self._request is None else self._request.due
+        """The time at which the request times out."""
+        return inf if self._request is None else self._request.deadline
 
-    def begin(self, nonce: int, leader: ReplicaId, now: float) -> None:
-        """A request leaves for `leader`."""
-        assert self._request is None, "one at a time"
-        patience_s = self._patience_s * 2 ** min(self._unanswered, PATIENCE_DOUBLINGS)
-        self._request = _Request(nonce, leader, now + patience_s)
+    def start(self, nonce: int, leader: ReplicaId, now: float) -> None:
+        """Record that a request is being sent to `leader`."""
+        assert self._request is None, "only one request may be in flight"
+        self._request = _InFlight(nonce, leader, now + self._timeout_s * 2 ** min(self._timeouts, BACKOFF_DOUBLINGS))
 
-    def give_up(self, leader: ReplicaId | None, now: float) -> int | None:
-        """The nonce of the request that need not be waited for any more: it took too long, or another leads by now."""
+    def abandon(self, leader: ReplicaId | None, now: float) -> int | None:
+        """Abandon the request and return its nonce if it has timed out or the leader has changed."""
         request = self._request
-        if request is None or (request.leader == leader and now < request.due):
+        if request is None or (request.leader == leader and now < request.deadline):
             return None
         self._request = None
-        self._unanswered += 1
+        self._timeouts += 1
         return request.nonce
 
-    def answered(self, nonce: int) -> bool:
-        """Whether an answer is that to the request under way, which is over then."""
+    def complete(self, nonce: int) -> bool:
+        """End the request if it has this nonce. Return whether it did."""
         if self._request is None or self._request.nonce != nonce:
             return False
         self._request = None
-        self._unanswered = 0
+        self._timeouts = 0
         return True
 
 
-class Askers:
-    """A leader's: who waits for a read point. Of each replica the latest request counts; it waits for no other."""
+class IncomingRequests:
+    """The followers' requests that a leader must confirm with a round. A follower waits only for its latest one."""
 
     def __init__(self) -> None:
-        self._waiting: dict[ReplicaId, AskReadPoint] = {}
-        self._confirming: dict[int, dict[ReplicaId, AskReadPoint]] = {}
+        self._waiting: dict[ReplicaId, ReadIndexRequest] = {}
+        self._confirming: dict[int, dict[ReplicaId, ReadIndexRequest]] = {}
 
     def __bool__(self) -> bool:
-        """Whether somebody waits for a read to begin."""
+        """Return whether a request is waiting for a round to start."""
         return bool(self._waiting)
 
-    def add(self, replica: ReplicaId, request: AskReadPoint) -> None:
-        """A request arrived."""
+    def add(self, replica: ReplicaId, request: ReadIndexRequest) -> None:
+        """Queue a request for the next round."""
         self._waiting[replica] = request
 
-    def asked(self, read: int) -> None:
-        """What waits is covered by the read of this number."""
+    def assign(self, number: int) -> None:
+        """Assign the waiting requests to the leader's own request with this number."""
         if self._waiting:
-            self._confirming[read] = self._waiting
+            self._confirming[number] = self._waiting
             self._waiting = {}
 
-    def confirmed(self, read: int, slot: int, ballot: Ballot) -> Sequence[tuple[ReplicaId, ReadPoint]]:
-        """Whom to tell what, now that the read of this number has its point. `ballot`: this leader's."""
-        asked = self._confirming.pop(read, {})
+    def confirm(self, number: int, slot: int, ballot: Ballot) -> Sequence[tuple[ReplicaId, ReadIndexResponse]]:
+        """Return the responses to the requests assigned to `number`. `ballot` is the leader's."""
         return [
-            (replica, ReadPoint(each.ballot, each.nonce, slot, decided=each.ballot == ballot))
-            for replica, each in asked.items()
+            (replica, ReadIndexResponse(each.ballot, each.nonce, slot, decided=each.ballot == ballot))
+            for replica, each in self._confirming.pop(number, {}).items()
         ]
 
     def clear(self) -> None:
-        """This replica leads no more: they will ask another."""
+        """Drop all requests. The followers repeat them at the next leader."""
         self._waiting.clear()
         self._confirming.clear()
 
 
-class _Asked(NamedTuple):
-    calls: list[Call]
-    at: float
-
-
 class _Confirmed(NamedTuple):
     slot: int
-    asked: _Asked
+    requested_at: float
 
 
 class PendingReads:
-    """The reads of one group on this node that wait for a read point: gathered, confirmed together, answered once the
-    state has applied it. A read number stands for all reads gathered in one turn."""
+    """The reads that wait for a read index to be confirmed and applied. Each has the number of its request."""
 
-    def __init__(self, first_number: int = 1) -> None:
+    def __init__(self, clock: Clock, first_number: int = 1) -> None:
+        self._calls = DeadlineQueue[int](clock)
         self._next_number = first_number
-        self._queued: list[Call] = []
-        self._asked: dict[int, _Asked] = {}
-        self._confirmed: list[_Confirmed] = []
-        self._fresh_slot, self._fresh_at = 0, -inf  # the latest read point that was applied, and when it was asked for
+        self._requested_at: dict[int, float] = {}
+        self._confirmed: dict[int, _Confirmed] = {}
+        self._fresh = _Confirmed(0, -inf)
+        """The most recently requested read index that has been applied."""
 
     def __len__(self) -> int:
-        return len(self._queued) + len(self._asked) + len(self._confirmed)
+        return len(self._calls)
 
     @property
-    def calls(self) -> int:
-        """How many reads wait here."""
-        waiting = (*self._asked.values(), *(each.asked for each in self._confirmed))
-        return len(self._queued) + sum(len(asked.calls) for asked in waiting)
-
-    @property
-    def queued(self) -> bool:
-        """Whether reads wait to be asked for."""
-        return bool(self._queued)
+    def has_queued(self) -> bool:
+        """Whether reads are waiting for the next request."""
+        return self._calls.newest() == self._next_number  # The numbers ascend in the order of the queue.
 
     def add(self, call: Call) -> None:
-        """A read arrived."""
-        self._queued.append(call)
+        """Queue a read for the next request."""
+        self._calls.add(call, self._next_number, call.waits_until)
 
-    def ask(self, now: float) -> int:
-        """Number the reads gathered since the last call, be it none, to ask for their read point now."""
+    def start_request(self, now: float) -> int:
+        """Return the number of a request that is sent now. It covers the queued reads, of which there may be none."""
         number = self._next_number
         self._next_number += 1
-        self._asked[number] = _Asked(self._queued, now)
-        self._queued = []
+        self._requested_at[number] = now
         return number
 
-    def ask_again(self, read: int) -> None:
-        """No answer came to this number: its reads wait for the next one."""
-        self._queued = [*self._asked.pop(read).calls, *self._queued]
+    def confirm(self, number: int, slot: int) -> None:
+        """Record the read index of a request."""
+        if len(self._confirmed) > len(self._calls):  # Applying is stalled, and the reads of some have timed out.
+            needed = {number for _, number in self._calls.items()}
+            self._confirmed = {number: each for number, each in self._confirmed.items() if number in needed}
+        self._confirmed[number] = _Confirmed(slot, self._requested_at.pop(number))
 
-    def confirmed(self, read: int, slot: int) -> None:
-        """The reads of this number may be answered once `slot` is applied."""
-        self._confirmed.append(_Confirmed(slot, self._asked.pop(read)))
+    def fail(self, number: int) -> list[Call]:
+        """Remove and return the reads of a request that will not be confirmed."""
+        del self._requested_at[number]
+        return self._take(lambda _, each: each == number)
 
-    def failed(self, read: int) -> list[Call]:
-        """This replica can no longer confirm them: somebody else may."""
-        return [call for call in self._asked.pop(read).calls if not call.is_done]
-
-    def take_queued(self, *, of_leaders: bool = False) -> list[Call]:
-        """Give up what was not asked for yet, for somebody else to answer; `of_leaders`: only what needs the leader."""
-        queued, self._queued = [call for call in self._queued if not call.is_done], []
-        if of_leaders:
-            self._queued = [call for call in queued if call.is_any_replicas]
-            queued = [call for call in queued if not call.is_any_replicas]
-        return queued
+    def take_queued(self, *, only_for_leader: bool = False) -> list[Call]:
+        """Remove and return the reads that wait for the next request, or only those that a follower cannot serve."""
+        return self._take(
+            lambda call, number: number == self._next_number and not (only_for_leader and call.spec.any_replica)
+        )
 
     def take_ready(self, applied_slot: int) -> list[Call]:
-        """The confirmed reads whose read point is applied."""
+        """Remove and return the reads whose read index has been confirmed and applied."""
         if not self._confirmed:
             return []
-        ready = [each for each in self._confirmed if each.slot <= applied_slot]
-        self._confirmed = [each for each in self._confirmed if each.slot > applied_slot]
-        for slot, asked in ready:
-            if asked.at > self._fresh_at or self._fresh_slot > applied_slot:
-                self._fresh_slot, self._fresh_at = slot, asked.at
-        return [call for each in ready for call in each.asked.calls]
-
-    def staleness(self, applied_slot: int, now: float) -> float:
-        """Seconds by which the state after `applied_slot` may lag behind what was acknowledged anywhere; infinite where
-        nobody can tell. A state that a snapshot put back counts only once it has come to the read point again."""
-        return now - self.as_of(applied_slot)
+        ready = [number for number, each in self._confirmed.items() if each.slot <= applied_slot]
+        for confirmed in map(self._confirmed.pop, ready):
+            if confirmed.requested_at > self._fresh.requested_at or self._fresh.slot > applied_slot:
+                self._fresh = confirmed
+        return self._take(lambda _, number: number in ready) if ready else []
 
     def as_of(self, applied_slot: int) -> float:
-        """By when all that was acknowledged is in the state after `applied_slot`; `-inf` where nobody can tell."""
-        return self._fresh_at if self._fresh_slot <= applied_slot else -inf
+        """Return a time before which every acknowledged write is in the state at `applied_slot`, or `-inf`.
 
-    def expire(self, now: float) -> None:
-        """Answer the reads that have waited long enough, and forget all that have their answer."""
-        self._queued = _unexpired(self._queued, now)
-        for asked in (*self._asked.values(), *(each.asked for each in self._confirmed)):
-            asked.calls[:] = _unexpired(asked.calls, now)
-        self._confirmed = [each for each in self._confirmed if each.asked.calls]
+        If a snapshot has moved the state backwards, the time is unknown until the state reaches the read index again.
+        """
+        return self._fresh.requested_at if self._fresh.slot <= applied_slot else -inf
 
-
-def _unexpired(calls: list[Call], now: float) -> list[Call]:
-    for call in calls:
-        call.expire(now)
-    return [call for call in calls if not call.is_done]
+    def _take(self, matches: Callable[[Call, int], bool]) -> list[Call]:
+        calls = [call for call, number in self._calls.items() if matches(call, number)]
+        for call in calls:
+            self._calls.remove(call)
+        return calls
 
 
 class ReadIndex:
-    """Has read points confirmed for the `pending` reads of one group on this node."""
+    """Obtains read indexes for the `pending` reads of one replica and, on a leader, for its followers."""
 
-    def __init__(self, replica: Replica, first_nonce: int, send: Callable[[ReplicaId, ReadPointMessage], None]) -> None:
-        """`first_nonce`: drawn at random, below 2**62 (rule 2). `send`: to another replica, at once."""
-        self.pending = PendingReads(first_nonce)
+    def __init__(
+        self, replica: Replica, first_nonce: int, send: Callable[[ReplicaId, ReadIndexMessage], None], clock: Clock
+    ) -> None:
+        """`first_nonce` must be random and below 2**62 (rule 2). `send` sends to another replica of the group."""
+        self.pending = PendingReads(clock, first_nonce)
         self._replica = replica
         self._send = send
-        self._asking = Asking(2 * replica.config.heartbeat_s)
-        self._askers = Askers()
-        self._asked_at: dict[ReplicaId, float] = {}
-        self._decided: tuple[ReplicaId, ReadPoint] | None = None
+        self._outgoing = OutgoingRequest(2 * replica.config.heartbeat_s)
+        self._incoming = IncomingRequests()
+        self._last_request_at: dict[ReplicaId, float] = {}
+        self._decided: tuple[ReplicaId, ReadIndexResponse] | None = None
 
     def readers(self, now: float) -> Sequence[ReplicaId]:
-        """The other replicas that serve reads."""
-        return [replica for replica, at in self._asked_at.items() if now < at + READS_S]
+        """Return the followers that are serving reads."""
+        return [replica for replica, at in self._last_request_at.items() if now < at + READER_S]
 
     @property
     def deadline(self) -> float:
-        """When `ask_for_read_point` has something to do."""
-        return self._asking.deadline
+        """The time at which `step` must repeat a request."""
+        return self._outgoing.deadline
 
-    def ask_for_read_point(self, now: float, *, lost: bool) -> list[Call]:
-        """Once a turn: on behalf of the reads that wait, by a round of its own where this replica leads, else from the
-        leader. Gives up the reads that somebody else has to answer; where the state is `lost`, all of them."""
+    def step(self, now: float, *, lost: bool) -> list[Call]:
+        """Start a round or a request for the queued reads. Return the reads that another replica must serve.
+
+        If the state is `lost` or no leader is known, those are all queued reads.
+        """
         replica, leader, pending = self._replica, self._replica.leader, self.pending
-        if (given_up := self._asking.give_up(leader, now)) is not None:
-            pending.ask_again(given_up)
+        if (abandoned := self._outgoing.abandon(leader, now)) is not None:
+            for call in pending.fail(abandoned):
+                pending.add(call)
         if replica.leads:
-            if pending.queued or self._askers:
-                number = pending.ask(now)
-                self._askers.asked(number)
+            if pending.has_queued or self._incoming:
+                number = pending.start_request(now)
+                self._incoming.assign(number)
                 replica.read(number, now)
             return []
-        self._askers.clear()
-        if not pending.queued:
+        self._incoming.clear()
+        if not pending.has_queued:
             return []
-        elsewhere = pending.take_queued(of_leaders=leader is not None and not lost)
-        self.ask_leader(now)
+        elsewhere = pending.take_queued(only_for_leader=leader is not None and not lost)
+        self.request_from_leader(now)
         return elsewhere
 
-    def ask_leader(self, now: float) -> bool:
-        """Ask another replica that leads, where reads wait and nothing is under way. False where a turn is to see to
-        the reads."""
+    def request_from_leader(self, now: float) -> bool:
+        """Send a request for the queued reads unless one is in flight. Return False if there is no leader to ask."""
         leader = self._replica.leader
         if leader is None or self._replica.leads:
             return False
-        if self.pending.queued and not self._asking.under_way:
-            nonce = self.pending.ask(now)
-            self._asking.begin(nonce, leader, now)
-            self._send(leader, AskReadPoint(self._replica.ballot, nonce))
+        if self.pending.has_queued and not self._outgoing.is_in_flight:
+            nonce = self.pending.start_request(now)
+            self._outgoing.start(nonce, leader, now)
+            self._send(leader, ReadIndexRequest(self._replica.ballot, nonce))
         return True
 
-    def hear(self, sender: ReplicaId, message: ReadPointMessage, now: float) -> bool:
-        """Another replica asks for a read point, or answers; whether that is done with, without a turn."""
+    def receive(self, sender: ReplicaId, message: ReadIndexMessage, now: float) -> bool:
+        """Handle a message from another replica. Return False if the group needs a step to finish handling it."""
         if message.ballot.epoch != self._replica.epoch:
             return True
-        if isinstance(message, AskReadPoint):
-            self._asked_at[sender] = now
-            lead = self._replica.leadership
-            point = None if lead is None else lead.point_for(message.ballot)
-            if point is None:
-                self._askers.add(sender, message)
+        if isinstance(message, ReadIndexRequest):
+            self._last_request_at[sender] = now
+            leadership = self._replica.leadership
+            slot = None if leadership is None else leadership.point_for(message.ballot)
+            if slot is None:
+                self._incoming.add(sender, message)
                 return False
-            self._send(sender, ReadPoint(message.ballot, message.nonce, point, decided=True))
-        elif self._asking.answered(message.nonce):
-            self.pending.confirmed(message.nonce, message.slot)
+            self._send(sender, ReadIndexResponse(message.ballot, message.nonce, slot, decided=True))
+        elif isinstance(message, QuorumReadRequest):
+            self._send(sender, QuorumReadDeclined(message.ballot, message.nonce))
+        elif isinstance(message, ReadIndexResponse) and self._outgoing.complete(message.nonce):
+            self.pending.confirm(message.nonce, message.slot)
             if message.decided and message.slot > self._replica.decided_through:
                 self._decided = sender, message
                 return False
         return True
 
-    def pass_on_decided(self, now: float) -> None:
-        """Tell the replica what an answer has called decided, now that it has the entries which came before that."""
+    def report_decided(self, now: float) -> None:
+        """Pass the decided slot of the last response to the replica, after it has processed the preceding Accepts."""
         if self._decided is not None:
-            (sender, point), self._decided = self._decided, None
-            self._replica.hear_decided(sender, point.ballot, point.slot, now)
+            (sender, response), self._decided = self._decided, None
+            self._replica.hear_decided(sender, response.ballot, response.slot, now)
 
     def take_confirmed(self, ready: Ready) -> None:
-        """What the replica's own rounds have confirmed."""
+        """Consume the read indexes that the leader's rounds have confirmed, and respond to the followers."""
         for number, slot in ready.confirmed:
-            self.pending.confirmed(number, slot)
-            for replica, message in self._askers.confirmed(number, slot, self._replica.ballot):
+            self.pending.confirm(number, slot)
+            for replica, message in self._incoming.confirm(number, slot, self._replica.ballot):
                 self._send(replica, message)
         ready.confirmed.clear()
 
-    def may_answer(self, call: Call, revision: int, applied_slot: int, now: float) -> bool:
-        """Whether a read that any replica may answer can be answered from the state as it is, so far applied."""
+    def is_recent_enough(self, call: Call, machine: Machine, now: float) -> bool:
+        """Return whether a serializable or bounded read can be served from the machine without a read index."""
         request = call.request
-        if max(request.revision, request.min_revision) > revision:
-            return False  # this replica may be behind, or nobody may have come so far yet: a read point tells
-        strength: int = request.strength
-        return strength == SERIALIZABLE or self._is_within(request.max_staleness_ms, applied_slot, now)
-
-    def _is_within(self, staleness_ms: int, applied_slot: int, now: float) -> bool:
-        return self.pending.staleness(applied_slot, now) * 1000 <= staleness_ms
+        if max(request.revision, request.min_revision) > machine.revision:
+            return False  # Only a read index shows whether this replica is behind or the revision does not exist yet.
+        staleness_ms = (now - self.pending.as_of(machine.applied_slot)) * 1000
+        return bool(request.strength == SERIALIZABLE or staleness_ms <= request.max_staleness_ms)

@@ -1,4 +1,4 @@
-"""Putting a received snapshot in the place of a group's store and machine."""
+"""Replaces a group's store and state machine with a received snapshot."""
 
 from __future__ import annotations
 
@@ -13,12 +13,13 @@ from ostraka_server.shard.group import Group
 
 
 class Installer:
-    """Puts a received image in the place of a group's store and machine.
+    """Installs snapshots in an order that is safe against a crash at any point.
 
-    The log lets go of what the image covers only then: what was accepted there must not be lost to a crash that leaves
-    the old store. But it lets go before consensus hears of the image: some of it may not have been chosen, and below
-    what is known decided nothing tells that. After a crash in between the next start makes up for it: a store knows
-    which snapshot it began as.
+    1. The store is replaced. Truncating the log first would lose accepted entries if a crash left the old store.
+    2. The log is truncated through the snapshot's slot. The entries there may not be the chosen ones, and nothing would
+    show that once they are below the decided prefix. If a crash prevents this step, the next start performs it, because
+    a store records the slot of the snapshot that it came from.
+    3. Consensus is told about the snapshot.
     """
 
     def __init__(
@@ -29,7 +30,7 @@ class Installer:
         factory: ConnectionFactory,
         open_store: Callable[[], Store],
         machine_over: Callable[[Store], Machine],
-        truncated: Callable[[int, int], Awaitable[None]],
+        truncate_log: Callable[[int, int], Awaitable[None]],
         runner: Runner,
         clock: Clock,
     ) -> None:
@@ -39,28 +40,32 @@ class Installer:
         self._factory = factory
         self._open_store = open_store
         self._machine_over = machine_over
-        self._truncated = truncated
+        self._truncate_log = truncate_log
         self._runner = runner
         self._clock = clock
 
     async def install(self, image: Image, slot: int) -> bool:
-        """Go on with the state after `slot`, unless by now the replica needs a later one, or leads: False then.
+        """Install the state at `slot`. Return False if the replica now leads or needs a later state.
 
-        Nothing is applied, flushed or read meanwhile; the rest of the node goes on."""
+        The group does not apply, flush or read meanwhile. The rest of the node continues.
+        """
         async with self._flusher.idle():
             if self._group.replica.leads or slot < self._group.needs_through:
                 return False
             self._group.applier.lose()
             self._store.close_reader()
             await self._runner.run(lambda: self._replace(image))
-            await self._truncated(self._group.id, slot)
+            await self._truncate_log(self._group.id, slot)
             self._store = self._flusher.store = self._open_store()
             self._group.install(self._machine_over(self._store), self._clock.now())
             return True
 
-    async def settle(self, image: Image) -> None:
-        """Go on with an image of what the group's machine is over already, or was until that turned out to be damaged.
-        The flusher is at rest, and the group's own store still empty."""
+    async def adopt_copy(self, image: Image) -> None:
+        """Give a child shard its own store, which is a copy of the parent's store that its machine has been using.
+
+        The flusher must be idle and the group's own store empty. If the parent's store has been found to be damaged
+        since the copy was made, the machine is created again from the copy.
+        """
         self._store.close_reader()
         await self._runner.run(lambda: self._replace(image))
         self._store = self._flusher.store = self._open_store()

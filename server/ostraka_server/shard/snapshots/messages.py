@@ -1,6 +1,6 @@
-"""What replicas say to one another to hand over a snapshot: offered by one, asked for chunk by chunk by the other.
+"""The messages of a snapshot transfer. The sender offers a snapshot, and the receiver requests it chunk by chunk.
 
-Like messages of consensus, each carries a ballot and with it the epoch: the receiver's when it began to ask.
+Each message carries the ballot, and therefore the epoch, that the receiver had when it first requested data.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from ostraka_server.values import Ballot
 
 @dataclass(frozen=True, slots=True)
 class WantSnapshot:
-    """My store is lost: offer me one of the state after `slot` or a later one."""
+    """A replica whose state is lost requests a snapshot at `slot` or later."""
 
     ballot: Ballot
     slot: int
@@ -20,7 +20,7 @@ class WantSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class OfferSnapshot:
-    """What you need is truncated here: take the state after `slot` instead. `size` in bytes, and all their digest."""
+    """Offers the state at `slot`. `size` and `digest` describe the whole snapshot file."""
 
     ballot: Ballot
     slot: int
@@ -30,7 +30,7 @@ class OfferSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class RequestChunk:
-    """Send me the snapshot of this digest from `offset` on."""
+    """Requests the bytes from `offset` on of the snapshot with this digest."""
 
     ballot: Ballot
     digest: bytes
@@ -39,7 +39,7 @@ class RequestChunk:
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """Bytes from `offset` on."""
+    """The bytes of a snapshot from `offset` on."""
 
     ballot: Ballot
     digest: bytes

@@ -1,11 +1,12 @@
-"""Taking a snapshot in: pulled chunk by chunk, one under way at a time, checked as a whole, installed at once.
+"""Receives snapshots: it requests one chunk at a time, verifies the whole file, and installs it atomically.
 
-Rule 1: whoever is behind keeps asking (consensus fetches again; a replica without its store wants one), and every
-answer is an offer. So a lost message needs no timer: an offer that finds nothing moving has the chunk requested again.
-Rule 2: a transfer belongs to the ballot under which it was asked for. When that has passed nothing more is requested;
-the next offer goes on where it stopped if it is of the same bytes.
-Rule 3: an offer of other bytes is taken only when the transfer under way does not move.
-Rule 4: one that has ceased is discarded once the replica needs it no more: other groups may need its room.
+Rule 1. A lagging replica keeps asking, with fetches or with `WantSnapshot`, and each response is an offer. Lost
+messages therefore need no timer: if an offer finds that the transfer has not progressed, the chunk is requested again.
+Rule 2. A transfer belongs to the ballot under which it was requested, and pauses when that ballot changes. If the next
+offer has the same digest, the transfer continues where it stopped.
+Rule 3. An offer with another digest is accepted only if the current transfer has not progressed.
+Rule 4. A stalled transfer is discarded once the replica no longer needs it, because other groups may need its disk
+space.
 """
 
 from __future__ import annotations
@@ -32,14 +33,14 @@ from ostraka_server.shard.snapshots.messages import (
 from ostraka_server.shard.snapshots.space import Space
 from ostraka_server.values import ReplicaId
 
-ASK_INTERVAL_S = 1.0
-"""A replica without its store asks this often."""
+REQUEST_INTERVAL_S = 1.0
+"""How often a replica whose state is lost requests a snapshot."""
 
-CEASED_S = 2.0
-"""Nothing has come for so long."""
+STALLED_S = 2.0
+"""A transfer is stalled if no message has arrived for this long."""
 
 MESSAGES_MAX = 16
-"""Messages that wait; more are dropped: the answer to each is asked for again."""
+"""The number of messages that may wait. Further ones are dropped, and are sent again by rule 1."""
 
 log = logging.getLogger("ostraka.snapshots")
 
@@ -48,17 +49,17 @@ Delivery = OfferSnapshot | Chunk
 
 @dataclass(slots=True)
 class _Transfer:
-    """`moved`: whether a chunk came since the last offer."""
+    """A snapshot that is being received. `has_progressed` is whether a chunk has arrived since the last offer."""
 
     source: ReplicaId
     offer: OfferSnapshot
     image: Image
     received: int = 0
-    moved: bool = False
+    has_progressed: bool = False
 
 
 class SnapshotSink:
-    """One group's."""
+    """Receives the snapshots of one group."""
 
     def __init__(
         self,
@@ -71,7 +72,7 @@ class SnapshotSink:
         install: Callable[[Image, int], Awaitable[bool]],
         space: Space,
     ) -> None:
-        """`install`: see `transfer.Installer`."""
+        """`install` has the contract of `Installer.install`."""
         self._group = group
         self._store = store
         self._owner = owner
@@ -80,24 +81,24 @@ class SnapshotSink:
         self._send = send
         self._install = install
         self._space = space
-        self._set_aside = ExitStack()  # for the transfer
-        self._too_large: bytes | None = None  # the digest of an offer that there was no room for
+        self._set_aside = ExitStack()  # The disk space that is reserved for the transfer.
+        self._too_large: bytes | None = None  # The digest of the last offer that did not fit on the disk.
         self._inbox: asyncio.Queue[tuple[ReplicaId, Delivery] | None] = asyncio.Queue(MESSAGES_MAX)
         self._others = cycle(group.replica.others)
         self._transfer: _Transfer | None = None
         self.installed = 0
         self.refused = 0
         self.received_bytes = 0
-        """All since the process started."""
+        """All three are counted since the process started."""
 
-    def take(self, sender: ReplicaId, message: Delivery) -> None:
-        """Something from another replica."""
+    def receive(self, sender: ReplicaId, message: Delivery) -> None:
+        """Queue a message from another replica."""
         if not self._inbox.full():
             self._inbox.put_nowait((sender, message))
 
     async def run(self) -> None:
-        """Take in for ever."""
-        self.ask()
+        """Process messages until cancelled."""
+        self.request_snapshot()
         while True:
             received = await self._next()
             if received is None:
@@ -109,26 +110,26 @@ class SnapshotSink:
                 await self._on_chunk(received[0], received[1])
 
     async def _next(self) -> tuple[ReplicaId, Delivery] | None:
-        """A message; None where the transfer has ceased."""
+        """Return the next message, or None if the transfer has stalled."""
         if self._transfer is None:
             return await self._inbox.get()
-        timer = self._clock.call_at(self._clock.now() + CEASED_S, self._cease)
+        timer = self._clock.call_at(self._clock.now() + STALLED_S, self._on_stalled)
         try:
             return await self._inbox.get()
         finally:
             timer.cancel()
 
-    def _cease(self) -> None:
+    def _on_stalled(self) -> None:
         if self._inbox.empty():
             self._inbox.put_nowait(None)
 
-    def ask(self) -> None:
-        """While the store is lost: want one of whoever leads, else of the others in turn."""
+    def request_snapshot(self) -> None:
+        """While the state is lost, keep requesting a snapshot from the leader, or else from each replica in order."""
         if self._group.lost and self._group.replica.others:
             leader = self._group.replica.leader
             to = next(self._others) if leader is None else leader
             self._send(to, WantSnapshot(self._group.replica.ballot, self._group.needs_through))
-            self._clock.call_at(self._clock.now() + ASK_INTERVAL_S, self.ask)
+            self._clock.call_at(self._clock.now() + REQUEST_INTERVAL_S, self.request_snapshot)
 
     def _needs(self, offer: OfferSnapshot) -> bool:
         return not self._group.replica.leads and offer.slot >= self._group.needs_through and offer.size > 0
@@ -137,19 +138,19 @@ class SnapshotSink:
         transfer = self._transfer
         if not self._needs(offer):
             return
-        if transfer is not None and transfer.moved:
-            transfer.moved = False
+        if transfer is not None and transfer.has_progressed:
+            transfer.has_progressed = False
             return
         if transfer is None or transfer.offer.digest != offer.digest:
             await self._discard()
             if not self._space.has_room(offer.size):
-                return self._pass_over(offer)
+                return self._skip_too_large(offer)
             self._set_aside.enter_context(self._space.set_aside(offer.size))
             log.info("receiving a snapshot", extra=fields(group=self._group.id, slot=offer.slot, size=offer.size))
             image = await self._runner.run(self._store.receive)
             transfer = self._transfer = _Transfer(sender, offer, image)
         transfer.source, transfer.offer = sender, offer
-        await self._go_on(transfer)
+        await self._continue(transfer)
 
     async def _on_chunk(self, sender: ReplicaId, chunk: Chunk) -> None:
         transfer = self._transfer
@@ -161,15 +162,15 @@ class SnapshotSink:
         try:
             await self._runner.run(lambda: image.write(offset, chunk.data))
         except OSError as error:
-            self._do_without(str(error))
+            self._log_failure(str(error))
             return await self._discard()
         transfer.received += len(chunk.data)
         self.received_bytes += len(chunk.data)
-        transfer.moved = True
+        transfer.has_progressed = True
         if transfer.offer.ballot == self._group.replica.ballot:
-            await self._go_on(transfer)
+            await self._continue(transfer)
 
-    async def _go_on(self, transfer: _Transfer) -> None:
+    async def _continue(self, transfer: _Transfer) -> None:
         offer = transfer.offer
         if transfer.received < offer.size:
             self._send(transfer.source, RequestChunk(offer.ballot, offer.digest, transfer.received))
@@ -183,33 +184,33 @@ class SnapshotSink:
             await self._runner.run(transfer.image.remove)
 
     async def _complete(self, transfer: _Transfer) -> bool:
-        """Whether what arrived can be installed."""
+        """Verify the received file and prepare it for this replica. Return whether it can be installed."""
         image, digest = transfer.image, transfer.offer.digest
         try:
             if await self._runner.run(lambda: complete(image, digest, self._owner)):
                 return True
-            self._refuse("the received data does not match the sender's digest")
+            self._reject("the received data does not match the sender's digest")
         except StoreError as error:
-            self._refuse(str(error))
+            self._reject(str(error))
         except OSError as error:
-            self._do_without(str(error))
+            self._log_failure(str(error))
         return False
 
-    def _refuse(self, why: str) -> None:
+    def _reject(self, why: str) -> None:
         self.refused += 1
         log.warning(
             "received snapshot rejected: if this repeats, check the network and both nodes' disks",
             extra=fields(group=self._group.id, why=why),
         )
 
-    def _pass_over(self, offer: OfferSnapshot) -> None:
-        """The same is offered again and again: it is told once."""
+    def _skip_too_large(self, offer: OfferSnapshot) -> None:
+        """Log that an offer does not fit on the disk, but only once, because it is offered repeatedly."""
         if offer.digest != self._too_large:
             self._too_large = offer.digest
-            self._do_without(f"a snapshot of {offer.size} bytes would use the disk reserve: free disk space")
+            self._log_failure(f"a snapshot of {offer.size} bytes would use the disk reserve: free disk space")
 
-    def _do_without(self, why: str) -> None:
-        """For now: whatever is wrong with this disk, the replica still votes."""
+    def _log_failure(self, why: str) -> None:
+        """Log a disk problem. It is not fatal, because the replica can vote without the snapshot."""
         log.warning("snapshot not received: check this node's disk", extra=fields(group=self._group.id, why=why))
 
     async def _discard(self) -> None:

@@ -1,4 +1,4 @@
-"""Handing out snapshots of one group: one file, shared by all who need it, gone when nobody asks for it any more."""
+"""Serves the snapshots of one group. All receivers share one file, which is removed when it is no longer requested."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ from ostraka_server.shard.snapshots.space import Space
 from ostraka_server.values import Ballot, ReplicaId
 
 CHUNK_BYTES = 256 << 10
-"""Of one message, and of one read: short enough to keep nothing else waiting."""
+"""The size of one message and one read. It is small enough not to delay other traffic."""
 
 KEPT_S = 5.0
-"""A snapshot that nobody asked for during so long is removed. Until then the log keeps what follows on it."""
+"""A snapshot is removed if it has not been requested for this long. Until then, the log keeps the entries after it."""
 
-ORDERS_MAX = 64
-"""Requests that wait; more are dropped, and made again by whoever made them."""
+REQUESTS_MAX = 64
+"""The number of requests that may wait. Further ones are dropped, and their senders repeat them."""
 
 log = logging.getLogger("ostraka.snapshots")
 
-Order = WantSnapshot | RequestChunk
+Request = WantSnapshot | RequestChunk
 
 
 class SnapshotSource:
-    """Answers one request after the other; the disk is read in a thread."""
+    """Handles the requests of other replicas one at a time, and reads the disk in a thread."""
 
     def __init__(
         self,
@@ -53,43 +53,46 @@ class SnapshotSource:
         self._clock = clock
         self._send = send
         self._space = space
-        self._orders: asyncio.Queue[tuple[ReplicaId, Order] | None] = asyncio.Queue(ORDERS_MAX)
+        self._requests: asyncio.Queue[tuple[ReplicaId, Request] | None] = asyncio.Queue(REQUESTS_MAX)
         self._snapshot: Snapshot | None = None
-        self._is_making = False
+        self._is_creating = False
         self._used_at = 0.0
         self.taken = 0
         self.sent_bytes = 0
-        """Both since the process started."""
+        """Both are counted since the process started."""
 
     @property
     def needed_from(self) -> int | None:
-        """The slot whose successors whoever takes the snapshot will need. While it is made, all that the log holds:
-        else the log might have let go of what follows on it by then, and one after the other would be of no use."""
-        if self._is_making:
+        """The slot after which the log must be kept for the receivers of the snapshot, or None.
+
+        While a snapshot is being created, the whole log is kept. Otherwise a busy group could truncate past each
+        snapshot before it is finished.
+        """
+        if self._is_creating:
             return self._applier.base
         return None if self._snapshot is None else self._snapshot.slot
 
     def offer(self, to: ReplicaId, ballot: Ballot) -> None:
-        """`to` asked for entries that the log does not hold any more."""
-        self.take(to, WantSnapshot(ballot, self._applier.base))
+        """Offer a snapshot to a replica that has requested truncated entries."""
+        self.receive(to, WantSnapshot(ballot, self._applier.base))
 
-    def take(self, sender: ReplicaId, order: Order) -> None:
-        """A request of another replica."""
-        if not self._orders.full():
-            self._orders.put_nowait((sender, order))
+    def receive(self, sender: ReplicaId, request: Request) -> None:
+        """Queue a request from another replica."""
+        if not self._requests.full():
+            self._requests.put_nowait((sender, request))
 
     async def run(self) -> None:
-        """Answer for ever."""
+        """Handle requests until cancelled."""
         while True:
-            received = await self._orders.get()
+            received = await self._requests.get()
             if received is None:
                 await self._remove_unused()
             else:
-                sender, order = received
-                if isinstance(order, WantSnapshot):
-                    await self._offer(sender, order)
+                sender, request = received
+                if isinstance(request, WantSnapshot):
+                    await self._offer(sender, request)
                 else:
-                    await self._send_chunk(sender, order)
+                    await self._send_chunk(sender, request)
 
     async def _offer(self, to: ReplicaId, want: WantSnapshot) -> None:
         if self._applier.lost:
@@ -98,31 +101,31 @@ class SnapshotSource:
             await self._renew()
         snapshot = self._snapshot
         if snapshot is not None and snapshot.slot >= want.slot:
-            self._use()
+            self._mark_used()
             self._send(to, OfferSnapshot(want.ballot, snapshot.slot, snapshot.image.size, snapshot.digest))
 
     async def _renew(self) -> None:
         await self._remove()
         size = self._store.size
         if not self._space.has_room(size):
-            return self._do_without(f"a snapshot of {size} bytes would use the disk reserve: free disk space")
-        self._is_making = True
+            return self._log_failure(f"a snapshot of {size} bytes would use the disk reserve: free disk space")
+        self._is_creating = True
         try:
             with self._space.set_aside(size):
                 self._snapshot = await self._runner.run(lambda: take(self._store))
         except DamagedStore as damage:
-            self._applier.damaged(damage)
+            self._applier.report_damage(damage)
         except (StoreError, OSError) as error:
-            self._do_without(str(error))
+            self._log_failure(str(error))
         else:
-            self._use()  # by nobody yet; else a copy that is too old for who asked would stay, and with it the log
+            self._mark_used()  # This starts the timer that removes the snapshot even if it is never offered.
             self.taken += 1
             log.info("snapshot taken", extra=fields(group=self._applier.group, slot=self._snapshot.slot))
         finally:
-            self._is_making = False
+            self._is_creating = False
 
-    def _do_without(self, why: str) -> None:
-        """This replica needs none, and whoever does asks again."""
+    def _log_failure(self, why: str) -> None:
+        """Log a disk problem. It is not fatal, because the requester repeats its request."""
         log.warning(
             "no snapshot could be created for another replica: check this node's disk",
             extra=fields(group=self._applier.group, why=why),
@@ -131,24 +134,24 @@ class SnapshotSource:
     async def _send_chunk(self, to: ReplicaId, request: RequestChunk) -> None:
         snapshot = self._snapshot
         if snapshot is not None and snapshot.digest == request.digest and request.offset < snapshot.image.size:
-            self._use()
+            self._mark_used()
             try:
                 data = await self._runner.run(lambda: snapshot.image.read(request.offset, CHUNK_BYTES))
             except OSError as error:
-                self._do_without(str(error))
+                self._log_failure(str(error))
                 return await self._remove()
             self._send(to, Chunk(request.ballot, request.digest, request.offset, data))
             self.sent_bytes += len(data)
 
-    def _use(self) -> None:
+    def _mark_used(self) -> None:
         self._used_at = self._clock.now()
-        self._clock.call_at(self._used_at + KEPT_S, self._look_again)
+        self._clock.call_at(self._used_at + KEPT_S, self._schedule_removal)
 
-    def _look_again(self) -> None:
-        if self._orders.full():
-            self._clock.call_at(self._clock.now() + KEPT_S, self._look_again)
+    def _schedule_removal(self) -> None:
+        if self._requests.full():
+            self._clock.call_at(self._clock.now() + KEPT_S, self._schedule_removal)
         else:
-            self._orders.put_nowait(None)
+            self._requests.put_nowait(None)
 
     async def _remove_unused(self) -> None:
         if self._clock.now() >= self._used_at + KEPT_S:

@@ -1,4 +1,4 @@
-"""Disk space for copies of stores: snapshots, and what a new shard begins with. All groups of a node share it."""
+"""The disk space for copies of stores, which snapshots and child shards need. All groups of a node share it."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from typing import Protocol
 
 
 class Space(Protocol):
-    """What is free beyond the node's reserve."""
+    """The free disk space above the node's reserve."""
 
     def has_room(self, size: int) -> bool:
-        """Whether so many bytes can be written, beside all that is set aside."""
+        """Return whether `size` bytes can be written in addition to all space that is set aside."""
 
     def set_aside(self, size: int) -> AbstractContextManager[None]:
-        """To be entered while they are written: other groups do not count on the same room."""
+        """Reserve `size` bytes while the context is active, so that other groups do not plan to use them."""

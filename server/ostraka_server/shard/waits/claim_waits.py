@@ -1,190 +1,177 @@
-"""Calls that stand before the claims of a transaction over several shards, until those are given up.
+"""Calls that wait until a cross-shard transaction releases its claims.
 
-Rule 1. A read of the present waits: what was claimed may be committed already, and acknowledged. Reads of the past, and
-those that may be stale, do not.
-Rule 2. A write that was refused for a claim had no effect, and is proposed again.
-Rule 3. Nobody overtakes whom they would keep waiting: calls that want the same go in the order in which they came.
-Rule 4. No part is staged that would keep a lease which has run out: it waits for that to end.
-Rule 5. A batch waits for about `BATCH_PATIENCE_S`: most of its calls may have nothing to do with the claim.
+Rule 1. A read of the current state waits, because the transaction may already be committed and acknowledged. Historical
+reads and reads that allow stale data do not wait.
+Rule 2. A write that was rejected because of a claim had no effect, and is proposed again.
+Rule 3. Conflicting calls continue in the order in which they arrived.
+Rule 4. A stage that would keep an expired lease alive waits until that lease has ended.
+Rule 5. A batch waits for at most `BATCH_WAIT_S`, because most of its requests may be unrelated to the claim.
 Rule 6. A stage of an attempt that was aborted is rejected, whether it is waiting or arrives after the abort. Its claims
 would block others until the resolver finds them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from math import inf
 from typing import NamedTuple
 
+from ostraka.clock import Clock
 from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka_server.calls import errors
-from ostraka_server.calls.call import READS, Call
+from ostraka_server.calls.call import Call
+from ostraka_server.calls.deadlines import DeadlineQueue
+from ostraka_server.commands.table import COMMIT, RESOLVE, STAGE
 from ostraka_server.machine import Machine
 from ostraka_server.machine.claims import Claim, Claims
 from ostraka_server.machine.txn.staging import name_of
 
-BATCH_PATIENCE_S = 0.25
-"""A claim lasts some milliseconds, unless a shard of its transaction has no leader."""
+BATCH_WAIT_S = 0.25
+"""A claim normally lasts a few milliseconds. It lasts longer only if a shard of its transaction has no leader."""
 
 ABORTS_KEPT = 256
 """The number of recent aborts that a group remembers. The resolver ends a stage that arrives later than that."""
 
-_STAGES = frozenset(("stage", "commit"))
 
+class _Wanted(NamedTuple):
+    """The claims that a waiting call would make, and the ID under which they are indexed."""
 
-class _Waiting(NamedTuple):
-    call: Call
-    wanted: Sequence[Claim]
+    id: bytes
+    claims: Sequence[Claim]
 
 
 class ClaimWaits:
-    """One group's on this node."""
+    """The calls of one replica that are blocked by claims."""
 
-    def __init__(self) -> None:
-        self._waiting: dict[bytes, _Waiting] = {}
-        """By a number."""
-        self._divide_at: dict[bytes, float] = {}
-        """Of batches, from when `expire` first saw them."""
+    def __init__(self, clock: Clock, *, on_blocked: Callable[[], None], wake: Callable[[], None]) -> None:
+        """`on_blocked` is called when a call starts to wait, and `wake` when `take_unblocked` should be called."""
+        self._clock = clock
+        self._on_blocked = on_blocked
+        self._wake = wake
+        self._waiting = DeadlineQueue[_Wanted](clock, self._on_timeout, self._on_drop)
         self._wanted = Claims()
-        """By all who wait."""
+        """The claims that all waiting calls would make."""
         self._aborted: dict[bytes, None] = {}
         """The names of recently aborted attempts, oldest first."""
-        self._number = 0
-        self._seen: tuple[int, int] = 0, 0
+        self._last_id = 0
+        self._checked_state: tuple[int, int] | None = None
+        """The machine and slot at which `take_unblocked` last ran. Running it again there would find nothing."""
 
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def holds_back(self, call: Call, machine: Machine) -> bool:
-        """Whether a read has to wait; it is kept here then."""
-        if not machine.staging.claims or _is_of_the_past(call):
+    def take_read(self, call: Call, machine: Machine) -> bool:
+        """Hold a read if it conflicts with a claim. Return whether it was taken."""
+        if not machine.staging.claims or _ignores_claims(call):
             return False
-        wanted = machine.wanted(call.kind, call.request)
+        wanted = machine.claims_of(call.spec, call.request)
         if not machine.staging.claims.conflict_with(wanted):
             return False
-        self._keep(call, wanted)
+        self._hold(call, wanted)
         return True
 
-    def stands_behind(self, call: Call, machine: Machine) -> bool:
-        """Whether a write that has just come wants what others wait for; it is kept here then, or refused."""
-        if call.kind == "resolve" and not call.request.staged:
+    def take_new_write(self, call: Call, machine: Machine) -> bool:
+        """Hold or reject a new write if it conflicts with a waiting call. Return whether it was taken."""
+        if call.spec is RESOLVE and not call.request.staged:
             self._abort(name_of(call.request.attempt))
-        elif call.kind == "stage" and self._reject_if_aborted(call):
+        elif call.spec is STAGE and self._reject_if_aborted(call):
             return True
         if not (self._waiting or machine.lessor.overdue):
             return False
-        wanted = machine.wanted(call.kind, call.request)
-        if not (self._wanted.conflict_with(wanted) or _keeps_a_lease(call, wanted, machine)):
+        wanted = machine.claims_of(call.spec, call.request)
+        if not (self._wanted.conflict_with(wanted) or _prolongs_lease(call, wanted, machine)):
             return False
-        if _gives_way(call):
+        if _never_waits(call):
             call.respond(errors.claimed("earlier requests are waiting for the same keys: retry the transaction"))
         else:
-            self._keep(call, wanted)
+            self._hold(call, wanted)
         return True
 
-    def add(self, call: Call, machine: Machine) -> bool:
-        """Keep a write that was refused; False where its sender does not want to wait."""
-        if _gives_way(call):
+    def take_rejected_write(self, call: Call, machine: Machine) -> bool:
+        """Hold a write that was rejected because of a claim. Return False if its sender does not want to wait."""
+        if _never_waits(call):
             return False
         if not self._reject_if_aborted(call):
-            self._keep(call, machine.wanted(call.kind, call.request))
+            self._hold(call, machine.claims_of(call.spec, call.request))
         return True
 
-    def take(self, machine: Machine) -> list[Call]:
-        """Those that may go on, once something was applied or given up since the last time."""
-        seen = id(machine), machine.applied_slot
-        if not self._waiting or seen == self._seen:
+    def take_unblocked(self, machine: Machine) -> list[Call]:
+        """Remove and return the calls that conflict with no claim and with no earlier waiting call."""
+        if not self._waiting or (state := (id(machine), machine.applied_slot)) == self._checked_state:
             return []
-        self._seen, ready, ahead = seen, [], Claims()
-        for number, (call, wanted) in sorted(self._waiting.items(), key=_since):
-            if call.is_done:
-                self._let_go(number)
-            elif (
+        self._checked_state, unblocked, ahead = state, [], Claims()
+        # Sorting by arrival lets a call keep its place if it was released and then blocked again.
+        for call, (number, wanted) in sorted(self._waiting.items(), key=lambda item: item[0].received_at):
+            if (
                 machine.staging.claims.conflict_with(wanted)
                 or ahead.conflict_with(wanted)
-                or _keeps_a_lease(call, wanted, machine)
+                or _prolongs_lease(call, wanted, machine)
             ):
                 ahead.add(number, wanted)
             else:
-                ready.append(call)
-                self._let_go(number)
-                if call.kind == "stage":  # other writes leave no claims: they keep their order in the log
+                unblocked.append(self._release(call))
+                if call.spec is STAGE:  # Other writes leave no claims, and the log preserves their order.
                     ahead.add(number, wanted)
-        return ready
+        return unblocked
 
-    def give_up(self, *, of_leaders: bool = False) -> list[Call]:
-        """All of them; `of_leaders`: only those that need the leader."""
-        calls = []
-        for number, (call, _) in list(self._waiting.items()):
-            if not (of_leaders and call.is_any_replicas):
-                self._let_go(number)
-                calls.append(call)
-        return [call for call in calls if not call.is_done]
+    def take_all(self, *, only_for_leader: bool = False) -> list[Call]:
+        """Remove and return all calls, or only those that a follower cannot serve."""
+        return [self._release(call) for call in list(self._waiting) if not (only_for_leader and call.spec.any_replica)]
 
-    def expire(self, now: float) -> bool:
-        """Answer the calls whose deadline has passed. Whether others may go on for that."""
-        before = len(self._waiting)
-        for number, (call, _) in list(self._waiting.items()):
-            if call.deadline <= now:
-                call.expire(now)
-            elif call.size > 1 and self._has_waited_long(number, call, now):
-                call.respond(errors.batch_blocked())
-            elif call.waits_until <= now:
-                call.respond(errors.still_claimed())
-            if call.is_done:
-                self._let_go(number)
-        if len(self._waiting) == before:
-            return False
-        self._seen = 0, 0
-        return True
+    def _hold(self, call: Call, claims: Sequence[Claim]) -> None:
+        if call.is_shared:
+            call.respond(errors.batch_would_wait())
+        if call.is_done:
+            return
+        self._last_id += 1
+        wanted = _Wanted(self._last_id.to_bytes(8), claims)
+        self._wanted.add(*wanted)
+        batch_until = self._clock.now() + BATCH_WAIT_S if call.size > 1 else inf
+        self._waiting.add(call, wanted, min(call.waits_until, batch_until))
+        self._on_blocked()
+
+    def _release(self, call: Call) -> Call:
+        self._wanted.remove(*self._waiting.remove(call))
+        return call
+
+    def _on_drop(self, call: Call, wanted: _Wanted) -> None:
+        self._wanted.remove(*wanted)
+        self._checked_state = None
+        if self._waiting:  # Calls that were queued behind this one may be able to continue.
+            self._wake()
+
+    def _on_timeout(self, call: Call) -> None:
+        if call.deadline <= self._clock.now():
+            call.respond(errors.deadline(surely_not_done=True))
+        else:
+            call.respond(errors.batch_blocked() if call.size > 1 else errors.still_claimed())
 
     def _abort(self, name: bytes) -> None:
         self._aborted[name] = None
         if len(self._aborted) > ABORTS_KEPT:
             del self._aborted[next(iter(self._aborted))]
-        for number, (call, _) in list(self._waiting.items()):
-            if self._reject_if_aborted(call):
-                self._let_go(number)
-                self._seen = 0, 0
+        for call in list(self._waiting):
+            self._reject_if_aborted(call)
 
     def _reject_if_aborted(self, call: Call) -> bool:
-        is_aborted = call.kind == "stage" and name_of(call.request.attempt) in self._aborted
+        is_aborted = call.spec is STAGE and name_of(call.request.attempt) in self._aborted
         if is_aborted:
             call.respond(errors.claimed("the transaction was aborted before this shard staged it: retry it"))
         return is_aborted
 
-    def _has_waited_long(self, number: bytes, batch: Call, now: float) -> bool:
-        return min(self._divide_at.setdefault(number, now + BATCH_PATIENCE_S), batch.waits_until) <= now
 
-    def _keep(self, call: Call, wanted: Sequence[Claim]) -> None:
-        if call.is_shared:
-            return call.respond(errors.batch_would_wait())
-        self._number += 1
-        number = self._number.to_bytes(8)
-        self._waiting[number] = _Waiting(call, wanted)
-        self._wanted.add(number, wanted)
-
-    def _let_go(self, number: bytes) -> None:
-        self._divide_at.pop(number, None)
-        self._wanted.remove(number, self._waiting.pop(number).wanted)
+def _prolongs_lease(call: Call, wanted: Sequence[Claim], machine: Machine) -> bool:
+    return call.spec is STAGE and machine.lessor.overdue.conflict_with(wanted)
 
 
-def _since(waiting: tuple[bytes, _Waiting]) -> float:
-    """Who was released and has met another claim keeps its place."""
-    return waiting[1].call.received_at
+def _never_waits(call: Call) -> bool:
+    return call.spec in (STAGE, COMMIT) and not call.request.waits
 
 
-def _keeps_a_lease(call: Call, wanted: Sequence[Claim], machine: Machine) -> bool:
-    return call.kind == "stage" and machine.lessor.overdue.conflict_with(wanted)
-
-
-def _gives_way(call: Call) -> bool:
-    return call.kind in _STAGES and not call.request.waits
-
-
-def _is_of_the_past(call: Call) -> bool:
-    """Whether it is a read that need not know the present."""
-    if call.kind not in READS:
+def _ignores_claims(call: Call) -> bool:
+    """Return whether a read is historical or allows stale data."""
+    if not call.spec.has_read_options:
         return False
     request = call.request
-    is_stale = request.strength == SERIALIZABLE and not request.min_revision
-    return bool(request.revision or request.at_unix_ms or is_stale)
+    allows_stale = request.strength == SERIALIZABLE and not request.min_revision
+    return bool(request.revision or request.at_unix_ms or allows_stale)

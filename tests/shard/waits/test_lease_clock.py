@@ -6,18 +6,19 @@ from math import inf
 
 import pytest
 
-from ostraka_server.shard.waits.group_time import GroupTime
+from ostraka_server.shard.waits.lease_clock import LeaseClock
+from ostraka_server.values import Ballot
 
 
 def test_it_goes_on_from_the_machines_by_the_clock() -> None:
-    time = GroupTime(tick_s=2.0)
-    assert not time.runs and time.ms(5.0) == 0
-    time.begin(1_000, now=5.0)
-    assert time.runs
+    time = LeaseClock(tick_s=2.0)
+    assert not time.is_running and time.ms(5.0) == 0
+    time.start(Ballot(1, 1, 1), 1_000, now=5.0)
+    assert time.is_running
     assert [time.ms(at) for at in (5.0, 5.25, 7.5)] == [1_000, 1_250, 3_500]
-    assert time.tell(7.5) == 3_500
+    assert time.stamp(7.5) == 3_500
     time.stop()
-    assert not time.runs and time.tell(8.0) == 0
+    assert not time.is_running and time.stamp(8.0) == 0
 
 
 @pytest.mark.parametrize(
@@ -28,8 +29,8 @@ def test_it_goes_on_from_the_machines_by_the_clock() -> None:
 def test_it_is_due_each_tick_while_there_are_leases_and_when_one_runs_out(
     runs_out_ms: int | None, due_at: float
 ) -> None:
-    time = GroupTime(tick_s=2.0)
+    time = LeaseClock(tick_s=2.0)
     assert time.due_at(runs_out_ms) == inf, "it does not run"
-    time.begin(1_000, now=5.0)
-    time.tell(6.0)
+    time.start(Ballot(1, 1, 1), 1_000, now=5.0)
+    time.stamp(6.0)
     assert time.due_at(runs_out_ms) == due_at

@@ -50,21 +50,21 @@ class Behind:
 @virtual_time
 async def test_nothing_is_applied_behind_a_split_until_its_state_is_kept(clock):
     behind = Behind(clock)
-    behind.applier.go_on()
+    behind.applier.resume()
     behind.applier.apply(entries(4))
-    assert (behind.applier.stands, behind.applied, behind.group._host.splits) == (True, (SPLIT, 0), 1)
+    assert (behind.applier.is_paused_at_split, behind.applied, behind.group._host.splits) == (True, (SPLIT, 0), 1)
     assert behind.applier.lags, "its leader proposes nothing meanwhile"
 
 
 @virtual_time
 async def test_the_store_has_the_state_of_the_split_while_the_machine_goes_on(clock):
     behind = Behind(clock)
-    async with behind.flusher.standing() as is_there:
+    async with behind.flusher.frozen_at_split() as is_there:
         assert is_there
         assert behind.applied == (5, SPLIT), "the next split holds it up again"
         assert behind.base.rows[b"a"].value == b""
     assert behind.applied == (5, SPLIT)
-    async with behind.flusher.standing():
+    async with behind.flusher.frozen_at_split():
         assert behind.applied == (6, 5)
     await behind.flusher.flush()
     assert behind.applied == (6, 6)
@@ -75,14 +75,14 @@ async def test_what_was_flushed_halfway_at_the_split_is_written_first(clock):
     """A flush that was cancelled has left what it was to write."""
     behind = Behind(clock)
     behind.flusher._delta = behind.applier.machine.begin_flush()
-    async with behind.flusher.standing() as is_there:
+    async with behind.flusher.frozen_at_split() as is_there:
         assert is_there and behind.applied == (5, SPLIT)
 
 
 @virtual_time
 async def test_a_flush_waits_until_the_state_is_copied(clock):
     behind = Behind(clock)
-    async with behind.flusher.standing():
+    async with behind.flusher.frozen_at_split():
         flushing = asyncio.create_task(behind.flusher.flush())
         await clock.sleep(5.0)
         assert behind.applied == (5, SPLIT)
@@ -95,7 +95,7 @@ async def test_who_ends_during_the_copy_leaves_the_state_for_the_next_process(cl
     """A node that stops flushes once more: the new shard would have nothing to begin with."""
     behind = Behind(clock)
     with pytest.raises(asyncio.CancelledError):
-        async with behind.flusher.standing():
+        async with behind.flusher.frozen_at_split():
             raise asyncio.CancelledError
     await behind.flusher.flush()
     assert behind.applied == (5, SPLIT)
@@ -109,7 +109,7 @@ async def test_damage_met_on_the_way_is_told(clock):
         raise DamagedStore("group 1", "a page is not what it was")
 
     behind.base.write = write
-    async with behind.flusher.standing() as is_there:
+    async with behind.flusher.frozen_at_split() as is_there:
         assert not is_there and behind.group.lost
 
 
@@ -117,7 +117,7 @@ async def test_damage_met_on_the_way_is_told(clock):
 async def test_a_disk_that_fails_ends_it(clock):
     behind = Behind(clock, FailingRunner(1))
     with pytest.raises(OSError, match="input/output"):
-        async with behind.flusher.standing():
+        async with behind.flusher.frozen_at_split():
             raise AssertionError("there is nothing to copy")
 
 
@@ -130,8 +130,8 @@ def test_who_goes_on_with_a_snapshot_from_right_behind_a_split_does_not_stand():
     flush(machine, base)
     applier = new_group().applier
     applier.apply(entries())
-    assert applier.stands
-    applier.go_on_with(Machine(base, base.state))
-    assert not applier.stands
+    assert applier.is_paused_at_split
+    applier.replace_machine(Machine(base, base.state))
+    assert not applier.is_paused_at_split
     applier.apply(entries(SPLIT + 1))
     assert applier.machine.applied_slot == 5, "up to the next split"

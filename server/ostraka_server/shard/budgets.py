@@ -1,0 +1,99 @@
+"""The two budgets that all groups of a node share: time for applying entries, and memory for unflushed changes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from math import inf
+
+from google.protobuf.message import DecodeError
+
+from ostraka.v1.exchange_pb2 import Command
+from ostraka_server.commands.table import request_in
+from ostraka_server.machine.entry import decode_entry
+from ostraka_server.values import Entry
+
+APPLY_MS_MAX = 50
+"""The time that one iteration may spend applying entries. An entry that has started is always finished."""
+
+UNFLUSHED_BYTES_MAX = 64 << 20
+"""When the unflushed changes of all groups reach this size, the groups that exceed their equal share of it stop
+applying until they have been flushed. The total therefore stays below twice this size."""
+
+
+class ApplyBudget:
+    """Limits the time spent applying entries in one iteration, so that heartbeats and sockets are not starved.
+
+    The budget is per node, because one cross-shard range delete is a slow entry in every shard.
+
+    Rule 1. No entry is started once the iteration has spent `APPLY_MS_MAX`.
+    Rule 2. Entries without range deletes get a second budget of the same size, so that puts and lease renewals do not
+    queue behind the range deletes of other shards.
+    Rule 3. Groups that had to stop resume first in the following iterations, in the order in which they stopped.
+    """
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self.now = now
+        self._spent_ms = 0.0
+        self._second_budget_end_ms = inf
+        self._stopped: dict[Callable[[], None], None] = {}
+
+    def charge(self, since: float) -> None:
+        """Charge the time since `since` for an entry that has been applied."""
+        self._spent_ms += (self.now() - since) * 1000
+
+    def admits(self, entry: Entry, resume: Callable[[], None]) -> bool:
+        """Return whether an entry may be applied now. If not, `resume` is called in a later iteration."""
+        if self._spent_ms < APPLY_MS_MAX:
+            return True
+        self._second_budget_end_ms = min(self._second_budget_end_ms, self._spent_ms + APPLY_MS_MAX)
+        if self._spent_ms < self._second_budget_end_ms and not _deletes_ranges(entry):
+            return True
+        self._stopped[resume] = None
+        return False
+
+    def renew(self) -> None:
+        """Start the budget of a new iteration, and resume the groups that had to stop."""
+        self._spent_ms, self._second_budget_end_ms = 0.0, inf
+        while self._stopped and self._spent_ms < APPLY_MS_MAX:
+            resume = next(iter(self._stopped))
+            del self._stopped[resume]
+            resume()
+
+
+def _deletes_ranges(entry: Entry) -> bool:
+    try:
+        commands = list(map(Command.FromString, decode_entry(entry.slot, entry.payload).commands))
+    except DecodeError:  # The state machine rejects such a command.
+        return False
+    return any(spec.deletes_ranges(request) for spec, request in map(request_in, commands))
+
+
+class MemoryBudget:
+    """Limits the memory for changes that have been applied but not yet flushed to the stores."""
+
+    def __init__(self, groups: Callable[[], int] = int, sizes: Callable[[], Iterable[int]] = tuple) -> None:
+        """`groups` returns the number of groups, and `sizes` the unflushed bytes of each.
+
+        With the defaults, each group has the whole budget to itself.
+        """
+        self._groups = groups
+        self._sizes = sizes
+
+    def is_full(self, own: int) -> bool:
+        """Return whether a group with `own` unflushed bytes must stop applying."""
+        return self._exceeds(own, UNFLUSHED_BYTES_MAX)
+
+    def is_urgent(self, own: int) -> bool:
+        """Return whether a group with `own` unflushed bytes should be flushed now.
+
+        At half of the budget only the largest group is flushed, because one large flush costs less than many small
+        ones. That group may be idle, so at three quarters every group that exceeds its share is flushed too.
+        """
+        if not self._exceeds(own, UNFLUSHED_BYTES_MAX // 2):
+            return False
+        return own >= max(self._sizes(), default=0) or self._exceeds(own, UNFLUSHED_BYTES_MAX * 3 // 4)
+
+    def _exceeds(self, own: int, bytes_max: int) -> bool:
+        if own >= bytes_max:
+            return True
+        return own * self._groups() >= bytes_max and sum(self._sizes()) >= bytes_max

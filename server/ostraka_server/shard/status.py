@@ -1,0 +1,115 @@
+"""What a replica reports about itself: its counters, its request rate and its readiness."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from math import exp
+from typing import Protocol
+
+from ostraka_server.machine import Change, LockChange, Machine
+from ostraka_server.metrics.histogram import Histogram, quadrupling, seconds
+from ostraka_server.paxos import Replica
+
+RATE_DECAY_S = 10.0
+"""The time constant of the moving average of request rates."""
+
+RATE_SAMPLE_S = 0.5
+"""The minimum time between two samples of the request rates."""
+
+
+@dataclass(slots=True)
+class LockStats:
+    """Statistics of the locks that changed while this replica was the leader."""
+
+    lost: int = 0
+    """Locks that ended without a release by their holder, for example because the lease expired."""
+    waits: Histogram = field(default_factory=seconds)
+    """The seconds from requesting a lock to acquiring it."""
+    holds: Histogram = field(default_factory=seconds)
+    """The seconds for which a lock was held."""
+
+    def record(self, changes: Iterable[LockChange]) -> None:
+        """Count the changes that one entry made."""
+        for _, change, claim in changes:
+            if change is Change.GRANTED:
+                self.waits.observe((claim.held_ms - claim.since_ms) / 1000)
+            elif change in (Change.RELEASED, Change.LOST):
+                self.holds.observe((claim.ended_ms - claim.held_ms) / 1000)
+                self.lost += change is Change.LOST
+
+
+@dataclass(slots=True)
+class GroupStats:
+    """The counters of one replica since the process started."""
+
+    proposals: int = 0
+    proposal_failures: int = 0
+    commands: int = 0
+    reads: int = 0
+    keys_read: int = 0
+    """The keys that gets requested and that ranges returned. A transaction counts as one key."""
+    damaged_stores: int = 0
+    leaders: int = 0
+    """The number of times that this replica learned of a leader, even if it was the previous leader again."""
+    entry_commands: Histogram = field(default_factory=lambda: quadrupling(1, 4096))
+    """The number of commands in each proposed entry."""
+    locks: LockStats = field(default_factory=LockStats)
+
+
+class RequestRate:
+    """Moving averages of the keys that one replica writes and reads per second."""
+
+    def __init__(self, now: float) -> None:
+        self.writes_per_s = self.reads_per_s = 0.0
+        self._measured_at = now
+        self._totals: tuple[int, int] | None = None
+        """The writes and reads at the last sample. The first sample gives no rate, because its start is unknown."""
+        self._has_rates = False
+
+    def measure(self, writes: int, reads: int, now: float) -> None:
+        """Take a sample of the total numbers of writes and reads."""
+        elapsed, before = now - self._measured_at, self._totals
+        if before is not None and elapsed < RATE_SAMPLE_S:
+            return
+        self._measured_at, self._totals = now, (writes, reads)
+        if before is not None:
+            kept = exp(-elapsed / RATE_DECAY_S) if self._has_rates else 0.0
+            self.writes_per_s = kept * self.writes_per_s + (1 - kept) * max(0, writes - before[0]) / elapsed
+            self.reads_per_s = kept * self.reads_per_s + (1 - kept) * max(0, reads - before[1]) / elapsed
+            self._has_rates = True
+
+
+class GroupState(Protocol):
+    """The parts of a `Group` that determine its readiness."""
+
+    @property
+    def replica(self) -> Replica: ...
+    @property
+    def machine(self) -> Machine: ...
+    @property
+    def lost(self) -> bool: ...
+
+
+def reaches_quorum(group: GroupState) -> bool:
+    """Return whether the replica leads a quorum or has recently heard from a leader.
+
+    A follower forgets a silent leader after one to two election timeouts. A leader steps down if no quorum has
+    responded for one election timeout.
+    """
+    return group.replica.leader is not None
+
+
+def why_not_ready(group: GroupState) -> str | None:
+    """Return the reason why requests would have to wait at this replica, or None if it is ready."""
+    replica, lag = group.replica, group.replica.decided_through - group.machine.applied_slot
+    if group.lost:
+        return "its store is lost or being replaced: it waits for a snapshot of another replica"
+    if not reaches_quorum(group):
+        return "no leader is known here"
+    if replica.leads and not replica.serving:
+        return "it leads, but the first entry of its own ballot is not decided yet"
+    # A lag of one window is normal, because all entries in flight can be decided at the same time.
+    if lag > replica.config.window_entries:
+        return f"{lag} decided entries are not applied yet"
+    return None

@@ -1,0 +1,56 @@
+"""The group time, by which leases expire (`machine/lease/leases.py`). The leader writes it into its entries.
+
+A new leader continues from the time that the machine had at its barrier, and advances it with its own clock. Group time
+therefore never runs faster than that clock, and stands still between two leaders. A lease may expire late, never early.
+
+Rule 1. Once the leader has applied its barrier, each entry with commands carries the time at which it was proposed.
+Rule 2. While leases exist, the leader proposes an entry as soon as one of them has expired, and at least every
+`tick_s`, so that the next leader does not start far behind.
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+from ostraka_server.values import Ballot
+
+
+class LeaseClock:
+    """The group time of one replica. It runs only while that replica is the leader."""
+
+    def __init__(self, tick_s: float) -> None:
+        self.ballot: Ballot | None = None
+        """The ballot under which the clock runs, or None if it is stopped."""
+        self._tick_s = tick_s
+        self._started_at = self._stamped_at = 0.0
+        self._started_ms = 0
+
+    @property
+    def is_running(self) -> bool:
+        """Whether this replica advances the group time."""
+        return self.ballot is not None
+
+    def start(self, ballot: Ballot, time_ms: int, now: float) -> None:
+        """Start at `time_ms`, the time of the machine after it has applied the leader's barrier."""
+        self.ballot, self._started_ms = ballot, time_ms
+        self._started_at = self._stamped_at = now
+
+    def stop(self) -> None:
+        """Stop, because the leadership has ended."""
+        self.ballot = None
+
+    def ms(self, now: float) -> int:
+        """Return the group time at `now` on the node's clock, or 0 if this clock is stopped."""
+        return 0 if self.ballot is None else self._started_ms + int((now - self._started_at) * 1000)
+
+    def stamp(self, now: float) -> int:
+        """Like `ms`, and record that an entry carries this time."""
+        self._stamped_at = now
+        return self.ms(now)
+
+    def due_at(self, next_expiry_ms: int | None) -> float:
+        """Return when, on the node's clock, the next entry is due if the next lease expires at this group time."""
+        if self.ballot is None or next_expiry_ms is None:
+            return inf
+        expires_at = self._started_at + (next_expiry_ms - self._started_ms) / 1000
+        return min(self._stamped_at + self._tick_s, max(expires_at, self._stamped_at))

@@ -1,0 +1,174 @@
+"""The interface through which a `Group` uses claims, locks and leases without knowing about them."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from math import inf
+
+from ostraka.clock import Clock
+from ostraka.v1.common_pb2 import CLAIMED
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka_server.calls import errors
+from ostraka_server.calls.call import Call
+from ostraka_server.calls.responses import ReplyBuilder
+from ostraka_server.commands.table import LEASES, LOCKS, RELEASE, RESOLVE, WAIT
+from ostraka_server.levels import Level
+from ostraka_server.logging_setup import fields
+from ostraka_server.machine import Rejected, Result
+from ostraka_server.paxos import Replica
+from ostraka_server.shard.applier import Applier
+from ostraka_server.shard.proposals import Proposer
+from ostraka_server.shard.waits.claim_waits import ClaimWaits
+from ostraka_server.shard.waits.lease_clock import LeaseClock
+from ostraka_server.shard.waits.lock_waits import LockWaits
+
+log = logging.getLogger("ostraka.locks")
+
+
+class Waits:
+    """Holds the calls of one replica that wait for something other than consensus.
+
+    The group offers each call at three points: when it arrives (`take_new`), before it is read (`take_read`), and after
+    it was applied (`take_applied`). If one of these returns True, this object is now responsible for the call.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        applier: Applier,
+        proposer: Proposer,
+        replies: ReplyBuilder,
+        clock: Clock,
+        reroute: Callable[[Call], None],
+        wake: Callable[[], None],
+    ) -> None:
+        self._replica = replica
+        self._applier = applier
+        self._proposer = proposer
+        self._replies = replies
+        self._clock = clock
+        self._reroute = reroute
+        self._claims = ClaimWaits(clock, on_blocked=proposer.hurry, wake=wake)
+        self._locks = LockWaits(clock, self._lease_reply)
+        self._lease_clock = LeaseClock(replica.config.election_timeout_s)
+        self.stamp = self._lease_clock.stamp
+        """Returns the group time for an entry that is proposed now."""
+        self._own_slot = 0
+        """The slot of the last entry that `lead` proposed."""
+
+    # The life of a call
+
+    def take_new(self, call: Call) -> bool:
+        """Hold a new write that must queue behind blocked calls, or a long poll whose event has not happened yet."""
+        if not call.is_read:
+            return self._claims.take_new_write(call, self._applier.machine)
+        return call.is_long_poll and self._take_long_poll(call)  # Waiting for a future event needs no read index.
+
+    def may_delay(self, call: Call) -> bool:
+        """Return whether a write may wait for the next entry, because no client waits for it.
+
+        That is true of a resolve whose transaction already has its response, unless its claims block another call.
+        """
+        return call.spec is RESOLVE and bool(call.request.staged) and not self._claims
+
+    def take_read(self, call: Call) -> bool:
+        """Hold a read that has to wait, or serve it if it reads leases or locks, which need the group time."""
+        if call.is_long_poll:
+            if not self._lease_clock.is_running:
+                self._reroute(call)
+                return True
+            if self._take_long_poll(call):
+                return True
+        if self._claims.take_read(call, self._applier.machine):
+            return True
+        if call.spec not in (LEASES, LOCKS, WAIT):
+            return False
+        self._applier.stats.reads += 1
+        call.respond(self._lease_reply(call))
+        return True
+
+    def take_applied(self, call: Call, result: Result) -> bool:
+        """Hold a write that the machine rejected because of a claim, so that it can be proposed again."""
+        is_claimed = type(result) is Rejected and result.reason == CLAIMED
+        return is_claimed and self._claims.take_rejected_write(call, self._applier.machine)
+
+    def take_unblocked(self) -> list[Call]:
+        """Remove and return the calls that can continue."""
+        return self._claims.take_unblocked(self._applier.machine)
+
+    # Events of the group
+
+    @property
+    def deadline(self) -> float:
+        """The time at which `lead` must propose an entry. Whatever prevents that causes an iteration when it ends."""
+        if not self._lease_clock.is_running:
+            return inf
+        machine = self._applier.machine
+        due = min(self._lease_clock.due_at(machine.lessor.leases.next_deadline_ms), self._locks.next_eviction_at)
+        if due == inf or not self._replica.has_room or self._own_slot > machine.applied_slot or self._applier.lags:
+            return inf
+        return due
+
+    def lead(self, now: float) -> None:
+        """Advance the group time and evict absent waiters. A leader calls this in each step unless it lags."""
+        replica, machine = self._replica, self._applier.machine
+        if machine.level < Level.LEASES or not replica.serving:
+            return
+        if self._lease_clock.ballot != replica.ballot:
+            self._lease_clock.stop()  # Another replica may have led since this one last did.
+            if machine.applied_slot < replica.decided_through:
+                return
+            self._lease_clock.start(replica.ballot, machine.lessor.leases.time_ms, now)
+            self._locks.start(machine.lessor.locks, now)
+        if now >= self.deadline:
+            releases = [Command(release=release) for release in self._locks.take_absent(now)]
+            self._own_slot = self._proposer.propose_own(now, self.stamp(now), releases)
+
+    def follow(self) -> None:
+        """Reroute the calls that need the leader. A replica that does not lead calls this in each step."""
+        if self._lease_clock.is_running:
+            self._lease_clock.stop()
+            self._reroute_all(self._locks.take_all())
+        if self._claims:
+            self._reroute_all(self._claims.take_all(only_for_leader=True))
+
+    def on_applied(self, calls: Sequence[Call]) -> None:
+        """Notify the waiters of the locks that the last entry has changed. `calls` are this node's writes in it."""
+        changes = self._applier.machine.lessor.locks.changes
+        if changes and self._lease_clock.is_running:
+            self._locks.on_changes(changes, self._clock.now())
+            self._applier.stats.locks.record(changes)
+            _log_forced_releases(calls)
+
+    def unblocks_reads(self, calls: Sequence[Call]) -> bool:
+        """Return whether reads on followers may be waiting for these writes to be applied there."""
+        return any(call.spec is RESOLVE for call in calls)
+
+    def on_split(self) -> None:
+        """Reroute the calls that may belong to the child shard."""
+        self._reroute_all((*self._locks.take_foreign(self._applier.machine.key_range.has), *self._claims.take_all()))
+
+    def _take_long_poll(self, call: Call) -> bool:
+        applier = self._applier
+        return (
+            self._lease_clock.is_running and not applier.lost and self._locks.take(call, applier.machine.lessor.locks)
+        )
+
+    def _lease_reply(self, call: Call) -> Reply:
+        """Return the current status of the leases or locks that a call reads."""
+        if self._applier.lost:  # A long poll timed out before the next step could reroute it.
+            return errors.deadline(surely_not_done=True)
+        now, ballot_round = self._clock.now(), self._replica.ballot.round
+        return self._replies.to_leasing(call, self._applier.machine, ballot_round, self._lease_clock.ms(now), now)
+
+    def _reroute_all(self, calls: Iterable[Call]) -> None:
+        for call in calls:
+            self._reroute(call)
+
+
+def _log_forced_releases(calls: Sequence[Call]) -> None:
+    for spec, request in (each for call in calls for each in call.requests):
+        if spec is RELEASE and request.force:
+            name, reason = request.name.decode(errors="backslashreplace"), request.reason or "none given"
+            log.warning("lock released by force", extra=fields(lock=name, reason=reason))
