@@ -21,7 +21,7 @@ def test_no_reads_no_round() -> None:
 
 def test_one_round_covers_all_reads_that_wait() -> None:
     rounds = rounds_with(7, 8)
-    rounds.begin(nonce=1, read_point=5)
+    rounds.begin(nonce=1, read_index=5)
     rounds.answered(2, 1)
     assert rounds.confirmed() == Round(1, 5, (7, 8))
     assert rounds.confirmed() is None and not rounds.wants_round

@@ -243,7 +243,7 @@ class Driver:
         """Send the heartbeats of idle groups without stepping them. They are aligned in time to share one message."""
         if self._outbox.batches_heartbeats:
             for group in self._schedule.due_and_idle(now):
-                interval_s = group.replica.config.pulse_s
+                interval_s = group.replica.config.idle_heartbeat_s
                 next_at = ((now + interval_s / 4) // interval_s + 1) * interval_s
                 self._post(group, group.idle_heartbeats(now, next_at))
                 self._schedule.update(group)
@@ -341,11 +341,11 @@ class Driver:
         if self._is_disk_busy or self._schedule.is_awake(group):
             return False
         now = self._clock.now()
-        if isinstance(message, Heartbeat) and (ack := group.replica.hear_pulse(sender, message, now)) is not None:
+        if isinstance(message, Heartbeat) and (ack := group.replica.receive_idle_heartbeat(sender, message, now)) is not None:
             self._post_to(group, sender, ack)
             self._schedule.update(group)
             return True
-        return isinstance(message, HeartbeatAck) and group.replica.hear_answer(sender, message, now)
+        return isinstance(message, HeartbeatAck) and group.replica.receive_idle_ack(sender, message, now)
 
     def _post(self, group: Group, sends: Iterable[Send]) -> None:
         """Put messages into the outbox. Messages from a replica to itself are delivered directly."""

@@ -35,7 +35,7 @@ class PaxosConfig:
     """A voter grants no pre-vote to a candidate that lags it by more than this number of decided entries."""
 
     @property
-    def pulse_s(self) -> float:
+    def idle_heartbeat_s(self) -> float:
         """The heartbeat interval of idle groups, of which a node may have many. Two may be lost without an election."""
         return max(self.heartbeat_s, self.election_timeout_s / 3)
 

@@ -206,14 +206,14 @@ class Leadership:
         has_work = self.pending or self._unsent or self.transfer or self._successor is not None
         return self.serving and self.reads.are_over and not has_work
 
-    def pulse(self, now: float, again_at: float) -> Sequence[Send]:
+    def idle_heartbeats(self, now: float, again_at: float) -> Sequence[Send]:
         """Return the heartbeats that are due if the leader is idle, and schedule the next ones for `again_at`."""
         if now < self.heartbeat_at or not self.is_idle or not self.hears_quorum(now):
             return ()
         beat = self._heartbeat(now, again_at)
         return [Send(other, beat) for other in self._others]
 
-    def hear_answer(self, sender: ReplicaId, ack: HeartbeatAck, now: float) -> bool:
+    def receive_idle_ack(self, sender: ReplicaId, ack: HeartbeatAck, now: float) -> bool:
         """Process an idle leader's heartbeat acknowledgement. Return False if `acknowledged` must handle it instead."""
         if ack.ballot != self.ballot or not self.is_idle or sender not in self.heard:
             return False
@@ -277,7 +277,7 @@ class Leadership:
 
     # Reads
 
-    def point_for(self, ballot: Ballot) -> int | None:
+    def read_index_for(self, ballot: Ballot) -> int | None:
         """Return the read index for a replica that has promised `ballot`, or None if a round must confirm it.
 
         See rule 5 in `reads.py`.
@@ -293,8 +293,8 @@ class Leadership:
     def _confirm_reads(self, ready: Ready) -> None:
         confirmed = self.reads.confirmed()
         if confirmed is not None:
-            assert confirmed.read_point >= self.barrier, "a read point before the barrier"
-            ready.confirmed.extend((read, confirmed.read_point) for read in confirmed.reads)
+            assert confirmed.read_index >= self.barrier, "a read point before the barrier"
+            ready.confirmed.extend((read, confirmed.read_index) for read in confirmed.reads)
 
     def acknowledged(self, replica: ReplicaId, ack: HeartbeatAck, now: float, ready: Ready) -> None:
         """Process a follower's acknowledgement of a heartbeat of this ballot."""

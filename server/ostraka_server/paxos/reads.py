@@ -1,4 +1,4 @@
-"""Linearizable reads by read index (`read_point` in the code).
+"""Linearizable reads by read index (`read_index` in the code).
 
 The leader notes its decided prefix. A round of heartbeats then confirms that no other leader can have passed it.
 
@@ -9,7 +9,7 @@ Rule 4: Nonces only increase within a ballot. In etcd #20418, a retry reused an 
 attempt caused a stale read.
 Rule 5: A replica that requests a read index includes the ballot that it has promised. If that replica and the leader
 form a quorum, no round is needed. Had another leader decided anything before the request, one of the two would have
-promised a higher ballot (`Leadership.point_for`).
+promised a higher ballot (`Leadership.read_index_for`).
 
 See Ongaro, "Consensus: Bridging Theory and Practice", section 6.4.
 """
@@ -27,7 +27,7 @@ class Round:
     """Reads that wait for a quorum to acknowledge this nonce or a later one."""
 
     nonce: int
-    read_point: int
+    read_index: int
     reads: tuple[int, ...]
 
 
@@ -54,11 +54,11 @@ class ReadRounds:
         """Whether a round should begin now."""
         return self._round is None and bool(self._waiting)
 
-    def begin(self, nonce: int, read_point: int) -> None:
+    def begin(self, nonce: int, read_index: int) -> None:
         """Begin a round for every waiting read. The caller sends `nonce` to all others after this."""
         assert self.wants_round
         assert nonce > max(self._answered.values(), default=0), "a nonce used before"
-        self._round = Round(nonce, read_point, tuple(self._waiting))
+        self._round = Round(nonce, read_index, tuple(self._waiting))
         self._waiting.clear()
 
     def answered(self, replica: ReplicaId, nonce: int) -> None:

@@ -154,11 +154,11 @@ class Replica:
         if (source := self._catchup.due(now)) is not None:
             self._at_once(source, Fetch(self.ballot, self.decided_through + 1))
 
-    def pulse(self, now: float, again_at: float) -> Sequence[Send]:
-        """See `Leadership.pulse`. These heartbeats are returned directly and are not added to the `Ready`."""
-        return self.leadership.pulse(now, again_at) if self.leadership else ()
+    def idle_heartbeats(self, now: float, again_at: float) -> Sequence[Send]:
+        """See `Leadership.idle_heartbeats`. These heartbeats are returned directly and are not added to the `Ready`."""
+        return self.leadership.idle_heartbeats(now, again_at) if self.leadership else ()
 
-    def hear_pulse(self, sender: ReplicaId, beat: Heartbeat, now: float) -> HeartbeatAck | None:
+    def receive_idle_heartbeat(self, sender: ReplicaId, beat: Heartbeat, now: float) -> HeartbeatAck | None:
         """Acknowledge a heartbeat that has no new information. Return None if `step` must handle it instead."""
         known = (self._leader, self.ballot, self._acceptor.promised_durably, self.decided_through)
         if self._campaign is not None or known != (sender, beat.ballot, beat.ballot, beat.decided_through):
@@ -167,11 +167,11 @@ class Replica:
         self._election_at = now + self._election_timeout_s
         return HeartbeatAck(beat.ballot, beat.nonce, beat.decided_through)
 
-    def hear_answer(self, sender: ReplicaId, ack: HeartbeatAck, now: float) -> bool:
+    def receive_idle_ack(self, sender: ReplicaId, ack: HeartbeatAck, now: float) -> bool:
         """Process an acknowledgement that only shows liveness. Return False if `step` must handle it instead."""
-        return self.leadership is not None and self.leadership.hear_answer(sender, ack, now)
+        return self.leadership is not None and self.leadership.receive_idle_ack(sender, ack, now)
 
-    def hear_decided(self, leader: ReplicaId, ballot: Ballot, through: int, now: float) -> None:
+    def receive_decided(self, leader: ReplicaId, ballot: Ballot, through: int, now: float) -> None:
         """Process a leader's report of its decided prefix that arrived outside a heartbeat."""
         if (leader, ballot) == (self._leader, self.ballot):
             self._believe(leader, ballot, through, now)
@@ -192,12 +192,12 @@ class Replica:
         """Start transferring leadership to `target`, which pauses proposals. Return False if it cannot start now."""
         return self.leadership is not None and self.leadership.begin_transfer(target, now, self._ready)
 
-    def tell(self, now: float) -> None:
+    def announce_decided(self, now: float) -> None:
         """If this replica is the leader, send the decided prefix to the followers immediately."""
         if self.leadership is not None:
             self.leadership.beat(now, self._ready)
 
-    def stand(self, now: float) -> None:
+    def campaign_now(self, now: float) -> None:
         """Start a pre-vote now if no leader is known, so that a new group need not wait for a timeout."""
         if self._leader is None and (self._campaign is None or self._campaign.phase is Phase.ASKING):
             self._ask(now)

@@ -192,7 +192,7 @@ class Group:
 
     def campaign(self) -> None:
         """Start an election now if no leader is known."""
-        self.replica.stand(self._clock.now())
+        self.replica.campaign_now(self._clock.now())
         self._host.wake()
 
     # The driver's side
@@ -223,10 +223,10 @@ class Group:
         return min(self.replica.deadline, self.read_index.deadline, self._waits.deadline, self.proposer.deadline)
 
     def idle_heartbeats(self, now: float, next_at: float) -> Sequence[Send]:
-        """Return the heartbeats of an idle leader (see `Replica.pulse`), or nothing if the group needs a step."""
+        """Return the heartbeats of an idle leader (see `Replica.idle_heartbeats`), or nothing if the group needs a step."""
         if self.lost or min(self.read_index.deadline, self._waits.deadline) <= now:
             return ()
-        return self.replica.pulse(now, next_at)
+        return self.replica.idle_heartbeats(now, next_at)
 
     def step(self, now: float) -> Ready:
         """Process messages and timers, propose the queued writes, and return the I/O to perform."""
@@ -351,7 +351,7 @@ class Group:
 
     def _announce_decided(self) -> None:
         """Send the decided prefix to the followers now, instead of with the next heartbeat."""
-        self.replica.tell(self._clock.now())
+        self.replica.announce_decided(self._clock.now())
         self._host.wake()
 
     def _serve_reads(self) -> None:

@@ -122,7 +122,7 @@ async def test_a_disk_that_fails_ends_it(clock):
 
 
 def test_who_goes_on_with_a_snapshot_from_right_behind_a_split_does_not_stand():
-    """It was installed once the new shard had its store (`births.py`)."""
+    """It was installed once the new shard had its store (`hosting/DESIGN.md`)."""
     base = DictBase()
     machine = Machine(base, base.state)
     for each in entries(last=SPLIT):

@@ -22,7 +22,7 @@ def reads_before_barrier() -> Patches:
 
     def confirm(self: Leadership, ready: Ready) -> None:
         if confirmed := self.reads.confirmed():
-            ready.confirmed.extend((read, confirmed.read_point) for read in confirmed.reads)
+            ready.confirmed.extend((read, confirmed.read_index) for read in confirmed.reads)
 
     serving: property = vars(Leadership)["serving"]
     assert serving.fget is not None

@@ -295,7 +295,7 @@ class ReadIndex:
         if isinstance(message, ReadIndexRequest):
             self._last_request_at[sender] = now
             leadership = self._replica.leadership
-            slot = None if leadership is None else leadership.point_for(message.ballot)
+            slot = None if leadership is None else leadership.read_index_for(message.ballot)
             if slot is None:
                 self._incoming.add(sender, message)
                 return False
@@ -313,7 +313,7 @@ class ReadIndex:
         """Pass the decided slot of the last response to the replica, after it has processed the preceding Accepts."""
         if self._decided is not None:
             (sender, response), self._decided = self._decided, None
-            self._replica.hear_decided(sender, response.ballot, response.slot, now)
+            self._replica.receive_decided(sender, response.ballot, response.slot, now)
 
     def take_confirmed(self, ready: Ready) -> None:
         """Consume the read indexes that the leader's rounds have confirmed, and respond to the followers."""

@@ -38,8 +38,8 @@ class AtRest:
         """To the leader's last heartbeat."""
         return HeartbeatAck(self.leader.ballot, self.leader.leadership.nonce, self.leader.decided_through)
 
-    def pulse(self):
-        return self.leader.pulse(self.now, self.again_at)
+    def idle_heartbeats(self):
+        return self.leader.idle_heartbeats(self.now, self.again_at)
 
 
 # The leader
@@ -48,23 +48,23 @@ class AtRest:
 def test_a_pulse_is_a_heartbeat_to_each_other_replica():
     rest = AtRest()
     expected = rest.beat
-    assert [(send.to, send.message) for send in rest.pulse()] == [(2, expected), (3, expected)]
+    assert [(send.to, send.message) for send in rest.idle_heartbeats()] == [(2, expected), (3, expected)]
     assert rest.leader.deadline == rest.again_at
     assert not rest.leader.ready(), "nothing is left to a turn"
 
 
 def test_pulses_have_nonces_of_their_own_and_come_when_they_are_due():
     rest = AtRest()
-    first = rest.pulse()
-    assert rest.pulse() == ()
+    first = rest.idle_heartbeats()
+    assert rest.idle_heartbeats() == ()
     rest.now, rest.again_at = rest.again_at, rest.again_at + 0.25
-    assert rest.pulse()[0].message.nonce == first[0].message.nonce + 1
+    assert rest.idle_heartbeats()[0].message.nonce == first[0].message.nonce + 1
 
 
 def test_a_pulse_is_not_early():
     rest = AtRest()
     rest.now -= 0.001
-    assert rest.pulse() == ()
+    assert rest.idle_heartbeats() == ()
 
 
 def has_proposed(rest):
@@ -103,8 +103,8 @@ def test_a_leader_with_anything_else_to_do_takes_a_turn(busy):
     rest = AtRest()
     busy(rest)
     deadline, nonce = rest.leader.deadline, rest.leader.leadership and rest.leader.leadership.nonce
-    assert rest.pulse() == ()
-    assert not rest.leader.hear_answer(2, HeartbeatAck(rest.follower.ballot, nonce or 0, 2), rest.now)
+    assert rest.idle_heartbeats() == ()
+    assert not rest.leader.receive_idle_ack(2, HeartbeatAck(rest.follower.ballot, nonce or 0, 2), rest.now)
     assert rest.leader.deadline == deadline, "the turn finds it due"
 
 
@@ -122,13 +122,13 @@ def test_a_leader_whose_barrier_is_not_decided_takes_turns():
         .up
     )
     assert candidate.leads and not candidate.serving
-    assert candidate.pulse(candidate.deadline, candidate.deadline + 1) == ()
+    assert candidate.idle_heartbeats(candidate.deadline, candidate.deadline + 1) == ()
 
 
 def test_a_leader_that_a_quorum_left_unanswered_steps_down_instead():
     rest = AtRest()
     rest.now += rest.leader.config.election_timeout_s
-    assert rest.pulse() == ()
+    assert rest.idle_heartbeats() == ()
     rest.leader.tick(rest.now)
     assert not rest.leader.leads
 
@@ -136,9 +136,9 @@ def test_a_leader_that_a_quorum_left_unanswered_steps_down_instead():
 def test_answers_to_pulses_keep_a_leader_leading():
     rest = AtRest()
     for _ in range(20):
-        (send, _) = rest.pulse()
-        answer = rest.follower.hear_pulse(1, send.message, rest.now)
-        assert answer is not None and rest.leader.hear_answer(2, answer, rest.now)
+        (send, _) = rest.idle_heartbeats()
+        answer = rest.follower.receive_idle_heartbeat(1, send.message, rest.now)
+        assert answer is not None and rest.leader.receive_idle_ack(2, answer, rest.now)
         rest.now, rest.again_at = rest.again_at, rest.again_at + 0.25
     assert not rest.leader.ready()
 
@@ -153,27 +153,27 @@ def test_the_leader_is_its_own_quorum_where_it_is_alone():
         .up
     )
     assert alone.serving
-    assert alone.pulse(99.0, 100.0) == [] and alone.deadline == 100.0
+    assert alone.idle_heartbeats(99.0, 100.0) == [] and alone.deadline == 100.0
 
 
 def test_an_answer_under_another_ballot_or_of_a_stranger_is_left_to_the_turn():
     rest = AtRest()
     older = rest.leader.ballot._replace(round=rest.leader.ballot.round - 1)
     heard = dict(rest.leader.leadership.heard)
-    assert not rest.leader.hear_answer(2, replace(rest.answer, ballot=older), rest.now)
-    assert not rest.leader.hear_answer(9, rest.answer, rest.now)
-    assert not rest.follower.hear_answer(3, rest.answer, rest.now)
+    assert not rest.leader.receive_idle_ack(2, replace(rest.answer, ballot=older), rest.now)
+    assert not rest.leader.receive_idle_ack(9, rest.answer, rest.now)
+    assert not rest.follower.receive_idle_ack(3, rest.answer, rest.now)
     assert rest.leader.leadership.heard == heard
 
 
 def test_a_read_after_a_pulse_is_not_confirmed_by_the_answer_to_that():
     """The answer was given before the read came: another leader may have decided more since."""
     rest = AtRest()
-    (send, _) = rest.pulse()
-    answer = rest.follower.hear_pulse(1, send.message, rest.now)
+    (send, _) = rest.idle_heartbeats()
+    answer = rest.follower.receive_idle_heartbeat(1, send.message, rest.now)
     rest.leader.read(7, rest.now)
     rest.leader.ready()
-    assert not rest.leader.hear_answer(2, answer, rest.now)
+    assert not rest.leader.receive_idle_ack(2, answer, rest.now)
     rest.leader.step(2, answer, rest.now)
     assert rest.leader.ready().confirmed == []
 
@@ -185,7 +185,7 @@ def test_a_follower_answers_a_pulse_and_waits_anew():
     rest = AtRest()
     later = rest.now + 0.5
     before = rest.follower.deadline
-    assert rest.follower.hear_pulse(1, rest.beat, later) == HeartbeatAck(rest.leader.ballot, rest.beat.nonce, 2)
+    assert rest.follower.receive_idle_heartbeat(1, rest.beat, later) == HeartbeatAck(rest.leader.ballot, rest.beat.nonce, 2)
     assert rest.follower.deadline > before
     assert not rest.follower.ready()
 
@@ -193,7 +193,7 @@ def test_a_follower_answers_a_pulse_and_waits_anew():
 def test_who_has_heard_a_pulse_supports_nobody_else():
     rest = AtRest()
     later = rest.now + 5.0
-    rest.follower.hear_pulse(1, rest.beat, later)
+    rest.follower.receive_idle_heartbeat(1, rest.beat, later)
     rest.other.tick(later)
     (ask, _) = rest.other.ready().at_once
     rest.follower.step(3, ask.message, later)
@@ -255,18 +255,18 @@ def test_a_heartbeat_that_tells_anything_new_is_left_to_the_turn(news):
     rest = AtRest()
     beat = news(rest.follower, rest.beat, rest.now)
     deadline = rest.follower.deadline
-    assert rest.follower.hear_pulse(1, beat, rest.now) is None
+    assert rest.follower.receive_idle_heartbeat(1, beat, rest.now) is None
     assert rest.follower.deadline == deadline
 
 
 def test_a_heartbeat_of_who_does_not_lead_is_left_to_the_turn():
     rest = AtRest()
-    assert rest.follower.hear_pulse(3, rest.beat, rest.now) is None
+    assert rest.follower.receive_idle_heartbeat(3, rest.beat, rest.now) is None
 
 
 def test_a_pulse_does_to_a_follower_what_a_heartbeat_in_a_turn_does():
     pulsed, turned = AtRest(), AtRest()
-    answer = pulsed.follower.hear_pulse(1, pulsed.beat, pulsed.now)
+    answer = pulsed.follower.receive_idle_heartbeat(1, pulsed.beat, pulsed.now)
     turned.follower.step(1, turned.beat, turned.now)
     ready = turned.follower.ready()
     assert [(send.to, send.message) for send in ready.at_once] == [(1, answer)]
@@ -277,7 +277,7 @@ def test_a_pulse_does_to_a_follower_what_a_heartbeat_in_a_turn_does():
 def test_an_answer_to_a_pulse_does_to_a_leader_what_it_does_in_a_turn():
     pulsed, turned = AtRest(), AtRest()
     later = pulsed.now + 0.1
-    assert pulsed.leader.hear_answer(2, pulsed.answer, later)
+    assert pulsed.leader.receive_idle_ack(2, pulsed.answer, later)
     turned.leader.step(2, turned.answer, later)
     assert not turned.leader.ready()
     assert turned.leader.leadership.heard == pulsed.leader.leadership.heard
