@@ -185,7 +185,9 @@ def test_a_follower_answers_a_pulse_and_waits_anew():
     rest = AtRest()
     later = rest.now + 0.5
     before = rest.follower.deadline
-    assert rest.follower.receive_idle_heartbeat(1, rest.beat, later) == HeartbeatAck(rest.leader.ballot, rest.beat.nonce, 2)
+    assert rest.follower.receive_idle_heartbeat(1, rest.beat, later) == HeartbeatAck(
+        rest.leader.ballot, rest.beat.nonce, 2
+    )
     assert rest.follower.deadline > before
     assert not rest.follower.ready()
 

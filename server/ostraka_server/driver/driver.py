@@ -341,7 +341,10 @@ class Driver:
         if self._is_disk_busy or self._schedule.is_awake(group):
             return False
         now = self._clock.now()
-        if isinstance(message, Heartbeat) and (ack := group.replica.receive_idle_heartbeat(sender, message, now)) is not None:
+        if (
+            isinstance(message, Heartbeat)
+            and (ack := group.replica.receive_idle_heartbeat(sender, message, now)) is not None
+        ):
             self._post_to(group, sender, ack)
             self._schedule.update(group)
             return True
