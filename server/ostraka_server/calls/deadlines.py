@@ -2,7 +2,7 @@
 
 Rule 1. A call is in at most one queue. Adding it to another queue moves it, so only the owner that currently holds the
 call chooses its timeout reply. A proposed write is therefore never reported as "definitely not applied".
-Rule 2. A call leaves its queue as soon as it has a reply, whoever sent that reply. A queue holds no finished calls.
+Rule 2. A call leaves its queue as soon as it has a reply from any source. A queue holds no finished calls.
 Rule 3. A call never times out early, and at most `RESOLUTION_S` late.
 """
 

@@ -172,7 +172,7 @@ class Group:
 
     def read_locally(self, call: Call) -> None:
         """Serve a read from the current state, however old it is. The read is rerouted if the store is damaged."""
-        if self.machine.key_range.refuse(call.spec.name, call.request) is not None:
+        if self.machine.key_range.check(call.spec, call.request) is not None:
             return self._host.reroute(call)  # The shard was split after the call had been routed.
         if self._waits.take_read(call):
             return None
@@ -223,7 +223,7 @@ class Group:
         return min(self.replica.deadline, self.read_index.deadline, self._waits.deadline, self.proposer.deadline)
 
     def idle_heartbeats(self, now: float, next_at: float) -> Sequence[Send]:
-        """Return the heartbeats of an idle leader (see `Replica.idle_heartbeats`), or nothing if the group needs a step."""
+        """Return the heartbeats that an idle leader has due, or nothing if the group needs a step."""
         if self.lost or min(self.read_index.deadline, self._waits.deadline) <= now:
             return ()
         return self.replica.idle_heartbeats(now, next_at)

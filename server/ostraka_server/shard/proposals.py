@@ -36,7 +36,7 @@ ENTRY_COMMANDS_MAX = 4096
 
 ENDED_BYTES_MAX = 8 << 20
 """The total size of the old values that one entry replaces or deletes. They stay in memory as history until they are
-flushed, and a machine can wait for a flush only between two entries. A batch that exceeds this limit by itself is
+flushed, and a machine can wait for a flush only between two entries. A single batch that exceeds this limit is
 rejected, and the SDK then sends its writes separately."""
 
 LAZY_S = 0.01

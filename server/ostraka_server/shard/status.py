@@ -1,4 +1,4 @@
-"""What a replica reports about itself: its counters, its request rate and its readiness."""
+"""The counters, the request rate and the readiness of a replica."""
 
 from __future__ import annotations
 

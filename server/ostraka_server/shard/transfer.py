@@ -19,10 +19,10 @@ class TransferFailure(Enum):
     """The transfer did not start."""
 
     NOT_CAUGHT_UP = "the node did not catch up with the leader in time; check that it is running and reachable"
-    """The transfer was abandoned before the target was told to take over."""
+    """The transfer was abandoned before the target was asked to take over."""
 
     UNCONFIRMED = "the node has not taken over in time, but it still may; see `ostraka shards`"
-    """The target was told to take over, or may still be told."""
+    """The target was asked to take over, or may still be asked."""
 
 
 async def transfer(group: Group, target: ReplicaId, clock: Clock, deadline: float) -> TransferFailure | None:

@@ -81,7 +81,8 @@ class Resolver:
                     continue
                 staging, key_range = group.machine.staging, group.machine.key_range
                 if key_range.divided_at == group.machine.applied_slot:
-                    group.proposer.propose_empty()  # The first entry after a split drops the other shard's transaction records.
+                    # The first entry after a split drops the other shard's transaction records.
+                    group.proposer.propose_empty()
                 for name, commit in list(staging.commits.items()):
                     first_seen[name] = self._first_seen.get(name, now)
                     self.commit(commit.attempt, commit.staged)

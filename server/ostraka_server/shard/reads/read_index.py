@@ -9,7 +9,7 @@ the reads that arrive meanwhile share the next one.
 Rule 2. A nonce is used once. Nonces count up from a random number, so that a response to an earlier run of the process
 is never accepted. A request that times out is repeated with a new nonce, and responses to the old one are ignored.
 Rule 3. The leader confirms a request with a round that starts after the request arrived, unless the leader and the
-requester are a quorum by themselves.
+requester alone form a quorum.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ class Installer:
     2. The log is truncated through the snapshot's slot. The entries there may not be the chosen ones, and nothing would
     show that once they are below the decided prefix. If a crash prevents this step, the next start performs it, because
     a store records the slot of the snapshot that it came from.
-    3. Consensus is told about the snapshot.
+    3. Consensus is notified of the snapshot.
     """
 
     def __init__(

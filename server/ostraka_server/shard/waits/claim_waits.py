@@ -72,8 +72,8 @@ class ClaimWaits:
 
     def take_new_write(self, call: Call, machine: Machine) -> bool:
         """Hold or reject a new write if it conflicts with a waiting call. Return whether it was taken."""
-        if call.spec is RESOLVE and not call.request.staged:
-            self._abort(name_of(call.request.attempt))
+        if call.spec is RESOLVE and not call.parsed.resolve.staged:
+            self._abort(name_of(call.parsed.resolve.attempt))
         elif call.spec is STAGE and self._reject_if_aborted(call):
             return True
         if not (self._waiting or machine.lessor.overdue):
@@ -154,7 +154,7 @@ class ClaimWaits:
             self._reject_if_aborted(call)
 
     def _reject_if_aborted(self, call: Call) -> bool:
-        is_aborted = call.spec is STAGE and name_of(call.request.attempt) in self._aborted
+        is_aborted = call.spec is STAGE and name_of(call.parsed.stage.attempt) in self._aborted
         if is_aborted:
             call.respond(errors.claimed("the transaction was aborted before this shard staged it: retry it"))
         return is_aborted

@@ -4,7 +4,7 @@ Rule 1. Waiting changes no state. A call may be repeated on this or the next lea
 Rule 2. A waiter that has had no call here for `ABSENT_S` is evicted from the lock's queue, because it has crashed, is
 partitioned or has stopped waiting. A new leader gives every waiter that long to return. A waiter that is granted the
 lock while it is absent also has that long to return, or the lock is released. Once that release has been proposed, the
-waiter is not told that it holds the lock.
+waiter is never notified that it holds the lock.
 Rule 3. At its deadline, a call receives the current status of the lock, not an error.
 """
 

@@ -11,8 +11,9 @@ from ostraka.v1.common_pb2 import CLAIMED
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
+from ostraka_server.calls.lease_responses import LEASE_READERS
 from ostraka_server.calls.responses import ReplyBuilder
-from ostraka_server.commands.table import LEASES, LOCKS, RELEASE, RESOLVE, WAIT
+from ostraka_server.commands.table import RELEASE, RESOLVE
 from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import Rejected, Result
@@ -70,7 +71,7 @@ class Waits:
 
         That is true of a resolve whose transaction already has its response, unless its claims block another call.
         """
-        return call.spec is RESOLVE and bool(call.request.staged) and not self._claims
+        return call.spec is RESOLVE and bool(call.parsed.resolve.staged) and not self._claims
 
     def take_read(self, call: Call) -> bool:
         """Hold a read that has to wait, or serve it if it reads leases or locks, which need the group time."""
@@ -82,7 +83,7 @@ class Waits:
                 return True
         if self._claims.take_read(call, self._applier.machine):
             return True
-        if call.spec not in (LEASES, LOCKS, WAIT):
+        if call.spec not in LEASE_READERS:
             return False
         self._applier.stats.reads += 1
         call.respond(self._lease_reply(call))
