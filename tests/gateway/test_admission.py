@@ -9,6 +9,7 @@ import pytest
 from ostraka_server.config import Limits
 from ostraka_server.gateway.admission import (
     BURST,
+    DECODED_REJECTIONS_MAX,
     MIN_BYTES,
     MIN_CALLS,
     MIN_CALLS_OF_ANY_SIZE,
@@ -162,3 +163,36 @@ def test_under_overload_two_calls_of_any_size_are_taken() -> None:
     node.offer(20, 10.0)
     assert node.refused
     assert node.admission.in_flight == MIN_CALLS_OF_ANY_SIZE, "one is received while the other is synced"
+
+
+def fill(admission: Admission, shard: int, now: float = 0.0) -> int:
+    """Admit calls to one of several shards until one is rejected, and return their number."""
+    admitted = 0
+    while not (admission.check_node(1, now, has_shards=True) or admission.check_shard(shard, now)):
+        admission.admit(shard, 1)
+        admitted += 1
+    return admitted
+
+
+def test_a_backlog_in_one_shard_leaves_the_others_a_fair_share() -> None:
+    admission = Admission(LIMITS, 0.0)
+    assert fill(admission, 1) == BURST * MIN_CALLS
+    assert fill(admission, 2) == MIN_CALLS // 2
+    assert fill(admission, 1) == 0
+
+
+def test_one_shard_cannot_use_all_of_the_nodes_capacity() -> None:
+    admission = Admission(Limits(calls_in_flight_max=100), 0.0)
+    assert fill(admission, 1) == 75
+    assert admission.check_shard(1, 0.0) == "share of calls_in_flight_max (100) for this shard"
+    assert fill(admission, 2) == 19
+
+
+def test_a_flood_is_rejected_without_decoding_until_the_window_ends() -> None:
+    admission = Admission(LIMITS, 0.0)
+    fill(admission, 1)
+    for _ in range(DECODED_REJECTIONS_MAX - 1):
+        assert admission.check_node(1, 0.0, has_shards=True) is None
+        assert admission.check_shard(1, 0.0) is not None
+    assert admission.check_node(1, 0.0, has_shards=True) == "wait_ms_max (200)"
+    assert admission.check_node(1, WINDOW_S, has_shards=True) is None

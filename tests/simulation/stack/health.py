@@ -1,8 +1,9 @@
 """Determines whether a simulated cluster has a healthy majority, and which clients can reach it.
 
 A majority is healthy if its nodes run at full speed with complete data and reach each other, and if every other node is
-down, frozen, or cut off from all of them in at least one direction. There is no healthy majority during a gray failure,
-such as a slow node, a lossy network or a partial partition, because no short bound on latency holds then.
+down, frozen, or cut off from all of them in at least one direction. One link within the majority may be down, in one or
+both directions, if a third node can relay and the nodes have had `DETECTION_S` to notice. There is no healthy majority
+during a gray failure, such as a slow node or a lossy network, because no short bound on latency holds then.
 
 The answer comes from the state of the simulator, not from the product's own failure detectors.
 """
@@ -16,6 +17,7 @@ from math import inf
 
 from tests.simulation.faults import Fault
 from tests.simulation.network import Conditions
+from tests.simulation.recorder import Link
 from tests.simulation.stack.cluster import Cluster, SimulatedClient
 from tests.simulation.stack.disk import PLENTY
 from tests.simulation.stack.host import Host
@@ -32,6 +34,8 @@ VISIBLE = frozenset({
 })  # fmt: skip
 """The fault classes that `Health` takes into account. Tiny limits are not among them: they make requests queue."""
 
+DETECTION_S = 5.5
+"""The time to notice a broken link and to abandon the requests on it. A silent link is noticed within 4.5 seconds."""
 FULL_SPEED_S = 0.0001
 """A process runs at full speed if an event costs it at most this much CPU time on average."""
 BACKLOG_S = 0.01
@@ -46,6 +50,8 @@ class Majority:
 
     nodes: tuple[Host, ...]
     incarnations: tuple[Hashable, ...]
+    broken_links: frozenset[Link]
+    """The blocked directions of the one link that may be down."""
 
 
 class Health:
@@ -56,9 +62,17 @@ class Health:
         self._lines, self._frames = cluster.wires.lines, cluster.wires.frames
         self._links = list(permutations([node.number for node in cluster.nodes], 2))
         self._gray_until = 0.0
+        self._latest: Majority | None = None
+        self._latest_since = 0.0
 
     def majority(self) -> Majority | None:
         """Return the healthy majority, or None if there is none."""
+        if (majority := self._find_majority()) != self._latest:
+            self._latest, self._latest_since = majority, self._cluster.now
+        is_undetected = majority and majority.broken_links and self._cluster.now < self._latest_since + DETECTION_S
+        return None if is_undetected else majority
+
+    def _find_majority(self) -> Majority | None:
         nodes = self._cluster.nodes
         running = [node for node in nodes if node.process is not None and not node.process.paused]
         self._gray_until = max(self._gray_until, self._network_recovers_at(), *map(self._recovers_at, running), 0.0)
@@ -66,8 +80,11 @@ class Health:
             return None
         for size in range(len(running), len(nodes) // 2, -1):
             for members in combinations(running, size):
-                if self._is_healthy(members, [node for node in running if node not in members]):
-                    return Majority(members, tuple((node.process, node.process.disturbed) for node in members))
+                broken = frozenset(filter(self._lines.blocked, permutations([node.number for node in members], 2)))
+                can_relay = size > 2 and len(set(map(frozenset, broken))) == 1
+                others = [node for node in running if node not in members]
+                if (not broken or can_relay) and self._is_healthy(members, others):
+                    return Majority(members, tuple((node.process, node.process.disturbed) for node in members), broken)
         return None
 
     def reaches(self, client: SimulatedClient, majority: Majority) -> bool:
@@ -87,15 +104,11 @@ class Health:
 
     def _is_healthy(self, members: Sequence[Host], others: Sequence[Host]) -> bool:
         blocked = self._lines.blocked
-        return (
-            not any(blocked((a.number, b.number)) for a, b in permutations(members, 2))
-            and all(
-                all(blocked((other.number, node.number)) for node in members)
-                or all(blocked((node.number, other.number)) for node in members)
-                for other in others
-            )
-            and all(map(self._is_intact, members))
-        )
+        return all(
+            all(blocked((other.number, node.number)) for node in members)
+            or all(blocked((node.number, other.number)) for node in members)
+            for other in others
+        ) and all(map(self._is_intact, members))
 
     def _is_intact(self, node: Host) -> bool:
         return node.repaired and node.up.gateway.rejection is None and node.name not in self._cluster.watch.distrusted

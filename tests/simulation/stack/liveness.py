@@ -44,6 +44,7 @@ JUDGED = "liveness: operations judged"
 JUDGED_IN_FAULT = "liveness: operations judged with a failed minority"
 JUDGED_IN_FAILOVER = "liveness: operations judged across a failover"
 """Counts the judged operations that were in flight while the majority lacked a leader and a node had failed."""
+JUDGED_WITH_LINK_DOWN = "liveness: operations judged with a link down"
 NOT_JUDGED = "liveness: operations not judged"
 
 OPERATIONS = "get", "read", "put", "delete", "count", "txn", "position", "compact"
@@ -141,6 +142,8 @@ class Liveness:
             count(NOT_JUDGED)
             return
         count(JUDGED)
+        if self._majority.broken_links:
+            count(JUDGED_WITH_LINK_DOWN)
         if len(self._majority.nodes) < len(self._cluster.nodes):
             count(JUDGED_IN_FAULT)
             if self._failover_at >= max(operation.began, self._reachable_since[operation.client]):

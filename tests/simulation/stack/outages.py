@@ -1,4 +1,4 @@
-"""Plans in which a minority fails cleanly, once at a time, and for long enough to expose a stalled operation.
+"""Plans in which a minority or one link fails cleanly, and for long enough to expose a stalled operation.
 
 Random plans mix short faults with gray failures, so the liveness check (`liveness.py`) can rarely judge a failover in
 them. In these plans it judges every one.
@@ -26,6 +26,9 @@ FAULTS = Fault.PAUSE, Fault.PARTITION, Fault.PARTITION, Fault.CRASH
 STARTS_S = (2.0, 4.0), (12.0, 14.0)
 """Each outage starts within one of these intervals."""
 OUTAGE_S = 7.0
+LINK_FAULTS = Fault.RING, Fault.ASYMMETRIC
+"""A link is cut in both directions or in one. It stays down for the rest of the plan, because detection is slow."""
+LINK_STARTS_S = 4.0, 6.0
 DURATION_S = 22.0
 LEADERS = 0.8
 """The share of outages that are aimed at the leader of a shard."""
@@ -36,10 +39,12 @@ class OutagePlan(StackPlan):
     """A plan whose pauses, partitions and crashes are injected by `Outages`."""
 
 
-def with_outages(plan: StackPlan) -> OutagePlan:
-    """Return a plan with the same settings and load, whose faults are outages."""
+def with_outages(plan: StackPlan, *, of_link: bool = False) -> OutagePlan:
+    """Return a plan with the same settings and load, whose faults are outages of nodes or of one link."""
     random = plan.random("outages")
     injections = [Injection(n, random.uniform(*span), random.choice(FAULTS)) for n, span in enumerate(STARTS_S, 1)]
+    if of_link:
+        injections = [Injection(1, random.uniform(*LINK_STARTS_S), random.choice(LINK_FAULTS))]
     changes = {
         "members": max(3, plan.members),
         "duration_s": DURATION_S,
@@ -59,6 +64,7 @@ class Outages:
             Fault.PAUSE: self._freeze,
             Fault.PARTITION: self._cut_off,
             Fault.CRASH: self._crash,
+            **{fault: partial(self._cut_link, fault) for fault in LINK_FAULTS},
         }
 
     @property
@@ -87,6 +93,14 @@ class Outages:
     def _cut_off(self, random: Random) -> None:
         self._scene.fired(Fault.PARTITION)
         self._cluster.cut_off(self._minority(random), self._seconds, clients_too=random.random() < 0.5)
+
+    def _cut_link(self, fault: Fault, random: Random) -> None:
+        """Cut the link between the two nodes that lead the most shards."""
+        hosts = [host for host in self._scene.hosts if host.serves]
+        a, b = random.sample([host.number for host in sorted(hosts, key=_shards_led)[-2:]], 2)
+        self._scene.fired(fault)
+        links = [(a, b), (b, a)] if fault is Fault.RING else [(a, b)]
+        self._cluster.wires.cut(links, self._scene.plan.duration_s - self._cluster.now)
 
     def _crash(self, random: Random) -> None:
         for host in self._minority(random)[:1]:

@@ -7,11 +7,13 @@ import pytest
 
 from ostraka._calls.failover import Failover
 from ostraka._routing.nodes import Nodes
+from ostraka.txn import Put
+from ostraka_server.peers.links import Links
 from tests.simulation.faults import Fault
 from tests.simulation.plan import Injection
 from tests.simulation.stack import liveness
 from tests.simulation.stack.cluster import run
-from tests.simulation.stack.health import Health
+from tests.simulation.stack.health import DETECTION_S, Health
 from tests.simulation.stack.liveness import Liveness
 from tests.simulation.stack.outages import OutagePlan
 from tests.simulation.stack.tier import LeasesTier, LocksTier, ShardsTier, StackTier, TxnsTier
@@ -26,7 +28,7 @@ OUTAGES = {
     "crashed": lambda cluster, node: node.kill(),
 }
 GRAY_FAILURES = {
-    "partial partition": lambda cluster: cluster.wires.isolate([1], [2], 60),
+    "link that has only just failed": lambda cluster: cluster.wires.isolate([1], [2], 60),
     "slow node": lambda cluster: cluster.nodes[0].slow_down(0.01),
     "slow disk": lambda cluster: cluster.nodes[0].disk.slowness.update(log=100),
     "slow clock": lambda cluster: cluster.nodes[0].clock.run_at(0.1),
@@ -63,6 +65,34 @@ def test_a_write_that_waits_at_the_former_leader_is_reported(outage):
         pytest.raises(Violation, match=r"Client\.put of client 101 has waited"),
     ):
         write_during(outage)
+
+
+def transact_with_link_down(links):
+    """Commit a transaction over shards that n1 and n2 lead while these links are down. Return the run's counts."""
+
+    async def scenario(cluster):
+        check, client = Liveness(cluster, cluster._timeline), cluster.client(timeout=30)
+        await client.split("m")
+        for shard in (1, 2):
+            await client.transfer_leader(shard, f"n{shard}")
+        cluster.wires.cut(links, 60)
+        await cluster.sleep(DETECTION_S + 0.1)
+        txn = client.process.start(client.txn(then=[Put("a", "1"), Put("z", "1")]))
+        await cluster.until(lambda: txn.done() or check._stall is not None, 30)
+        check.check()
+        txn.result()
+
+    return run(scenario).counts
+
+
+@pytest.mark.parametrize("links", [[(1, 2)], [(2, 1)], [(1, 2), (2, 1)]], ids=str)
+def test_a_transaction_across_a_broken_link_is_judged_and_stalls_without_relaying(links):
+    assert transact_with_link_down(links)[liveness.JUDGED_WITH_LINK_DOWN] == 1
+    with (
+        patch.object(Links, "relays", lambda self, node: ()),
+        pytest.raises(Violation, match=r"Client\.txn of client 101 has waited"),
+    ):
+        transact_with_link_down(links)
 
 
 def test_a_shard_that_elects_no_leader_is_reported():

@@ -28,8 +28,10 @@ class StackTier:
     faults = LASTING | SUDDEN
 
     def draw(self, seed: int, always: frozenset[Fault] = frozenset()) -> StackPlan:
-        """One plan in eight has only long outages of a minority, so that the liveness check can judge failovers."""
+        """For the liveness check, one plan in 8 has only long outages of nodes, and one in 16 of a link."""
         plan = stack_plan.draw(seed, always)
+        if seed % 16 == 3 and not always:
+            return with_outages(plan, of_link=True)
         return with_outages(plan) if seed % 8 == 7 and not always else plan
 
     def run(self, plan: StackPlan, recorder: Recorder | None = None) -> Outcome:
