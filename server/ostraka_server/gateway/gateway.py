@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from math import inf
 from typing import NamedTuple, Protocol, cast
 
 from google.protobuf.message import DecodeError
@@ -31,7 +32,7 @@ from ostraka_server.shard.group import Group
 from ostraka_server.wire.replica_pb2 import Request
 
 PARKED_RETRY_S = 0.05
-"""Parked calls are routed again at this interval, and whenever their shard's descriptor changes."""
+"""Parked calls are routed again whenever their shard's descriptor changes, and at this interval if it has a route."""
 
 LAYOUT_LAG_S = 1.0
 """How long a call that names an unknown shard waits for it. A client may learn of a split before this node does."""
@@ -279,7 +280,7 @@ class Gateway:
         if call.is_done:
             return
         if (target := self._locate(call)) == group:
-            self._park(group, call, may_wait=self._table.leader_of(group) is not None)
+            self._park(group, call, needs_leader=self._table.leader_of(group) is None)
         else:
             self._dispatch(call, target)
 
@@ -334,7 +335,7 @@ class Gateway:
     def _dispatch(self, call: Call, target: Target) -> None:
         if isinstance(target, int):
             if not self._backend.shards.send(target, call, self._execute):
-                self._park(target, call, may_wait=self._table.descriptor(target) is None)
+                self._park(target, call, needs_leader=self._table.descriptor(target) is not None)
         elif isinstance(target, Reply):
             call.respond(target)
         else:
@@ -351,50 +352,57 @@ class Gateway:
 
     # Parking
 
-    def _park(self, group: int, call: Call, *, may_wait: bool) -> None:
+    def _park(self, group: int, call: Call, *, needs_leader: bool) -> None:
         """Keep a call until it is worth routing again, or reject it if its caller is better off elsewhere."""
+        now, until = self._clock.now(), self._wait_for_leader_until(call) if needs_leader else inf
         if call.is_long_poll and self.rejection is not None:
             call.respond(self.rejection)
-        elif not may_wait and not self._may_wait_for_leader(call):
+        elif until <= now:
             call.respond(errors.no_leader(SHARDS.get(group, group)))
         elif call.is_shared:
             call.respond(errors.batch_would_wait())
         else:
             if group not in self._parked:
-                self._parked[group] = DeadlineQueue(self._clock, on_drop=lambda call, _: self._count_parked(call, -1))
-            self._parked[group].add(call, None, call.waits_until)
+                self._parked[group] = DeadlineQueue(self._clock, self._resume, lambda c, _: self._count_parked(c, -1))
+            self._parked[group].add(call, None, min(until, call.waits_until))
             self._count_parked(call, 1)
-            if not self._is_retry_scheduled:
-                self._is_retry_scheduled = True
-                self._clock.call_at(self._clock.now() + PARKED_RETRY_S, self._retry_parked)
+            self._schedule_retry()
 
-    def _may_wait_for_leader(self, call: Call) -> bool:
-        """Return whether a call may wait here although this node cannot reach a leader, and may itself be cut off.
+    def _wait_for_leader_until(self, call: Call) -> float:
+        """Return how long a call may wait here although this node cannot reach a leader, and may itself be cut off.
 
         A call that can go to another node waits only long enough to bridge a leader transfer. A long poll never waits,
         because a leader that is unknown here keeps a lock waiter's place in the queue for only a few seconds.
         """
         if call.forwarded or call.is_long_poll:
-            return False
-        return not call.can_redirect or self._clock.now() < call.received_at + self._limits.read_point_wait_ms / 1000
+            return -inf
+        return call.received_at + self._limits.read_point_wait_ms / 1000 if call.can_redirect else inf
 
     def _count_parked(self, call: Call, sign: int) -> None:
         if (shard := self._admitted.get(call)) is not None:
             self._admission.park(shard, sign * call.size)
 
+    def _schedule_retry(self) -> None:
+        if self._parked and not self._is_retry_scheduled:
+            self._is_retry_scheduled = True
+            self._clock.call_at(self._clock.now() + PARKED_RETRY_S, self._retry_parked)
+
     def _retry_parked(self) -> None:
+        """Retry the calls that may get further now. Those of a leaderless shard cost no CPU time while they wait."""
         self._is_retry_scheduled = False
         for group in list(self._parked):
-            self._unpark(group)
+            if self._backend.shards.has_route(group) or self._table.descriptor(group) is None:
+                self._unpark(group)
+        self._parked = {group: queue for group, queue in self._parked.items() if queue}
+        self._schedule_retry()
 
     def _unpark(self, group: int) -> None:
-        if (queue := self._parked.get(group)) is None:
-            return
-        calls = queue.take()
+        calls = self._parked[group].take() if group in self._parked else []
         for call in calls:
             self._count_parked(call, -1)
         for call in calls:
-            call.expire(self._clock.now())
-            self.begin(call)
-        if not queue:
-            self._parked.pop(group, None)
+            self._resume(call)
+
+    def _resume(self, call: Call) -> None:
+        call.expire(self._clock.now())
+        self.begin(call)

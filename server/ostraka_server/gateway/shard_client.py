@@ -147,6 +147,10 @@ class ShardClient:
         call.respond(errors.not_leader(SHARDS.get(group, group), leader, self._addresses[leader]))
         return True
 
+    def has_route(self, group: int) -> bool:
+        """Return whether the group has a known leader, or there is a relay that may know one."""
+        return self.table.leader_of(group) is not None or bool(self._relays(None))
+
     def _forward(self, group: int, call: Call, leaders: tuple[str | None, ...]) -> bool:
         """Send a call to the last of `leaders`, through a relay if necessary. Return whether that was possible."""
         node = leaders[-1]
