@@ -6,7 +6,7 @@ The node is `ostraka_server.node.node.Node` as it is; sockets, files, clock and 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from random import Random
 from typing import Any, cast
 
@@ -21,6 +21,7 @@ from ostraka_server.node.node import Node
 from ostraka_server.node.surroundings import Surroundings
 from ostraka_server.shard.group import Group
 from ostraka_server.status.serving import Serving
+from ostraka_server.wire.replica_pb2 import Frame
 from tests.simulation.clock import Clock, WallClock
 from tests.simulation.coverage import DEATH
 from tests.simulation.faults import Fault
@@ -217,9 +218,12 @@ class Host:
 
     # What arrives, in the process
 
-    def overtake(self, source: int, messages: Iterable[bytes]) -> None:
+    def overtake(self, source: int, frame: Frame) -> None:
         if self.serves:
-            self.up.replicas.driver.receive(f"n{source}", messages)
+            self.up.replicas.driver.receive(f"n{source}", frame.messages)
+            for request in frame.requests:
+                if request.internal:
+                    self.up.gateway.serve(request, lambda reply: None)
 
     def start_exchange(self, context: ExchangeContext) -> asyncio.Task[None]:
         return asyncio.create_task(self.up.node.services.exchange.exchange(None, cast(Any, context)))

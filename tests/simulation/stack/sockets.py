@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.commands.table import SPECS
 from ostraka_server.config import Address
 from ostraka_server.peers.frames import FrameReader
 from ostraka_server.peers.sockets import CONNECT_TIMEOUT_S, UNACKNOWLEDGED_MAX_MS, Listener
@@ -17,6 +19,8 @@ if TYPE_CHECKING:
     from tests.simulation.stack.wires import Host, Wires
 
 P = TypeVar("P", bound=asyncio.Protocol)
+
+_STEPS = {name for name, spec in SPECS.items() if spec.internal}
 
 PATIENCE_S = UNACKNOWLEDGED_MAX_MS / 1000
 
@@ -113,6 +117,13 @@ class Letter:
     def is_rpc(self) -> bool:
         """Whether the frame carries requests, cancellations or responses."""
         return any(frame.requests or frame.cancellations or frame.responses for frame in FrameReader().feed(self.data))
+
+    @property
+    def has_steps(self) -> bool:
+        """Whether the frame carries a step of two-phase commit, or the result of one."""
+        (frame,) = FrameReader().feed(self.data)
+        results = (Reply.FromString(each.reply).WhichOneof("result") for each in frame.responses)
+        return any(each.internal for each in frame.requests) or any(result in _STEPS for result in results)
 
     @property
     def is_hello(self) -> bool:

@@ -8,8 +8,9 @@ from random import Random
 from typing import Protocol
 
 from ostraka_server.peers.frames import FrameReader
+from ostraka_server.wire.replica_pb2 import Frame
 from tests.simulation.faults import Fault
-from tests.simulation.network import Conditions, Network
+from tests.simulation.network import FLICKER_LOSS, Conditions, Network
 from tests.simulation.recorder import Link
 from tests.simulation.stack.lines import Lines
 from tests.simulation.stack.process import Process
@@ -19,7 +20,7 @@ from tests.simulation.timeline import Timeline
 from tests.simulation.trace import Trace
 
 RESETS_PER_LOSS = 0.1
-"""A frame of requests or responses breaks its connection with this fraction of the probability of message loss."""
+"""A frame of forwarded requests breaks its connection with this fraction of the probability of message loss."""
 
 
 class Host(Protocol):
@@ -32,8 +33,8 @@ class Host(Protocol):
     def boundary(self, where: str) -> bool:
         """Whether its process dies at this moment."""
 
-    def overtake(self, source: int, messages: Iterable[bytes]) -> None:
-        """Replica messages of another node that did not come by the connection in use; in the process."""
+    def overtake(self, source: int, frame: Frame) -> None:
+        """Receive a frame from another node outside of its connection. This runs in the host's process."""
 
     def start_exchange(self, context: ExchangeContext) -> asyncio.Task[None]:
         """A client opened a stream; in the process."""
@@ -71,8 +72,20 @@ class Frames(Network[Letter]):
             super().send(source, target, message)
 
     def _send_rpc(self, link: Link, message: Letter) -> None:
-        """Requests and responses rely on TCP, so one of their frames is lost only together with its connection."""
-        if link in self.unheard or self._happens(self.conditions.loss * RESETS_PER_LOSS):
+        """Requests and responses rely on TCP, so one of their frames is lost only together with its connection.
+
+        Steps of two-phase commit are also delivered late and repeatedly, as relays and older releases may deliver them.
+        """
+        conditions, is_lost = self.conditions, link in self.unheard
+        if message.has_steps:
+            self._sent.append((link, message))
+            is_lost |= self._happens(conditions.loss) or (self._flickers(link) and self._happens(FLICKER_LOSS))
+            is_late = not is_lost and self._happens(conditions.straggle)
+            if is_late or (not is_lost and self._happens(conditions.duplicate)):
+                self._trace.count("late or repeated step")
+                self._post_late(link, message)
+            is_lost |= is_late
+        if is_lost or self._happens(conditions.loss * RESETS_PER_LOSS):
             self._trace.count("connection reset under a request")
             message.end.abort()
         else:
@@ -137,5 +150,5 @@ class Wires:
         host = self._numbered[target]
         if host.process is not None:
             self._trace.note(f"{source} > {target} late frame {len(letter.data)}")
-            messages = [message for frame in FrameReader().feed(letter.data) for message in frame.messages]
-            host.process.happen(f"late {source}", lambda: host.overtake(source, messages))
+            (frame,) = FrameReader().feed(letter.data)
+            host.process.happen(f"late {source}", lambda: host.overtake(source, frame))
