@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka.v1.kv_pb2 import Compare
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from tests.machine.commands import txn
@@ -49,14 +48,3 @@ def test_an_answer_given_from_within_the_answer_comes_too_late() -> None:
 def test_what_may_be_repeated_and_what_is_answered_here(command: Command, is_read: bool, is_local_read: bool) -> None:
     call = Asked(command)
     assert (call.is_read, call.is_local_read) == (is_read, is_local_read)
-
-
-def test_a_range_is_routed_by_its_first_key() -> None:
-    assert Asked(whole_range()).key == b"a"
-    assert Asked(delete(b"d", b"f")).key == b"d"
-
-
-def test_a_transaction_is_routed_by_the_first_key_that_it_names() -> None:
-    assert Asked(txn(Compare(key=b"c", version=0), then=[put(b"d")])).key == b"c"
-    assert Asked(txn(otherwise=[txn(then=[put(b"d")])])).key == b"d"
-    assert Asked(txn()).key == b"", "of the first shard"

@@ -44,10 +44,10 @@ async def test_a_call_with_a_reply_leaves_immediately_and_its_owner_is_notified(
     cancelled, removed = Asked(put()), Asked(put())
     queue.add(cancelled, "cancelled")
     queue.add(removed, "removed")
-    cancelled.answer(errors.cancelled())
+    cancelled.respond(errors.cancelled())
     assert queue.items() == [(removed, "removed")]
     assert queue.take() == [removed]
-    removed.answer(errors.cancelled())
+    removed.respond(errors.cancelled())
     queue.add(removed, "finished")
     assert not queue and dropped == ["cancelled"]
 

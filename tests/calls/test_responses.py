@@ -8,8 +8,9 @@ from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import Compare, GetRequest, RangeRequest
 from ostraka_server.calls import errors
+from ostraka_server.commands.results import Rejected
 from ostraka_server.levels import Level
-from ostraka_server.machine import Machine, Rejected
+from ostraka_server.machine import Machine
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.machine.bases import apply, empty
 from tests.machine.commands import compact, entry, gets, puts, txn
@@ -33,10 +34,10 @@ def read(machine: Machine, command: Command) -> Asked:
 def test_every_answer_says_who_gave_it_and_when() -> None:
     machine = empty()
     for call in (write(machine, put()), read(machine, get()), write(machine, delete())):
-        response = getattr(call.reply, call.kind or "")
+        response = getattr(call.reply, call.spec.name)
         header = response.header
         assert (header.cluster, header.shard, header.node, header.ballot_round) == (77, 1, "n1", 4)
-        assert header.revision == machine.revision or call.kind != "delete"
+        assert header.revision == machine.revision or call.spec.name != "delete"
 
 
 def test_a_put_answers_its_own_revision_and_what_was_there_if_asked() -> None:

@@ -26,9 +26,9 @@ from ostraka.txn import (
     version,
 )
 from ostraka.v1.exchange_pb2 import Call, Reply
-from ostraka_server.calls.responses import refused
+from ostraka_server.calls.errors import rejected
 from ostraka_server.config import Limits
-from ostraka_server.machine import Machine, validate
+from ostraka_server.machine import Machine
 from tests.client.fake_cluster import FakeCluster
 from tests.machine.bases import apply, empty
 from tests.machine.commands import entry
@@ -45,9 +45,9 @@ class Shard:
 
     def serve(self, call: Call) -> Reply:
         asked = Asked(call.command)
-        problem = validate(asked.request, Limits())
+        problem = asked.spec.validate(asked.request, Limits())
         if problem is not None:
-            return refused(problem)
+            return rejected(problem)
         if asked.is_read:
             return ANSWERS.to_read(asked, self.machine, 1)
         self.entries += 1

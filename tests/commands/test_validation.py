@@ -20,6 +20,7 @@ from ostraka.v1.kv_pb2 import (
 )
 from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, Fence, FencedRequest, LockClient, ProclaimRequest, ReleaseRequest
+from ostraka_server.commands.results import PutResult, Rejected
 from ostraka_server.commands.txn_validation import TXN_DEPTH_MAX
 from ostraka_server.commands.validation import (
     FENCES_MAX,
@@ -29,9 +30,8 @@ from ostraka_server.commands.validation import (
     TTL_MS_MIN,
     check_transaction,
 )
-from ostraka_server.machine import PutResult, Rejected, validate
 from tests.machine.bases import apply, empty
-from tests.machine.commands import batch, delete, entry, get, gets, put, puts, requested, scan, txn
+from tests.machine.commands import batch, delete, entry, get, gets, put, puts, scan, txn, validate
 
 
 @dataclass(frozen=True)
@@ -74,7 +74,7 @@ def nested(depth: int) -> Command:
     ],
 )
 def test_good_requests_pass(command: Command) -> None:
-    assert validate(requested(command), Sizes()) is None
+    assert validate(command, Sizes()) is None
 
 
 @pytest.mark.parametrize(
@@ -153,7 +153,7 @@ def test_good_requests_pass(command: Command) -> None:
     ],
 )
 def test_bad_requests_are_refused_by_name(command: Command, reason: common_pb2.Reason.ValueType, says: str) -> None:
-    refused = validate(requested(command), Sizes(txn_operations_max=100 if "DEPTH" in says else 4))
+    refused = validate(command, Sizes(txn_operations_max=100 if "DEPTH" in says else 4))
     assert refused is not None and refused.reason == reason and says in refused.message
 
 
@@ -196,9 +196,9 @@ def leased(put: Command, lease: int = 1, ttl_ms: int = 0) -> Command:
 
 @pytest.mark.parametrize("within", [fenced, leased, batch, lambda put: batch(fenced(put)), lambda put: txn(then=[put])])
 def test_a_put_within_another_request_is_refused_as_if_it_stood_alone(within: Callable[[Command], Command]) -> None:
-    assert validate(requested(within(put(b"full", b"8 bytes!"))), Sizes()) is None
+    assert validate(within(put(b"full", b"8 bytes!")), Sizes()) is None
     for bad in (put(b""), put(b"5byte"), put(b"k", b"nine byte")):
-        alone, refused = (validate(requested(command), Sizes()) for command in (bad, within(bad)))
+        alone, refused = (validate(command, Sizes()) for command in (bad, within(bad)))
         assert alone is not None and refused is not None and refused.reason == alone.reason
 
 
@@ -223,7 +223,7 @@ LARGEST = b"v" * LOCK_VALUE_BYTES_MAX
     ],
 )
 def test_good_requests_about_leases_and_locks_pass(command: Command) -> None:
-    assert validate(requested(command), Sizes()) is None
+    assert validate(command, Sizes()) is None
 
 
 @pytest.mark.parametrize(
@@ -259,7 +259,7 @@ def test_good_requests_about_leases_and_locks_pass(command: Command) -> None:
     ],
 )
 def test_bad_requests_about_leases_and_locks_are_refused_by_name(command: Command, says: str) -> None:
-    refused = validate(requested(command), Sizes())
+    refused = validate(command, Sizes())
     assert refused is not None and says in refused.message
 
 

@@ -16,7 +16,16 @@ from ostraka.cli.formats.reader import read_records
 from ostraka.cli.formats.records import BadFile, BadRecord, decode_record, encode_record
 from ostraka.position import Position
 from ostraka.v1.common_pb2 import INVALID
-from ostraka_server.commands.results import ReadResult, TxnResult
+from ostraka_server.commands.results import (
+    AnswerLost,
+    CompactResult,
+    DeleteResult,
+    PutResult,
+    RangeResult,
+    ReadResult,
+    Rejected,
+    TxnResult,
+)
 from ostraka_server.config import Config, ConfigError
 from ostraka_server.disk.directory import rollback_guard
 from ostraka_server.disk.directory.data_directory import DirectoryRefused, NodeDirectory
@@ -35,14 +44,6 @@ from ostraka_server.disk.log.format import (
     unpack_header,
     unpack_identity,
     unpack_manifest,
-)
-from ostraka_server.machine import (
-    AnswerLost,
-    CompactResult,
-    DeleteResult,
-    PutResult,
-    RangeResult,
-    Rejected,
 )
 from ostraka_server.machine.lease.leases import Leases
 from ostraka_server.machine.lease.locks import Locks

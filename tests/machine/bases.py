@@ -7,7 +7,8 @@ from contextlib import contextmanager
 from typing import Any
 
 from ostraka.v1.kv_pb2 import RangeRequest
-from ostraka_server.machine import Machine, RangeResult, Result, read
+from ostraka_server.commands.results import RangeResult, Result
+from ostraka_server.machine import Machine, read
 from ostraka_server.machine.mvcc.cache import Cache
 from ostraka_server.values import EMPTY_STATE, Delta, MachineState, PastFields, Row
 

@@ -19,6 +19,9 @@ from ostraka.v1.kv_pb2 import (
     TxnRequest,
 )
 from ostraka.v1.session_pb2 import CloseRequest, RegisterRequest
+from ostraka_server.commands.results import Rejected
+from ostraka_server.commands.table import request_in
+from ostraka_server.commands.validation import Limits
 from ostraka_server.levels import Level
 from ostraka_server.wire.entry_pb2 import Entry
 
@@ -94,3 +97,9 @@ def numbered(command: Command, client: int, sequence: int, answered_below: int =
     copy = Command(client=client, sequence=sequence, answered_below=answered_below)
     copy.MergeFrom(command)
     return copy
+
+
+def validate(command: Command, limits: Limits) -> Rejected | None:
+    """Check a command as the gateway does."""
+    spec, request = request_in(command)
+    return spec.validate(request, limits)

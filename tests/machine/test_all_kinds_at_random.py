@@ -10,16 +10,17 @@ import pytest
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.commands.result_codec import encode_result
 from ostraka_server.commands.results import StagedResult
+from ostraka_server.commands.table import TXN
 from ostraka_server.config import Limits
 from ostraka_server.disk.store import MemoryFactory, Owner, Store, begin_with
 from ostraka_server.levels import HIGHEST, Level
-from ostraka_server.machine import Machine, validate
+from ostraka_server.machine import Machine
 from ostraka_server.values import EMPTY_STATE
 from ostraka_server.wire.entry_pb2 import Entry
 from ostraka_server.wire.record_pb2 import Answer
 from tests import audit
 from tests.machine.bases import DictBase, apply, flush, ranged
-from tests.machine.commands import requested
+from tests.machine.commands import validate
 
 KEYS = [b"\0", b"a", b"a\0", b"f", b"m", b"m\0", b"z", b"\xff"]
 HUGE = 2**64 - 1
@@ -158,7 +159,7 @@ class Requests:
         while True:
             operations, compares = self.some(self.operation), self.some(self.compare)[:1]
             whole = Command(txn={"compares": compares, "then": operations}).txn
-            if not (validate(whole, Limits()) or self.machine.key_range.refuse("txn", whole)):
+            if not (TXN.validate(whole, Limits()) or self.machine.key_range.check(TXN, whole)):
                 part = {"checks": [{"compares": compares, "expected": self.pick([0, 0, 1])}], "operations": operations}
                 return dict(self.here(), attempt=self.attempt(), part=part)
 
@@ -186,7 +187,7 @@ class Requests:
             if (kind == "commit" or kind not in PARTS) and self.maybe():
                 command.client, command.sequence = self.pick([7, 8]), self.machine.applied_slot // 4 + self.pick([0, 1])
                 command.answered_below = max(0, command.sequence - 3)
-            if kind in PARTS or validate(requested(command), Limits()) is None:
+            if kind in PARTS or validate(command, Limits()) is None:
                 return command
 
 
@@ -236,7 +237,7 @@ class Twins:
         start, end = self.steady.key_range.range
         rows, expected = (ranged(each, start or b"\0", end or b"\0") for each in (self.restless, self.steady))
         assert end == b"\0" or list(rows.rows) == list(expected.rows)
-        if self.steady.applied_slot > self.steady.key_range.divided_at:
+        if self.steady.applied_slot > self.steady.key_range.split_slot:
             assert all(map(self.steady.get, self.steady.lessor.leases.attached))
         assert audit.of_machine(self.steady) == audit.of_machine(self.restless) == []
         self.store.close()
@@ -272,7 +273,7 @@ def test_flushes_restarts_and_splits_change_no_answer(seed):
         else:
             entry.commands.extend(each.SerializeToString() for each in requests.some(requests.command))
         twins.apply(entry.SerializeToString())
-        if twins.steady.key_range.has_divided(twins.steady.applied_slot):
+        if twins.steady.key_range.was_split_at(twins.steady.applied_slot):
             shards.append(twins.child(len(shards) + 1))
         elif (chance := random.random()) < 0.1:
             twins.flush()

@@ -5,9 +5,11 @@ from __future__ import annotations
 import pytest
 
 from ostraka.v1 import common_pb2
-from ostraka_server.machine import ChildShard, KeyRange, Rejected, children_in
+from ostraka_server.commands.results import Rejected
+from ostraka_server.commands.table import request_in
+from ostraka_server.machine import ChildShard, KeyRange, children_in
 from ostraka_server.machine.records import MalformedRecord
-from tests.machine.commands import delete, gets, put, requested, scan
+from tests.machine.commands import delete, gets, put, scan
 
 MIDDLE = ChildShard(slot=5, group=3, start=b"m", end=b"", revision=9)
 
@@ -33,7 +35,7 @@ def records_of(key_range: KeyRange) -> dict[bytes, bytes]:
 
 def refusal(key_range: KeyRange, command) -> int | None:
     """The reason, where it is refused."""
-    refused = key_range.refuse(command.WhichOneof("request"), requested(command))
+    refused = key_range.check(*request_in(command))
     assert refused is None or isinstance(refused, Rejected)
     return refused and refused.reason
 
@@ -123,7 +125,7 @@ def test_the_same_split_again_changes_nothing():
     key_range = KeyRange(2)
     assert key_range.split(5, 3, b"m", 9)
     assert not key_range.split(6, 3, b"m", 9)
-    assert (key_range.children, key_range.has_divided(5), key_range.has_divided(6)) == ((MIDDLE,), True, False)
+    assert (key_range.children, key_range.was_split_at(5), key_range.was_split_at(6)) == ((MIDDLE,), True, False)
 
 
 # Records
@@ -149,7 +151,7 @@ def test_a_new_shard_finds_itself_in_its_parents_records_and_then_keeps_its_own(
     parent = KeyRange(2)
     parent.split(5, 3, b"m", 9)
     child = restarted(parent, group=3)
-    assert (child.began, child.parent, child.divided_at, child.sibling, child.children) == (5, 2, 5, 2, ())
+    assert (child.began, child.parent, child.split_slot, child.sibling, child.children) == (5, 2, 5, 2, ())
     again = KeyRange(3)
     own = records_of(child)
     again.load(own)
@@ -198,9 +200,9 @@ def test_an_empty_range_at_the_end_is_answered():
 
 
 def test_who_names_keys_of_several_shards_is_told_those_of_this_one():
-    refused = domain_of(b"c", b"m").refuse("range", requested(scan(b"a", b"z")))
+    refused = domain_of(b"c", b"m").check(*request_in(scan(b"a", b"z")))
     assert (
         refused is not None and "shard 3 holds only those from b'c' up to, but not including, b'm'" in refused.message
     )
-    refused = domain_of(b"c", b"").refuse("range", requested(scan(b"a", b"z")))
+    refused = domain_of(b"c", b"").check(*request_in(scan(b"a", b"z")))
     assert refused is not None and "from b'c' on" in refused.message

@@ -8,15 +8,8 @@ import pytest
 
 from ostraka.v1 import common_pb2
 from ostraka.v1.kv_pb2 import DESCENDING, RangeRequest
-from ostraka_server.machine import (
-    DELETE_BYTES_MAX,
-    DELETE_PREV_BYTES_MAX,
-    DeleteResult,
-    Machine,
-    PutResult,
-    Rejected,
-    read,
-)
+from ostraka_server.commands.results import DeleteResult, PutResult, Rejected
+from ostraka_server.machine import DELETE_BYTES_MAX, DELETE_PREV_BYTES_MAX, Machine, read
 from ostraka_server.machine.mvcc.cache import Cache
 from ostraka_server.values import Row
 from tests.machine.bases import DictBase, apply, empty, flush, ranged

@@ -7,8 +7,8 @@ import pytest
 from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import Compare, GetRequest, RangeRequest
-from ostraka_server.commands.results import TxnResult
-from ostraka_server.machine import AnswerLost, DeleteResult, Done, Machine, PutResult, Rejected, Result, sessions
+from ostraka_server.commands.results import AnswerLost, DeleteResult, Done, PutResult, Rejected, Result, TxnResult
+from ostraka_server.machine import Machine, sessions
 from ostraka_server.machine.sessions import encode_session
 from tests.machine.bases import DictBase, apply, empty, flush
 from tests.machine.commands import close, delete, entry, get, numbered, put, register, scan, txn

@@ -11,9 +11,9 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import LeasedPutRequest, PutRequest
 from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, Fence, FencedRequest, ReleaseRequest
-from ostraka_server.commands.results import NumbersResult, PutResult
+from ostraka_server.commands.results import NumbersResult, PutResult, Rejected
 from ostraka_server.levels import Level
-from ostraka_server.machine import Machine, Rejected, lock_status
+from ostraka_server.machine import Machine, lock_status
 from ostraka_server.wire.entry_pb2 import Entry, Split
 from tests import audit
 from tests.machine.bases import DictBase, apply, flush
@@ -159,7 +159,7 @@ def test_a_split_that_comes_again_or_lies_outside_leaves_state_and_digest_as_an_
     for group, at in ((CHILD, AT), (CHILD, b"c"), (9, AT), (9, b"z"), (9, b"")):
         apply(shards.parent, split_entry(group, at))
         apply(other, entry())
-        assert not shards.parent.key_range.has_divided(shards.parent.applied_slot)
+        assert not shards.parent.key_range.was_split_at(shards.parent.applied_slot)
     assert shards.parent.key_range.range == (b"", AT)
     assert shards.parent.digest == other.digest
 

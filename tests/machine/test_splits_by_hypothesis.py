@@ -12,8 +12,9 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import LeasedPutRequest, PutRequest
 from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, ReleaseRequest
+from ostraka_server.commands.results import Rejected
 from ostraka_server.levels import Level
-from ostraka_server.machine import Machine, Rejected
+from ostraka_server.machine import Machine
 from tests import audit
 from tests.machine.bases import DictBase, apply, flush
 from tests.machine.commands import delete, entry, numbered, put, register
@@ -120,7 +121,7 @@ class Split(RuleBasedStateMachine):
         machine, base = self.shards[place]
         number = 1 + max(each.key_range.group for each, _ in self.shards)
         apply(machine, split_entry(number, at))
-        if machine.key_range.has_divided(machine.applied_slot):
+        if machine.key_range.was_split_at(machine.applied_slot):
             flush(machine, base)
             own = deepcopy(base)
             self.shards.append((Machine(own, own.state, group=number), own))
@@ -160,7 +161,7 @@ class Split(RuleBasedStateMachine):
     def no_shard_has_anything_of_another(self):
         """From the entry behind the split on."""
         for machine, _ in self.shards:
-            if machine.applied_slot > machine.key_range.divided_at:
+            if machine.applied_slot > machine.key_range.split_slot:
                 assert all(map(machine.key_range.has, machine.lessor.leases.attached))
                 assert all(map(machine.key_range.has, machine.lessor.locks.names))
 

@@ -6,10 +6,11 @@ from collections.abc import Sequence
 
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
-from ostraka_server.calls.responses import ReplyBuilder, refused
+from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.disk.store import ConnectionFactory, Owner, Store, complete, take
-from ostraka_server.machine import Machine, ScanBudget, validate
+from ostraka_server.machine import Machine, ScanBudget
 from ostraka_server.machine.mvcc.cache import Cache
 from ostraka_server.shard.reads.local_reads import Scan
 from ostraka_server.values import EMPTY_STATE, Delta
@@ -63,10 +64,10 @@ class Replica:
     def read(self, command: Command, *, bounded: bool = False) -> Outcome:
         """What the sender of a read is told; `bounded`: in so few bytes that a range is soon cut."""
         call = _call(command)
-        refusal = validate(call.request, _Limits())
+        refusal = call.spec.validate(call.request, _Limits())
         answers = FEW_BYTES if bounded else ANSWERS
         if refusal:
-            return _outcome(refused(refusal))
+            return _outcome(errors.rejected(refusal))
         if call.needs_scan:
             return _outcome(self._walked(call, answers))
         return _outcome(answers.to_read(call, self.machine, _BALLOT_ROUND))

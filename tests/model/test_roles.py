@@ -14,8 +14,7 @@ from ostraka.v1.kv_pb2 import Compare, DeleteRequest, GetRequest, Operation, Put
 from ostraka.v1.lease_pb2 import GrantRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, ReleaseRequest
 from ostraka.v1.transaction_pb2 import Part, StageRequest
-from ostraka_server.commands.results import StagedResult
-from ostraka_server.machine import Rejected
+from ostraka_server.commands.results import Rejected, StagedResult
 from tests.machine.commands import delete, put
 from tests.machine.txn.test_staging import Shard, attempt, leased, resolve
 from tests.simulation.mutants.registry import MUTANTS

@@ -120,5 +120,5 @@ def test_locks_that_are_held_longest_come_first_of_those_that_nobody_waits_for()
     for owner, name in enumerate((b"old", b"young"), 1):
         node.call(Command(acquire=lock_pb2.AcquireRequest(name=name, owner=owner, ttl_ms=600_000)))
         node.clock.advance(5.0)
-    (first,) = node.group.machine.lessor.locks.most_wanted(1)
+    (first,) = node.group.machine.lessor.locks.most_contended(1)
     assert first.name == b"old"

@@ -11,8 +11,9 @@ from ostraka.v1.common_pb2 import CLAIMED, INVALID, NOT_UPGRADED
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.request_levels import GUARDED, IGNORABLE
+from ostraka_server.commands.results import Rejected
 from ostraka_server.levels import HIGHEST, Level
-from ostraka_server.machine import Machine, Rejected
+from ostraka_server.machine import Machine
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.client.virtual_time import virtual_time
 from tests.gateway.lone_node import LoneNode

@@ -114,6 +114,11 @@ def is_overloaded(reply: Reply) -> bool:
     return reply.error.detail.reason == Reason.OVERLOADED
 
 
+def is_timeout(reply: Reply) -> bool:
+    """Return whether the request's deadline passed."""
+    return reply.error.code == Status.DEADLINE_EXCEEDED
+
+
 def is_claimed(reply: Reply) -> bool:
     """Return whether the request conflicted with an unfinished cross-shard transaction."""
     return reply.error.detail.reason == Reason.CLAIMED

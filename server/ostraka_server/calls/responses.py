@@ -87,7 +87,7 @@ class ReplyBuilder:
         self._fill_header(header, ballot_round, result.revision)
         return reply
 
-    def to_leasing(self, call: Call, machine: Machine, ballot_round: int, time_ms: int, now: float) -> Reply:
+    def to_lease_read(self, call: Call, machine: Machine, ballot_round: int, time_ms: int, now: float) -> Reply:
         """Build the reply to a read of leases or locks. `time_ms` is the current group time, if it is known."""
         reply = Reply()
         time_ms = max(time_ms, machine.lessor.leases.time_ms)
@@ -106,7 +106,7 @@ class ReplyBuilder:
         self._fill_header(header, ballot_round, machine.revision)
         return reply
 
-    def walk(self, request: RangeRequest) -> RangeScan:
+    def scan(self, request: RangeRequest) -> RangeScan:
         """Return a scan that executes a range read incrementally."""
         return RangeScan(request, self._range_bytes_max)
 
@@ -246,6 +246,3 @@ def state_of(request: GetRequest | RangeRequest, machine: Machine) -> tuple[int,
         )
         return revision, rows._replace(message=why)
     return revision, rows
-
-
-refused = errors.rejected

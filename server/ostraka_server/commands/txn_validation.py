@@ -64,11 +64,6 @@ def deletes_ranges(request: TxnRequest) -> bool:
     return any(isinstance(piece, DeleteRequest) and piece.range_end for piece in pieces(request))
 
 
-def first_key(request: TxnRequest) -> bytes:
-    """Return the first key in the transaction, or b"" if it has none."""
-    return next((piece.key for piece in pieces(request)), b"")
-
-
 def operations(request: TxnRequest) -> int:
     """Return the length of the longest list, counting a nested transaction as 1 plus its own longest list.
 

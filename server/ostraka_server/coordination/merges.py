@@ -7,11 +7,12 @@ from collections.abc import Iterator, Sequence
 from heapq import merge
 from itertools import islice
 from operator import attrgetter
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.kv_pb2 import GetsRequest
 from ostraka.v1.lease_pb2 import LeaseInfo
+from ostraka.v1.session_pb2 import CloseRequest, RegisterRequest
 from ostraka_server.calls import errors
 from ostraka_server.calls.lease_responses import KEYS_MAX, PAGE_MAX
 from ostraka_server.commands.table import CLOSE, GETS, LEASES, LOCKS, RANGE, REGISTER
@@ -32,7 +33,7 @@ async def merge_gets(scatter: Scatter) -> Reply:
     rejected, and the client sends one batch per shard. That keeps one shard from delaying the keys of the others.
     """
     call, clock, whole, bytes_left = scatter.call, scatter.clock, Reply(), scatter.bytes_max
-    if not call.request.any_shards:
+    if not call.parsed.gets.any_shards:
         return errors.several_shards(GETS.name, [shard.shard for shard in scatter.shards])
 
     def reject() -> None:
@@ -42,18 +43,18 @@ async def merge_gets(scatter: Scatter) -> Reply:
 
     async def read(keys: Sequence[bytes]) -> None:
         nonlocal bytes_left
-        reply = await scatter.send(GetsRequest(keys=keys, takes_columns=call.request.takes_columns), may_wait=False)
+        reply = await scatter.send(GetsRequest(keys=keys, takes_columns=call.parsed.gets.takes_columns), may_wait=False)
         bytes_left -= reply.ByteSize()
         if reply.HasField("error") or reply.range.more or bytes_left < 0:
             return reject()
-        if not keys[0] <= call.request.keys[0] <= keys[-1]:  # The header is that of the first key's shard.
+        if not keys[0] <= call.parsed.gets.keys[0] <= keys[-1]:  # The header is that of the first key's shard.
             reply.range.ClearField("header")
             reply.range.read_revision = 0
         whole.MergeFrom(reply)
         now = clock.now()
         clock.call_at(now + min(SLOW_SHARD_S, SLOW_SHARD_SHARE * (call.deadline - now)), reject)
 
-    keys = sorted(call.request.keys)
+    keys = sorted(call.parsed.gets.keys)
     by_shard = (keys[bisect_left(keys, s.start) : bisect_left(keys, s.end) if s.end else None] for s in scatter.shards)
     await fan_out(map(read, filter(None, by_shard)))
     whole.range.count = call.size
@@ -62,7 +63,7 @@ async def merge_gets(scatter: Scatter) -> Reply:
 
 async def merge_locks(scatter: Scatter) -> Reply:
     """List locks by name, one shard after another, until the page is full."""
-    reply, limit = Reply(), min(scatter.call.request.limit or PAGE_MAX, PAGE_MAX)
+    reply, limit = Reply(), min(scatter.call.parsed.locks.limit or PAGE_MAX, PAGE_MAX)
     page = reply.locks
     for request in _copy_for_each_shard(scatter):
         request.limit = limit - len(page.locks)
@@ -79,7 +80,7 @@ async def merge_locks(scatter: Scatter) -> Reply:
 async def merge_leases(scatter: Scatter) -> Reply:
     """List leases by id. A lease that has copies in several shards is listed once."""
     pages = await scatter.gather(_copy_for_each_shard(scatter))
-    reply, limit = Reply(), min(scatter.call.request.limit or PAGE_MAX, PAGE_MAX)
+    reply, limit = Reply(), min(scatter.call.parsed.leases.limit or PAGE_MAX, PAGE_MAX)
     reply.leases.header.CopyFrom(pages[0].header)
     complete_through = min((page.leases[-1].lease for page in pages if page.more), default=None)
     leases: dict[int, LeaseInfo] = {}
@@ -100,7 +101,7 @@ async def merge_sessions(scatter: Scatter) -> Reply:
 
     The reply is the first error, if there is one. It says "definitely not applied" only if that holds in every shard.
     """
-    request = scatter.call.request
+    request = cast("RegisterRequest | CloseRequest", scatter.call.request)
     parts = (type(request)(shard=shard.shard, client=request.client) for shard in scatter.shards)
     replies = await fan_out(map(scatter.send, parts))
     failed = next((reply for reply in replies if reply.HasField("error")), None)
@@ -114,7 +115,7 @@ async def merge_sessions(scatter: Scatter) -> Reply:
 def _copy_for_each_shard(scatter: Scatter) -> Iterator[Any]:
     """Yield copies of a listing request, each restricted to the key range of one shard."""
     for shard in scatter.shards:
-        part = type(scatter.call.request)()
+        part: Any = type(scatter.call.request)()
         part.CopyFrom(scatter.call.request)
         part.start, part.end = shard.start, shard.end
         yield part

@@ -40,7 +40,7 @@ async def merge_range(scatter: Scatter) -> Reply:
     A read in key order first fixes the revision of every part, and then reads only as many parts as fill the page. A
     read in any other order needs the first rows of all parts.
     """
-    request: RangeRequest = scatter.call.request
+    request = scatter.call.parsed.range
     shards, reply = scatter.shards, Reply()
     if problem := _problem(request, shared_revision=min((shard.revision for shard in shards[1:]), default=0)):
         return errors.invalid(f"the range spans {len(shards)} shards: {problem}")
@@ -128,7 +128,7 @@ async def _fix_revisions(scatter: Scatter, parts: Sequence[RangeRequest], page: 
         count.CopyFrom(part)
         count.count_only = True
     responses = await _read_all(scatter, counts)
-    merge_summaries(scatter.call.request, parts, responses, page)
+    merge_summaries(scatter.call.parsed.range, parts, responses, page)
     for part, response in zip(parts, responses, strict=True):
         part.revision, part.strength = response.read_revision, SERIALIZABLE
         part.at_unix_ms = part.max_staleness_ms = part.min_revision = 0
@@ -136,7 +136,7 @@ async def _fix_revisions(scatter: Scatter, parts: Sequence[RangeRequest], page: 
 
 async def _read_page(scatter: Scatter, parts: Sequence[RangeRequest], page: RangeResponse) -> None:
     """Read the parts one after another, in key order, until the page is full."""
-    request, size = scatter.call.request, 0
+    request, size = scatter.call.parsed.range, 0
     for part in reversed(parts) if request.sort_order == DESCENDING else parts:
         is_full = len(page.kvs) == request.limit > 0 or size > scatter.bytes_max // 2
         part.without_count = True

@@ -318,11 +318,11 @@ class Gateway:
         return shards
 
     def _locate_by_number(self, call: Call) -> Target:
-        table, number = self._table, call.request.shard
+        table, number = self._table, call.shard_number
         if number:
             if table.shard(number) is None and self._clock.now() >= call.received_at + LAYOUT_LAG_S:
                 return errors.no_such_shard(number)
-            return cast(int, number)  # A data shard has the same number as its group.
+            return number  # A data shard has the same number as its group.
         if table.is_whole:
             return table.layout.shards[0].group
         if call.spec.cross_shard is CrossShard.BROADCAST:

@@ -10,7 +10,6 @@ from collections.abc import AsyncIterator
 from math import inf
 
 from ostraka.clock import Clock
-from ostraka.errors import Status
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.lock_pb2 import (
     AcquireRequest,
@@ -20,6 +19,7 @@ from ostraka.v1.lock_pb2 import (
     ReleaseRequest,
     WaitRequest,
 )
+from ostraka_server.calls.conditions import is_timeout
 from ostraka_server.gateway.gateway import Gateway
 
 LEAVE_QUEUE_S = 0.3
@@ -106,7 +106,7 @@ def _has_timed_out(reply: Reply) -> bool:
 
     The leader replies to a long poll at its deadline, so a node that has forwarded it usually times out first.
     """
-    return reply.error.code == Status.DEADLINE_EXCEEDED
+    return is_timeout(reply)
 
 
 def timeout_ms(timeout_s: float | None) -> int:

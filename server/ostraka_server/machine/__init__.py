@@ -1,17 +1,5 @@
 """The pure, deterministic state machine of one shard. Start with `Machine`; DESIGN.md explains the design."""
 
-from ostraka_server.commands.results import (
-    AnswerLost,
-    CompactResult,
-    DeleteResult,
-    Done,
-    NumbersResult,
-    PutResult,
-    RangeResult,
-    Rejected,
-    Result,
-)
-from ostraka_server.commands.validation import Limits
 from ostraka_server.machine.entry import UnknownEntry
 from ostraka_server.machine.key_range import ChildShard, KeyRange, children_in
 from ostraka_server.machine.lease.lessor import Lessor, lock_status
@@ -21,41 +9,28 @@ from ostraka_server.machine.mvcc.cache import Cache, Caches
 from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, DELETE_PREV_BYTES_MAX
 from ostraka_server.machine.mvcc.range_scan import RangeScan, ScanBudget, needs_scan, read
 from ostraka_server.machine.mvcc.rows import Base, Rows
-from ostraka_server.machine.reach import reach, validate
 
 __all__ = [
     "DELETE_BYTES_MAX",
     "DELETE_PREV_BYTES_MAX",
-    "AnswerLost",
     "Base",
     "Cache",
     "Caches",
     "Change",
     "ChildShard",
-    "CompactResult",
     "Contender",
-    "DeleteResult",
-    "Done",
     "KeyRange",
     "Lessor",
-    "Limits",
     "Lock",
     "LockChange",
     "Locks",
     "Machine",
-    "NumbersResult",
-    "PutResult",
-    "RangeResult",
     "RangeScan",
-    "Rejected",
-    "Result",
     "Rows",
     "ScanBudget",
     "UnknownEntry",
     "children_in",
     "lock_status",
     "needs_scan",
-    "reach",
     "read",
-    "validate",
 ]

@@ -17,7 +17,6 @@ from typing import Any, NamedTuple
 from ostraka.v1 import common_pb2
 from ostraka_server.commands.results import Rejected
 from ostraka_server.commands.spec import CommandSpec
-from ostraka_server.commands.table import SPECS
 from ostraka_server.machine.records import MalformedRecord, decoded
 from ostraka_server.wire.record_pb2 import Domain as Record
 
@@ -88,12 +87,12 @@ class KeyRange:
         """The start and the end of the key range."""
         return self.start, self.end
 
-    def has_divided(self, slot: int) -> bool:
+    def was_split_at(self, slot: int) -> bool:
         """Return whether the entry at `slot`, which must be the last one applied, split the shard."""
         return bool(self.children) and self.children[-1].slot == slot
 
     @property
-    def divided_at(self) -> int:
+    def split_slot(self) -> int:
         """The slot of the latest split that involved this shard, or 0 if there was none."""
         return self.children[-1].slot if self.children else self.began
 
@@ -114,9 +113,6 @@ class KeyRange:
         self.children = (*self.children, ChildShard(slot, group, at, self.end, revision))
         self.end, self.is_whole, self._changed = at, False, True
         return True
-
-    def refuse(self, kind: str, request: Any) -> Rejected | None:
-        return self.check(SPECS[kind], request)
 
     def check(self, spec: CommandSpec[Any], request: Any) -> Rejected | None:
         """Return an error if the request is not entirely within this shard, or else None."""

@@ -154,7 +154,7 @@ class Machine:
                 self.lessor.begin(level, wall_ms, digest)
         before, key_range = self._revision, self.key_range
         self.lessor.locks.changes.clear()
-        if not key_range.is_whole and slot == key_range.divided_at + 1:
+        if not key_range.is_whole and slot == key_range.split_slot + 1:
             self.lessor.finish_split()
             self.staging.finish_split()
         if self._level >= Level.TRANSACTIONS:
@@ -219,9 +219,6 @@ class Machine:
         """Return what a request would claim in the current state. It must wait for claims that conflict with these."""
         ended = self.lessor.lease_ended_by(spec, request)
         return [*claims_in(spec.spans(request)), *(() if ended is None else ended.claims())]
-
-    def wanted(self, kind: str | None, request: Any) -> Sequence[Claim]:
-        return self.claims_of(table.SPECS[kind or ""], request)
 
     def _perform_fenced(self, request: FencedRequest, digest: StateDigest) -> Result:
         """Execute the write if all of its fences hold."""

@@ -10,9 +10,10 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 
+from ostraka_server.commands.results import Result
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.logging_setup import fields
-from ostraka_server.machine import ChildShard, Machine, Result
+from ostraka_server.machine import ChildShard, Machine
 from ostraka_server.shard.budgets import ApplyBudget, MemoryBudget
 from ostraka_server.shard.status import GroupStats
 from ostraka_server.values import Entry, Row
@@ -100,7 +101,7 @@ class Applier:
         self.decided_through = decided_through
         """The last decided slot that a `Ready` has reported. Later slots are not in the log yet."""
         self.memory = memory
-        self.is_paused_at_split = machine.key_range.has_divided(machine.applied_slot)
+        self.is_paused_at_split = machine.key_range.was_split_at(machine.applied_slot)
         """Whether applying is paused after a split, because the child shard starts from exactly this state."""
         self.is_store_frozen = False
         """Whether the store must not change while a child shard copies it. `unflushed_max` is suspended meanwhile."""
@@ -217,6 +218,6 @@ class Applier:
         if entry.slot in self.sampled_digests:
             self.sampled_digests[entry.slot] = self.machine.digest
         self._on_applied(entry, results)
-        if self.machine.key_range.has_divided(entry.slot):
+        if self.machine.key_range.was_split_at(entry.slot):
             self.is_paused_at_split = True
             self._on_split()

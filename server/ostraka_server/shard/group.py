@@ -12,8 +12,9 @@ from ostraka.clock import Clock, WallClock
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.responses import ReplyBuilder, needs_other_shards
+from ostraka_server.commands.results import Result
 from ostraka_server.disk.store import DamagedStore
-from ostraka_server.machine import Machine, Result
+from ostraka_server.machine import Machine
 from ostraka_server.paxos import Ready, Replica
 from ostraka_server.paxos.messages import Message, Send
 from ostraka_server.shard.applier import Applier

@@ -133,7 +133,7 @@ class Overview:
         held = [
             (len(lock.queue), leasing.leases.time_ms - holder.held_ms, lock.name, holder.by)
             for leasing in parts
-            for lock in leasing.locks.most_wanted(LOCKS_MAX)
+            for lock in leasing.locks.most_contended(LOCKS_MAX)
             if (holder := lock.holder) is not None
         ]
         return {

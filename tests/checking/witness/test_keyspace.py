@@ -22,7 +22,8 @@ from ostraka.checking.witness import (
     Txn,
     just_after,
 )
-from ostraka_server.machine import DeleteResult, Machine, PutResult
+from ostraka_server.commands.results import DeleteResult, PutResult
+from ostraka_server.machine import Machine
 from tests.checking.witness.stores import requested
 from tests.machine.bases import apply, empty, ranged
 from tests.machine.commands import delete, entry, put

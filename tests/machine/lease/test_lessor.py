@@ -14,9 +14,17 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import LeasedPutRequest, Operation, PutRequest, TxnRequest
 from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, Fence, FencedRequest, ProclaimRequest, ReleaseRequest
-from ostraka_server.commands.results import BatchResult, DeleteResult, NumbersResult, PutResult, TxnResult
+from ostraka_server.commands.results import (
+    BatchResult,
+    DeleteResult,
+    NumbersResult,
+    PutResult,
+    Rejected,
+    Result,
+    TxnResult,
+)
 from ostraka_server.levels import Level
-from ostraka_server.machine import Machine, Rejected, Result, lock_status
+from ostraka_server.machine import Machine, lock_status
 from ostraka_server.machine.lease import lessor
 from ostraka_server.machine.lease.locks import PAST_MAX
 from tests import audit

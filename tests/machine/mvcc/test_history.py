@@ -10,7 +10,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import RangeRequest
-from ostraka_server.machine import CompactResult, Machine, Rejected, Result, Rows, read
+from ostraka_server.commands.results import CompactResult, Rejected, Result
+from ostraka_server.machine import Machine, Rows, read
 from ostraka_server.machine.mvcc.cache import Cache
 from ostraka_server.values import Delta, Row
 from tests import audit

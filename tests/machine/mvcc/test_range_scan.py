@@ -23,7 +23,8 @@ from ostraka.v1.kv_pb2 import (
     SortOrder,
     SortTarget,
 )
-from ostraka_server.machine import RangeResult, RangeScan, Rows, ScanBudget, read
+from ostraka_server.commands.results import RangeResult
+from ostraka_server.machine import RangeScan, Rows, ScanBudget, read
 from ostraka_server.machine.mvcc.range_scan import response_bytes
 from ostraka_server.values import Row
 from tests.machine.bases import DictBase, apply, empty, flush

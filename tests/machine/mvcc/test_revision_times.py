@@ -6,7 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ostraka.v1 import common_pb2
-from ostraka_server.machine import Machine, Rejected
+from ostraka_server.commands.results import Rejected
+from ostraka_server.machine import Machine
 from ostraka_server.machine.mvcc.revision_times import POINTS_MAX, RevisionTimes
 from tests.machine.bases import DictBase, apply, empty, flush
 from tests.machine.commands import compact, entry, put

@@ -21,9 +21,9 @@ from ostraka.v1.transaction_pb2 import (
     Staged,
     StageRequest,
 )
-from ostraka_server.commands.results import CommitResult, OutcomeResult, StagedResult
+from ostraka_server.commands.results import CommitResult, OutcomeResult, Rejected, StagedResult
 from ostraka_server.levels import HIGHEST
-from ostraka_server.machine import Machine, Rejected
+from ostraka_server.machine import Machine
 from ostraka_server.machine.claims import of_key
 from ostraka_server.wire.entry_pb2 import Entry
 from tests import audit

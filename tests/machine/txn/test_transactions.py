@@ -9,8 +9,8 @@ import pytest
 from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import CompactRequest, Compare, GetRequest, RangeRequest
-from ostraka_server.commands.results import ReadResult, TxnResult
-from ostraka_server.machine import DeleteResult, Machine, PutResult, RangeResult, Rejected
+from ostraka_server.commands.results import DeleteResult, PutResult, RangeResult, ReadResult, Rejected, TxnResult
+from ostraka_server.machine import Machine
 from ostraka_server.machine.txn import evaluation as transaction
 from ostraka_server.machine.txn.evaluation import TXN_RESPONSE_BYTES_MAX
 from ostraka_server.values import Row

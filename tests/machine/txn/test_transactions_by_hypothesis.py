@@ -13,9 +13,8 @@ from hypothesis import strategies as st
 
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import Compare, DeleteRequest, GetRequest, Operation, PutRequest, RangeRequest, TxnRequest
-from ostraka_server.commands.results import ReadResult, TxnResult
+from ostraka_server.commands.results import RangeResult, ReadResult, Rejected, TxnResult
 from ostraka_server.commands.txn_validation import written_twice
-from ostraka_server.machine import RangeResult, Rejected
 from ostraka_server.values import Row
 from tests.machine.bases import apply, empty, ranged
 from tests.machine.commands import entry, put

@@ -10,7 +10,7 @@ from ostraka.v1.common_pb2 import LINEARIZABLE
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import TxnRequest
 from ostraka.v1.transaction_pb2 import Attempt, OutcomeRequest, ResolveRequest, Staged, StageRequest
-from ostraka_server.calls.call import READS, Call
+from ostraka_server.calls.call import Call
 from ostraka_server.coordination.scatter import Slice
 from ostraka_server.coordination.txn import resolver
 from ostraka_server.coordination.txn.resolver import Resolver
@@ -187,6 +187,6 @@ def weaker_reads_pass_claims() -> Patches:
     original = claim_waits._ignores_claims
 
     def is_of_the_past(call: Call) -> bool:
-        return original(call) or (call.kind in READS and call.request.strength != LINEARIZABLE)
+        return original(call) or (call.spec.has_read_options and call.request.strength != LINEARIZABLE)
 
     return [patch.object(claim_waits, "_ignores_claims", is_of_the_past)]

@@ -19,8 +19,8 @@ from ostraka_server.shard.checkpoint.flusher import Flusher
 from tests.simulation.mutants.mutant import WAKES_AT, Patches, method
 
 
-def _divided_at(domain: KeyRange) -> int:
-    return domain.divided_at
+def _split_slot(domain: KeyRange) -> int:
+    return domain.split_slot
 
 
 def foreign_keys_served() -> Patches:
@@ -29,7 +29,7 @@ def foreign_keys_served() -> Patches:
     def check(self: KeyRange, spec: object, request: Any) -> Rejected | None:
         return None
 
-    return [method(KeyRange, "check", check, _divided_at)]
+    return [method(KeyRange, "check", check, _split_slot)]
 
 
 def snapshots_overtake_splits() -> Patches:

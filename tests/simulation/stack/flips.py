@@ -19,12 +19,12 @@ from math import ceil
 from random import Random
 
 from ostraka.errors import OutcomeUnknown
+from ostraka_server.commands.results import Rejected
 from ostraka_server.config import Log, Store
 from ostraka_server.disk.log import LogCorrupt
 from ostraka_server.disk.store import DamagedStore, MemoryFactory, Owner, StoreError
 from ostraka_server.disk.store import Store as OpenStore
 from ostraka_server.gateway.routing import FIRST_GROUP, SHARDS
-from ostraka_server.machine import Rejected
 from tests.machine.bases import empty, ranged
 from tests.simulation.stack.cluster import Cluster, KiB, run
 from tests.simulation.stack.decay import Decay, Target, draw

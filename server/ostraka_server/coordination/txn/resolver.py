@@ -80,7 +80,7 @@ class Resolver:
                 if not group.replica.serving:
                     continue
                 staging, key_range = group.machine.staging, group.machine.key_range
-                if key_range.divided_at == group.machine.applied_slot:
+                if key_range.split_slot == group.machine.applied_slot:
                     # The first entry after a split drops the other shard's transaction records.
                     group.proposer.propose_empty()
                 for name, commit in list(staging.commits.items()):

@@ -15,7 +15,7 @@ from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, FencedRequest, ProclaimRequest, ReleaseRequest, TokenFloorRequest
 from ostraka_server.commands.results import NumbersResult, Rejected
 from ostraka_server.commands.spec import CommandSpec
-from ostraka_server.commands.table import RELEASE, REVOKE, SPECS
+from ostraka_server.commands.table import RELEASE, REVOKE
 from ostraka_server.levels import Level
 from ostraka_server.machine.claims import Claims, of_lease
 from ostraka_server.machine.key_range import KeyRange
@@ -124,10 +124,6 @@ class Lessor:
                 why = f"lock {fence.name!r} is not held with token {fence.token}: {now}"
                 return Rejected(common_pb2.FENCED, why, token=token)
         return None
-
-    def ended_bytes(self, kind: str | None, request: Any) -> int:
-        lease = self.lease_ended_by(SPECS[kind or ""], request)
-        return 0 if lease is None else lease.size
 
     def lease_ended_by(self, spec: CommandSpec[Any], request: Any) -> Lease | None:
         """Return the lease that a request may end in the current state, if any."""

@@ -85,13 +85,13 @@ class Lock:
 class Change(Enum):
     """The kinds of event that can happen to a `Contender`."""
 
-    WAITS = "waits"
+    QUEUED = "queued"
     LEFT = "left"
     GRANTED = "granted"
     RELEASED = "released"
     LOST = "lost"
     PROCLAIMED = "proclaimed"
-    TOLD = "told"  # The holder repeated its request and has learned that it holds the lock.
+    CONFIRMED = "confirmed"  # The holder repeated its request and has learned that it holds the lock.
 
 
 class LockChange(NamedTuple):
@@ -99,7 +99,7 @@ class LockChange(NamedTuple):
 
     name: bytes
     change: Change
-    claim: Contender
+    contender: Contender
 
 
 class Locks:
@@ -162,7 +162,7 @@ class Locks:
         names = sorted(name for name in self._table if name > after and name.startswith(prefix))
         return (self._table[name] for name in names)
 
-    def most_wanted(self, count: int) -> Sequence[Lock]:
+    def most_contended(self, count: int) -> Sequence[Lock]:
         """Return up to `count` held locks, ordered by longest queue and then by longest hold."""
         held = [(len(lock.queue), -lock.holder.held_ms, name) for name, lock in self._table.items() if lock.holder]
         return [self._table[name] for *_, name in nlargest(count, held)]
@@ -188,7 +188,7 @@ class Locks:
         """Append a waiter to the lock's queue."""
         lock.queue[contender.owner] = contender
         self.waiting += 1
-        self._note(lock, Change.WAITS, contender)
+        self._note(lock, Change.QUEUED, contender)
 
     def leave(self, lock: Lock, owner: int) -> None:
         """Remove a waiter from the lock's queue."""
@@ -197,7 +197,7 @@ class Locks:
 
     def note_repeat(self, lock: Lock, holder: Contender) -> None:
         """Record that the holder has repeated its request, and so knows that it holds the lock."""
-        self.changes.append(LockChange(lock.name, Change.TOLD, holder))
+        self.changes.append(LockChange(lock.name, Change.CONFIRMED, holder))
 
     def proclaim(self, lock: Lock, holder: Contender, value: bytes, revision: int) -> None:
         """Set the holder's value."""

@@ -22,8 +22,9 @@ from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.responses import ReplyBuilder, state_of
+from ostraka_server.commands.results import Rejected
 from ostraka_server.commands.table import GET, RANGE
-from ostraka_server.machine import Machine, RangeScan, Rejected, Rows, ScanBudget, needs_scan
+from ostraka_server.machine import Machine, RangeScan, Rows, ScanBudget, needs_scan
 from ostraka_server.paxos import Replica
 from ostraka_server.shard.reads.read_index import PendingReads
 from ostraka_server.shard.status import GroupStats
@@ -66,12 +67,12 @@ class Scan:
         self._scan = None
 
     def _rows(self, machine: Machine, as_of: float) -> Rows | Rejected:
-        request = self.call.request
+        request = self.call.parsed.range
         if self._scan is not None:
             rows = machine.rows_at(self._read_revision)
             if not isinstance(rows, Rejected) or request.revision or request.at_unix_ms:
                 return rows
-        self._scan = self._replies.walk(request)
+        self._scan = self._replies.scan(request)
         self._revision, self.as_of = machine.revision, as_of
         self._read_revision, rows = state_of(request, machine)
         return rows
@@ -113,14 +114,13 @@ class LocalReads:
 
     def read(self, call: Call, machine: Machine) -> bool:
         """Reply from the current state and return True, or queue a scan for `step` and return False."""
-        request = call.request
-        if call.spec.has_read_options and request.min_revision > machine.revision:
+        if call.spec.has_read_options and (needed := call.read_options.min_revision) > machine.revision:
             message = (
-                f"min_revision is {request.min_revision}, but this replica of the shard is at revision "
+                f"min_revision is {needed}, but this replica of the shard is at revision "
                 f"{machine.revision}: retry, or pass a revision that this shard has returned"
             )
             call.respond(errors.future_revision(message))
-        elif call.spec is RANGE and needs_scan(request):
+        elif call.spec is RANGE and needs_scan(call.parsed.range):
             self._new.add(call, Scan(call, self._replies))
             return False
         else:
@@ -167,7 +167,7 @@ class LocalReads:
         return reply is not None
 
     def _respond(self, call: Call, reply: Reply, as_of: float) -> None:
-        if call.is_local_read and call.request.strength == BOUNDED and not reply.HasField("error"):
+        if call.is_local_read and call.read_options.strength == BOUNDED and not reply.HasField("error"):
             response = reply.get if call.spec is GET else reply.range
             response.staleness_ms = ceil((self._clock.now() - as_of) * 1000)
         self._stats.keys_read += len(reply.range.kvs) if call.spec is RANGE else call.size

@@ -165,13 +165,13 @@ def _prolongs_lease(call: Call, wanted: Sequence[Claim], machine: Machine) -> bo
 
 
 def _never_waits(call: Call) -> bool:
-    return call.spec in (STAGE, COMMIT) and not call.request.waits
+    return call.spec in (STAGE, COMMIT) and not (call.parsed.stage.waits or call.parsed.commit.waits)
 
 
 def _ignores_claims(call: Call) -> bool:
     """Return whether a read is historical or allows stale data."""
     if not call.spec.has_read_options:
         return False
-    request = call.request
+    request = call.read_options
     allows_stale = request.strength == SERIALIZABLE and not request.min_revision
     return bool(request.revision or request.at_unix_ms or allows_stale)

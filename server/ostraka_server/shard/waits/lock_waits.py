@@ -50,16 +50,18 @@ class LockWaits:
 
     def take(self, call: Call, locks: Locks) -> bool:
         """Hold a call until its event happens. Return False if that has happened already."""
-        request, lock = call.request, locks.get(call.request.name)
+        name = _lock_name(call)
+        lock = locks.get(name)
         if call.is_done:
             return True
         if call.spec is LOCKS:
-            if lock is not None and lock.revision > request.after_revision:
+            if lock is not None and lock.revision > call.parsed.locks.after_revision:
                 return False
-            self._watches[request.name][call] = None
+            self._watches[name][call] = None
         else:
-            waiter = (request.name, request.owner)
-            if not self._granted.get(waiter) and (lock is None or request.owner not in lock.queue):
+            owner = call.parsed.wait.owner
+            waiter = (name, owner)
+            if not self._granted.get(waiter) and (lock is None or owner not in lock.queue):
                 if self._granted.pop(waiter, None) is not None:
                     del self._absent[waiter]
                 return False
@@ -75,7 +77,7 @@ class LockWaits:
         """Reply to the calls that waited for the changes of one entry."""
         for name, change, claim in changes:
             waiter = (name, claim.owner)
-            if change is Change.WAITS:
+            if change is Change.QUEUED:
                 self._absent[waiter] = now
             elif change is not Change.PROCLAIMED:
                 was_absent = self._absent.pop(waiter, None) is not None
@@ -84,7 +86,7 @@ class LockWaits:
                     self._respond(call)
                 elif change is Change.GRANTED and was_absent:
                     self._absent[waiter], self._granted[waiter] = now, False
-            if change not in (Change.WAITS, Change.LEFT, Change.TOLD):
+            if change not in (Change.QUEUED, Change.LEFT, Change.CONFIRMED):
                 for watch in list(self._watches.get(name, ())):
                     self._respond(watch)
 
@@ -108,7 +110,7 @@ class LockWaits:
 
     def take_foreign(self, is_own: Callable[[bytes], bool]) -> list[Call]:
         """Forget the locks whose names are not `is_own`, and remove and return their calls."""
-        calls = self._polls.take(lambda call: not is_own(call.request.name))
+        calls = self._polls.take(lambda call: not is_own(_lock_name(call)))
         for call in calls:
             self._on_drop(call, None)
         self._absent = {waiter: since for waiter, since in self._absent.items() if is_own(waiter[0])}
@@ -123,17 +125,21 @@ class LockWaits:
         call.respond(self._status(call))
 
     def _on_timeout(self, call: Call) -> None:
-        if call.spec is WAIT and (call.request.name, call.request.owner) in self._granted:
+        if call.spec is WAIT and (call.parsed.wait.name, call.parsed.wait.owner) in self._granted:
             call.expire(self._clock.now())  # The status would name it as the holder of a lock that is being released.
         else:
             self._respond(call)
 
     def _on_drop(self, call: Call, _: None) -> None:
-        name = call.request.name
+        name = _lock_name(call)
         if call.spec is LOCKS:
             del self._watches[name][call]
             if not self._watches[name]:
                 del self._watches[name]
-        elif self._waiters.get(waiter := (name, call.request.owner)) is call:
+        elif self._waiters.get(waiter := (name, call.parsed.wait.owner)) is call:
             del self._waiters[waiter]
             self._absent.setdefault(waiter, self._clock.now())
+
+
+def _lock_name(call: Call) -> bytes:
+    return call.parsed.locks.name if call.spec is LOCKS else call.parsed.wait.name

@@ -13,10 +13,10 @@ from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.lease_responses import LEASE_READERS
 from ostraka_server.calls.responses import ReplyBuilder
+from ostraka_server.commands.results import Rejected, Result
 from ostraka_server.commands.table import RELEASE, RESOLVE
 from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
-from ostraka_server.machine import Rejected, Result
 from ostraka_server.paxos import Replica
 from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.proposals import Proposer
@@ -161,7 +161,7 @@ class Waits:
         if self._applier.lost:  # A long poll timed out before the next step could reroute it.
             return errors.deadline(surely_not_done=True)
         now, ballot_round = self._clock.now(), self._replica.ballot.round
-        return self._replies.to_leasing(call, self._applier.machine, ballot_round, self._lease_clock.ms(now), now)
+        return self._replies.to_lease_read(call, self._applier.machine, ballot_round, self._lease_clock.ms(now), now)
 
     def _reroute_all(self, calls: Iterable[Call]) -> None:
         for call in calls:
