@@ -31,7 +31,7 @@ KEPT: Mapping[str, Set[str]] = {
     "lock_waits.LockWaits": set(),
     "claim_waits.ClaimWaits": {"_checked_state", "_last_id", "_aborted"},
     "staging.Staging": {"_ballot"},
-    "coordinator.Coordinator": {"_number"},
+    "coordinator.Coordinator": {"_attempts_started"},
     "resolver.Resolver": set(),
     "applier.Backlog": {"_last"},
     "source.SnapshotSource": {"_used_at", "taken", "sent_bytes"},
