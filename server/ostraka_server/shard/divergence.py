@@ -94,16 +94,17 @@ class DigestCheck:
                 yield slot, digest
 
     def add(self, node: str, slot: int, digest: bytes, now: float) -> None:
-        """Record the digest of a node's replica."""
+        """Record the digest of a node's replica, and compare it with the others at its slot."""
         round_ = self._rounds.setdefault(slot, _Round())
         if round_.digests.get(node) != digest:
             round_.digests[node], round_.changed_at = digest, now
         self._unjudged[node] = slot
         if len(self._rounds) > ROUNDS_MAX:
             del self._rounds[min(self._rounds)]
+        self.compare(now)  # Otherwise the node's next digest could replace this one before it has been judged.
 
     def compare(self, now: float) -> None:
-        """Update `mismatches` from the digests that have arrived."""
+        """Update `mismatches`. Call this periodically too, because rule 4 depends on the time."""
         for node, slot in tuple(self._unjudged.items()):
             round_ = self._rounds.get(slot)
             if round_ is None or self._judge(node, slot, round_, now):
