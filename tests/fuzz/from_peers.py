@@ -70,7 +70,7 @@ def decoders(traffic: Traffic) -> list[Decoder]:
             [frame[HEADER_BYTES:] for frame in frames], (MalformedFrame,), replica_pb2.Frame,
         ),
         Decoder(
-            "replica message", ("driver.codec:_opened",), _replica_message,
+            "replica message", ("driver.codec:_parse",), _replica_message,
             traffic.samples("replica"), (codec.MalformedMessage,), replica_pb2.Message, share=40,
         ),
         Decoder("internal request", (), _internal_request, traffic.samples("command"), shape=Command),

@@ -500,7 +500,7 @@ Global___ReadPoint: _TypeAlias = ReadPoint  # noqa: Y015
 
 @_typing.final
 class AskHighest(_message.Message):
-    """The next two messages implement quorum reads. See shard/reads/quorum_reads.py. Older nodes ignore the request."""
+    """Nodes of feature level 9 send AskHighest for a quorum read. Newer nodes respond with a Highest that lists no group."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

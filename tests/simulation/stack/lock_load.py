@@ -116,4 +116,4 @@ class _Belief:
         self._lock = lock
 
     def __bool__(self):
-        return self._hold in self._lock._holds.values() and self._lock._is_believed(self._hold)
+        return self._hold in self._lock._holds.values() and self._lock._is_valid(self._hold)

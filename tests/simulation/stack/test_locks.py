@@ -210,9 +210,7 @@ def test_nobody_believes_to_hold_what_another_one_holds(seed):
                 for _ in range(random.randrange(8)):
                     await client.process.clock.sleep(random.uniform(0.0, TTL / 4))
                     held = [
-                        each
-                        for each in believing
-                        if each._holds and each._is_believed(next(iter(each._holds.values())))
+                        each for each in believing if each._holds and each._is_valid(next(iter(each._holds.values())))
                     ]
                     assert len(held) <= 1, "two believe to hold it"
                 believing.remove(lock)
