@@ -24,10 +24,11 @@ def test_a_leader_that_has_not_come_to_the_split_yet_answers_a_repeated_transact
         await client.txn(then=[Put("a", "0"), Put("i", "0")])
         await cluster.sleep(4.0)
         behind, other = sorted(cluster.followers, key=lambda node: node.up.replicas.groups[SYSTEM_GROUP].leads)
-        other.up.group.replica.may_lead = False
+        other.up.group.replica.may_lead = behind.up.group.replica.may_lead = False  # Keep the balancer from moving it.
         behind.disk.slowness["store"] = 5000.0
         for key in "tph":
             await client.split(key)
+        behind.up.group.replica.may_lead = True
         answer = AttemptRun._reply
 
         async def first_never(this, commit):
