@@ -13,13 +13,12 @@ from ostraka_server.calls.call import Call
 from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.router import Router
 from ostraka_server.machine import Machine
 from ostraka_server.paxos import Durable, PaxosConfig, Replica
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.reads.read_index import ReadIndexMessage
 from ostraka_server.values import EMPTY_STATE, NO_BALLOT
-from tests.gateway.wiring import connect
+from tests.gateway.wiring import connect, hosting
 from tests.machine.bases import DictBase
 from tests.shard.script import StoppedWall
 
@@ -173,7 +172,7 @@ class Cluster:
         """A node's gateway; what it is given is done at once, as far as it can be."""
         gateway = self.gateway(node)
         self.gateways[node] = gateway
-        connect(gateway, Router(self.nodes[node]), self.clock)
+        connect(gateway, hosting(self.nodes[node]), self.clock)
         return gateway
 
     def settle(self) -> None:

@@ -51,8 +51,7 @@ class LoneCluster:
         raise TransportError(to_wire(Status.UNIMPLEMENTED, method))
 
     def _shards(self) -> cluster_pb2.ShardsResponse:
-        assert self.node.gateway.router is not None
-        layout = self.node.gateway.router.layout
+        layout = self.node.local.table.layout
         response = cluster_pb2.ShardsResponse(layout=layout.number)
         for shard in layout.shards:
             response.shards.add(shard=shard.shard, start=shard.start, end=shard.end, leader_address=ADDRESS)

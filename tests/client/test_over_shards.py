@@ -42,7 +42,7 @@ async def test_a_range_that_waits_for_its_read_point_outlives_a_split(clock):
     replies = entrance.submit(whole_range())
     entrance.data.turn()
     split_shard(entrance.data.group.machine, 2, b"m")
-    entrance.gateway.router.refresh()
+    entrance.local.refresh()
     entrance.data.acknowledge()
     await turns()
     assert Reason.INVALID not in [reply.error.detail.reason for reply in replies]

@@ -22,7 +22,7 @@ from ostraka_server.disk.directory.data_directory import NodeDirectory, cluster_
 from ostraka_server.disk.directory.storage import FileStorage, open_log
 from ostraka_server.disk.log import AcceptorLog
 from ostraka_server.disk.store import Owner, Store
-from ostraka_server.gateway.layout import SHARDS
+from ostraka_server.gateway.routing import SHARDS
 from ostraka_server.paxos.formation import Stage
 from tests.e2e import strace
 from tests.e2e.away import SNAPSHOT

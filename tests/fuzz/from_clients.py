@@ -26,13 +26,12 @@ from ostraka_server.api.http.server import HttpServer, Page
 from ostraka_server.api.v1.exchange_service import ExchangeService
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import PARKED_RETRY_S, Gateway
-from ostraka_server.gateway.router import Router
 from tests.api.cluster import ManualClock
 from tests.api.loads import SteadyLoad
 from tests.client.virtual_time import VirtualClock, virtual_time
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.traffic import Traffic
-from tests.gateway.wiring import connect
+from tests.gateway.wiring import connect, hosting
 from tests.shard.script import Script, new_group
 
 REFUSALS = (
@@ -115,7 +114,7 @@ class _Entrance:
     def __init__(self, clock: VirtualClock | ManualClock) -> None:
         self.gateway = Gateway(node="n1", limits=LIMITS, clock=clock)
         self.data = Script(new_group(members=1, now=lambda: self.data.now))
-        router = Router({0: new_group(members=1, number=0), 1: self.data.group})
+        router = hosting({0: new_group(members=1, number=0), 1: self.data.group})
         connect(self.gateway, router, clock)
         self.data.now = self.data.group.deadline
         self.settle()

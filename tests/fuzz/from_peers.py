@@ -20,7 +20,6 @@ from ostraka_server.disk.log import MemoryDirectory
 from ostraka_server.disk.store import MemoryFactory, Owner, Store, StoreError, complete
 from ostraka_server.driver import codec
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.router import Router
 from ostraka_server.gateway.routing import FIRST_LAYOUT, SHARDS, Layout, MalformedLayout, Shard
 from ostraka_server.machine import Machine, UnknownEntry
 from ostraka_server.paxos.formation import (
@@ -45,7 +44,7 @@ from tests.api.cluster_node import ClusterNode
 from tests.client.virtual_time import VirtualClock, virtual_time
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.traffic import Traffic
-from tests.gateway.wiring import connect
+from tests.gateway.wiring import connect, hosting
 from tests.machine.bases import DictBase, apply, empty, flush
 from tests.machine.commands import delete, entry, put
 from tests.shard.receiving import answers
@@ -127,7 +126,7 @@ def _internal_request(data: bytes) -> None:
     """A step of two-phase commit, at a node that knows no leader."""
     clock = ManualClock()
     gateway = Gateway(node="n1", limits=Limits(), clock=clock)
-    connect(gateway, Router({}), clock)
+    connect(gateway, hosting({}), clock)
     gateway.serve(replica_pb2.Request(command=data, internal=True), lambda reply: None)
 
 

@@ -12,13 +12,12 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.router import Router
 from ostraka_server.gateway.routing import SHARDS
 from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import Machine
 from ostraka_server.paxos import Durable, PaxosConfig, Replica
 from ostraka_server.shard.group import Group
-from tests.gateway.wiring import connect
+from tests.gateway.wiring import connect, hosting
 from tests.machine.bases import DictBase
 from tests.shard.script import RecordingHost, Script, ScriptClock, StoppedWall
 
@@ -53,7 +52,7 @@ class LoneNode:
         self.gateway = Gateway(node="n1", limits=self._limits, clock=clock)
         for number in SHARDS:
             self._add(number, DictBase(), level)
-        self.local = Router(self.groups)
+        self.local = hosting(self.groups)
         connect(self.gateway, self.local, clock)
 
     def ask(self, command: Command, timeout_ms: int = 0, *, forwarded: bool = False) -> list[Reply]:
@@ -64,10 +63,8 @@ class LoneNode:
 
     def split(self, *keys: bytes) -> None:
         """Have shards begin with these keys, numbered on."""
-        assert self.gateway.router is not None
         for key in keys:
-            parent = self.gateway.router.group_of(key)
-            assert parent is not None
+            parent = self.groups[self.local.table.layout.shard_of(key).group]
             assert parent.proposer.split(max(self.groups) + 1, key)
 
     def _now(self) -> float:

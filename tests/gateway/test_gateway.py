@@ -14,7 +14,8 @@ from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import LAYOUT_LAG_S, PARKED_RETRY_S, Gateway
-from ostraka_server.gateway.router import Router
+from ostraka_server.gateway.local import LocalReplicas
+from ostraka_server.gateway.routing import RoutingTable
 from ostraka_server.paxos.messages import Heartbeat
 from ostraka_server.values import Ballot
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
@@ -39,7 +40,7 @@ class Entrance:
         self.refusal: Reply | None = None
         """To writes."""
         self.data.host.on_reroute = partial(self.gateway.reroute, 1)
-        self.local = Router({0: self.system, 1: self.data.group}, lambda: self.refusal)
+        self.local = LocalReplicas(RoutingTable(), {0: self.system, 1: self.data.group}, lambda: self.refusal)
         if opened:
             connect(self.gateway, self.local, clock, self.forwarder)
 
@@ -281,10 +282,10 @@ async def test_a_withdrawn_call_that_waits_goes_nowhere(clock: VirtualClock) -> 
     entrance = Entrance(clock)
     call, replies = entrance.submit_call(put())
     assert call is not None
-    entrance.gateway.withdraw(call)
+    entrance.gateway.cancel(call)
     assert entrance.gateway.in_flight == 0
     assert entrance.gateway.tally.operations["put", Status.CANCELLED] == 1
-    assert not entrance.gateway.tally.refusals[Reason.DEADLINE], "nobody's time was up"
+    assert not entrance.gateway.tally.errors[Reason.DEADLINE], "nobody's time was up"
     entrance.led_by_2()
     await clock.sleep(5.0)
     assert not entrance.forwarder.forwarded
@@ -297,7 +298,7 @@ async def test_a_withdrawn_write_is_not_proposed(clock: VirtualClock) -> None:
     entrance.data.lead()
     call, replies = entrance.submit_call(put())
     assert call is not None
-    entrance.gateway.withdraw(call)
+    entrance.gateway.cancel(call)
     entrance.data.turn()
     assert len(entrance.data.proposed()) == 1, "the barrier"
     assert not replies[0].error.detail.surely_not_done, "the gateway did not look"
@@ -311,7 +312,7 @@ async def test_withdrawn_deposed_and_expired_a_call_is_answered_once(clock: Virt
     entrance.data.turn()
     assert call is not None
     entrance.data.deposed()
-    entrance.gateway.withdraw(call)
+    entrance.gateway.cancel(call)
     entrance.data.expire(clock.now() + 100)
     entrance.data.led_by_2(b"")
     await clock.sleep(5.0)

@@ -13,12 +13,11 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls import errors
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import PARKED_RETRY_S, Gateway
-from ostraka_server.gateway.router import Router
 from ostraka_server.gateway.routing import Shard, ShardDescriptor
 from ostraka_server.gateway.shard_client import REDIRECTS_MAX
 from ostraka_server.wire.replica_pb2 import Request
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
-from tests.gateway.wiring import OtherNodes, connect
+from tests.gateway.wiring import OtherNodes, connect, hosting
 from tests.shard.asking import get, put
 
 DONE = Reply(put={})
@@ -32,7 +31,7 @@ class Node:
         self.others = OtherNodes()
         self.sent = self.others.forwarded
         self.gateway = Gateway(node="n1", limits=Limits(), clock=clock)
-        connect(self.gateway, Router({}), clock, self.others)
+        connect(self.gateway, hosting({}), clock, self.others)
         assert self.gateway.backend is not None
         self.shards = self.gateway.backend.shards
         self.learn("n2")
@@ -110,7 +109,7 @@ async def test_a_cancellation_reaches_the_leader_and_the_outcome_stays_unknown(c
     node = Node(clock)
     other, cancelled = node.submit(put()), node.submit(put())
     assert node.call is not None
-    node.gateway.withdraw(node.call)
+    node.gateway.cancel(node.call)
     assert [each.is_cancelled for each in node.sent] == [False, True]
     assert (cancelled[0].error.code, cancelled[0].error.detail.surely_not_done) == (Status.CANCELLED, False)
     assert not other

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -11,9 +11,11 @@ from ostraka_server.calls.call import Call
 from ostraka_server.config import Address, Config, Member
 from ostraka_server.coordination.txn.coordinator import Coordinator
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.router import Router
+from ostraka_server.gateway.local import LocalReplicas
+from ostraka_server.gateway.routing import RoutingTable
 from ostraka_server.gateway.shard_client import Cancel, OnReply
 from ostraka_server.node.node import open_gateway
+from ostraka_server.shard.group import Group
 
 MEMBERS = tuple(Member(f"n{i}", Address(f"n{i}", 7501), Address(f"n{i}", 7401)) for i in range(1, 6))
 
@@ -54,7 +56,12 @@ class OtherNodes:
         return self.relays_to.get(node, ())
 
 
-def connect(gateway: Gateway, local: Router, clock: Clock, others: OtherNodes | None = None) -> Coordinator:
+def hosting(groups: Mapping[int, Group]) -> LocalReplicas:
+    """Return the local replicas of a node that has these groups and enough disk space."""
+    return LocalReplicas(RoutingTable(), groups, lambda: None)
+
+
+def connect(gateway: Gateway, local: LocalReplicas, clock: Clock, others: OtherNodes | None = None) -> Coordinator:
     """Open the gateway in front of the local replicas, and return its coordinator."""
     others = others or OtherNodes()
     node = gateway._node

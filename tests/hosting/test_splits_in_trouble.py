@@ -12,7 +12,7 @@ from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.disk.directory.storage import open_log
 from ostraka_server.disk.store import FileFactory
 from ostraka_server.disk.store.factory import PAGE_BYTES
-from ostraka_server.gateway.layout import FIRST_GROUP, SYSTEM_GROUP
+from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from ostraka_server.machine import Machine
 from ostraka_server.shard.snapshots.messages import Chunk, OfferSnapshot
 from ostraka_server.values import EMPTY_STATE

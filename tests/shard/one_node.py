@@ -12,7 +12,7 @@ from ostraka_server.disk.directory.storage import open_log
 from ostraka_server.disk.log import MemoryDirectory
 from ostraka_server.disk.store import MemoryFactory
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.layout import FIRST_GROUP
+from ostraka_server.gateway.routing import FIRST_GROUP
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import Level
 from tests.gateway.wiring import connect

@@ -185,7 +185,7 @@ class Tally:
         # Known series start at 0, because Prometheus misses the first event of a counter that appears with value 1.
         self.operations: Counter[tuple[str, int]] = Counter({(operation, 0): 0 for operation in OPERATIONS})
         """By operation and gRPC status code."""
-        self.refusals: Counter[Reason.ValueType] = Counter(dict.fromkeys(_REASONS, 0))
+        self.errors: Counter[Reason.ValueType] = Counter(dict.fromkeys(_REASONS, 0))
         """The calls that failed, by the reason of the error."""
         self.seconds = {operation: seconds() for operation in OPERATIONS}
         """The latency of the admitted calls, by operation."""
@@ -211,4 +211,4 @@ class Tally:
         error = reply.error
         self.operations[operation, error.code] += calls
         reason = error.detail.reason  # A node of another release may report an unknown reason.
-        self.refusals[reason if reason in _REASONS else Reason.REASON_UNSPECIFIED] += calls
+        self.errors[reason if reason in _REASONS else Reason.REASON_UNSPECIFIED] += calls

@@ -144,7 +144,7 @@ class _Queue:
 
     def _send(self, callers: Sequence[_Caller], deadline: float) -> None:
         command = self._kind.combine([each.request for each in callers]).SerializeToString()
-        if (rejection := self._gateway.refuse(len(callers), len(command))) is not None:
+        if (rejection := self._gateway.precheck(len(callers), len(command))) is not None:
             return _complete(callers, [rejection] * len(callers))
         timeout = timeout_ms(deadline - self._clock.now())
         call = self._gateway.submit(command, timeout, partial(self._on_reply, callers), shared=True)
@@ -155,7 +155,7 @@ class _Queue:
 
     def _withdraw_if_unwanted(self, call: Call, callers: Sequence[_Caller]) -> None:
         if all(each.result.done() for each in callers):
-            self._gateway.withdraw(call)
+            self._gateway.cancel(call)
 
     def _on_reply(self, callers: Sequence[_Caller], reply: Reply) -> None:
         if not reply.HasField("error"):

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from math import inf
-from typing import NamedTuple, Protocol, cast
+from typing import NamedTuple, Protocol
 
 from google.protobuf.message import DecodeError
 
@@ -25,7 +25,6 @@ from ostraka_server.commands.spec import CrossShard, Routing
 from ostraka_server.commands.table import OUTCOME, RANGE
 from ostraka_server.commands.validation import Limits
 from ostraka_server.gateway.admission import Admission, AdmissionLimits, Tally
-from ostraka_server.gateway.router import Router
 from ostraka_server.gateway.routing import SHARDS, SYSTEM_GROUP, RoutingTable, Shard
 from ostraka_server.gateway.shard_client import OnReply, ShardClient
 from ostraka_server.shard.group import Group
@@ -129,10 +128,6 @@ class Gateway:
         """The number of requests that this node has forwarded to other nodes."""
         return 0 if self.backend is None else self.backend.shards.forwarded_calls
 
-    @property
-    def router(self) -> Router | None:
-        return None if self.backend is None else cast(Router, self.backend.shards.local)
-
     def shard_of(self, key: bytes) -> int:
         """Return the number of the shard that holds a key, or 0 before `open`."""
         return 0 if self.backend is None else self.backend.shards.table.layout.shard_of(key).shard
@@ -147,7 +142,7 @@ class Gateway:
         self.rejection = rejection
 
     def waits_for(self, nodes: list[str]) -> None:
-        """Tell callers that the cluster cannot be formed without these nodes."""
+        """Reject new calls with an error that names the nodes without which the cluster cannot be formed."""
         self.reject_all(errors.not_ready(", ".join(nodes) or "the first epoch"))
 
     async def close(self) -> None:
@@ -173,7 +168,7 @@ class Gateway:
         `on_reply` is called exactly once, possibly before this method returns. `elsewhere` means that the caller
         prefers trying another node to waiting for a leader here. See `Call` for the other flags.
         """
-        if (rejection := self.refuse(1, len(command))) is not None:
+        if (rejection := self.precheck(1, len(command))) is not None:
             on_reply(rejection)
             return None
         if (call := self._parse(command, timeout_ms, on_reply, forwarded=forwarded, admitted=True)) is None:
@@ -212,7 +207,7 @@ class Gateway:
         self.begin(call)
         return call
 
-    def refuse(self, calls: int, first_bytes: int) -> Reply | None:
+    def precheck(self, calls: int, first_bytes: int) -> Reply | None:
         """Return the error for a batch of calls if not even its first call can be admitted now. Otherwise return None.
 
         This does not decode the commands, so a rejection costs almost nothing.
@@ -226,7 +221,7 @@ class Gateway:
         self.tally.count("unread", rejection, calls)
         return rejection
 
-    def withdraw(self, call: Call) -> None:
+    def cancel(self, call: Call) -> None:
         """Cancel a call, here and at the node to which it was forwarded. A write that is still queued is dropped."""
         call.respond(errors.cancelled())
 

@@ -125,7 +125,7 @@ FIRST_LAYOUT = Layout(1, (Shard(FIRST_SHARD, FIRST_GROUP, b"", b""),))
 
 @dataclass(frozen=True, slots=True)
 class ShardDescriptor:
-    """What a node knows about the location of one shard."""
+    """The key range and the location of one shard, as far as this node knows them."""
 
     shard: Shard
     """The shard's numbers and key range."""

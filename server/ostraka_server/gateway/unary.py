@@ -42,7 +42,7 @@ async def execute(gateway: Gateway, command: Command, timeout_s: float | None) -
         return await replied
     except asyncio.CancelledError:
         if call is not None:
-            gateway.withdraw(call)
+            gateway.cancel(call)
         raise
 
 

@@ -18,8 +18,8 @@ from ostraka_server.disk.directory.storage import Storage, open_log
 from ostraka_server.driver.driver import Driver
 from ostraka_server.driver.outbox import Transport
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.router import Router
-from ostraka_server.gateway.routing import FIRST_GROUP, SHARDS, SYSTEM_GROUP
+from ostraka_server.gateway.local import LocalReplicas
+from ostraka_server.gateway.routing import FIRST_GROUP, SHARDS, SYSTEM_GROUP, RoutingTable
 from ostraka_server.hosting.child_shards import ChildShards
 from ostraka_server.hosting.hosted_group import Descriptor, HostedGroup, NodeParts
 from ostraka_server.levels import UnknownLevel
@@ -88,7 +88,7 @@ class Replicas:
         self.hosted: dict[int, HostedGroup] = {}
         self.digest_checks: dict[int, DigestCheck] = {}
         """Like `hosted`, keyed by group number."""
-        self.local = Router(self.groups, lambda: self.reserve.refusal)
+        self.local = LocalReplicas(RoutingTable(), self.groups, lambda: self.reserve.refusal)
         self._children = ChildShards(self._host, clock)
         self._hosting = asyncio.Lock()
         self._tasks: asyncio.TaskGroup | None = None

@@ -6,7 +6,7 @@ Rule 2. A split is one entry. The parent keeps the keys below the split key. The
 after that entry, with the same history, sessions, leases and locks.
 Rule 3. With the next entry, each shard drops the other's leases and locks (`Lessor.finish_split`). The other's rows
 become invisible, and are removed from the store in the background.
-Rule 4. A shard number is never reused. The system group allocates it (`gateway/layout.py`).
+Rule 4. A shard number is never reused. The system group allocates it (`gateway/routing.py`).
 """
 
 from __future__ import annotations

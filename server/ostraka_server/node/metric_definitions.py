@@ -62,7 +62,7 @@ def operations(gateway: Gateway) -> Labelled:
 
 
 def rejected(gateway: Gateway) -> Labelled:
-    return {(Reason.Name(reason),): count for reason, count in gateway.tally.refusals.items()}
+    return {(Reason.Name(reason),): count for reason, count in gateway.tally.errors.items()}
 
 
 def latency(gateway: Gateway) -> Labelled:

@@ -21,7 +21,7 @@ from ostraka_server.coordination.merges import MERGES
 from ostraka_server.coordination.scatter import ScatterGather
 from ostraka_server.coordination.txn.coordinator import Coordinator
 from ostraka_server.gateway.gateway import Backend, Gateway
-from ostraka_server.gateway.router import Router
+from ostraka_server.gateway.local import LocalReplicas
 from ostraka_server.gateway.shard_client import Relays, Remote, ShardClient
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.logging_setup import fields
@@ -200,7 +200,7 @@ class Node:
 
 
 def open_gateway(
-    gateway: Gateway, local: Router, config: Config, remote: Remote, relays: Relays, clock: Clock
+    gateway: Gateway, local: LocalReplicas, config: Config, remote: Remote, relays: Relays, clock: Clock
 ) -> Coordinator:
     """Connect the gateway to the open replicas. Return the coordinator of cross-shard transactions, to be run."""
     addresses = {member.node: str(member.client_address) for member in config.members}

@@ -1,9 +1,8 @@
-"""Frames between nodes: a header, then a `wire.Frame`. Pure: bytes in, frames out.
+"""Encodes and decodes the frames between nodes, without I/O. A frame is a header followed by a `wire.Frame`.
 
-The header is the body's length, its CRC-32, and the CRC-32 of these two. TCP's own checksum misses damage often enough
-to matter at this volume (Stone and Partridge, SIGCOMM 2000). The length does not wait for the body's checksum: a reader
-that believes a damaged one waits for megabytes, which heartbeats alone take hours to bring, on a connection that nobody
-has a reason to close.
+The header holds the length of the body, the body's CRC-32, and a CRC-32 of these two fields. TCP's own checksum misses
+corruption often enough to matter at this volume (Stone and Partridge, SIGCOMM 2000). The length needs its own checksum:
+a reader that trusted a corrupt length could wait for hours for megabytes of data on an otherwise healthy connection.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from google.protobuf.message import DecodeError
 from ostraka_server.wire.replica_pb2 import Frame
 
 FRAME_BYTES_MAX = 64 << 20
-"""Above the largest promise and the largest entry; what claims to be longer is not a frame."""
+"""This exceeds the largest promise and the largest entry. A header with a greater length is malformed."""
 
 _DESCRIPTION = struct.Struct(">II")
 _CRC = struct.Struct(">I")
@@ -25,34 +24,34 @@ HEADER_BYTES = _DESCRIPTION.size + _CRC.size
 
 
 class MalformedFrame(ValueError):
-    """The bytes are not what a node of this version sends."""
+    """The bytes are not a valid frame."""
 
 
 def encode(frame: Frame) -> bytes:
-    """One frame, header included."""
+    """Serialize a frame, including its header."""
     return seal(frame.SerializeToString())
 
 
 def seal(body: bytes) -> bytes:
-    """A serialised `wire.Frame` with its header."""
+    """Prepend the header to a serialized `wire.Frame`."""
     assert len(body) <= FRAME_BYTES_MAX
     return header(len(body), crc32(body)) + body
 
 
 def header(length: int, checksum: int) -> bytes:
-    """Of a body of this length and CRC-32."""
+    """Return the header for a body with this length and CRC-32."""
     description = _DESCRIPTION.pack(length, checksum)
     return description + _CRC.pack(crc32(description))
 
 
 class FrameReader:
-    """Puts frames together from a byte stream, in pieces of any size."""
+    """Reassembles frames from a byte stream that arrives in pieces of any size."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> Iterator[Frame]:
-        """The frames completed by `data`. Raises MalformedFrame; the stream is of no use then."""
+        """Yield the frames that `data` completes. Raises MalformedFrame, after which the stream is unusable."""
         self._buffer += data
         while len(self._buffer) >= HEADER_BYTES:
             length, checksum = _described(self._buffer)
@@ -72,7 +71,7 @@ class FrameReader:
 
 
 def _described(buffer: bytearray) -> tuple[int, int]:
-    """Length and checksum of the body that the header at the beginning announces."""
+    """Parse the header at the start of the buffer, and return the length and the checksum of the body."""
     (checksum,) = _CRC.unpack_from(buffer, _DESCRIPTION.size)
     if crc32(memoryview(buffer)[: _DESCRIPTION.size]) != checksum:
         raise MalformedFrame(

@@ -1,10 +1,11 @@
-"""What nodes tell one another before anything else: who they are, how far the formation is, how far each has seen the
-other's log. Here it is decided whether this node may serve, and whom it listens to.
+"""The exchange of Hellos, which decides whether this node may serve and which peers it accepts.
 
-Rule 1: a step of the formation is recorded before it is told (`paxos/formation.py`).
-Rule 2: no message is taken from a node whose log is behind what was seen of it (`disk/directory/rollback_guard.py`).
-Rule 3: a node that learns that it must not go on stops, and says why.
-Rule 4: who does not know the cluster's feature level takes no part (`member_levels.py`).
+A Hello identifies its sender, and reports the progress of the cluster's formation and of the other nodes' logs.
+
+Rule 1: each step of the formation is durable before it is announced (`paxos/formation.py`).
+Rule 2: no message is accepted from a node whose log has been rolled back (`disk/directory/rollback_guard.py`).
+Rule 3: a node that learns that it must not continue stops, and reports the reason.
+Rule 4: a node that does not support the cluster's feature level is excluded (`member_levels.py`).
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from ostraka_server.wire import replica_pb2 as wire
 WIRE_FORMAT = 1
 
 SEEN_LOGS_SAVED_S = 60.0
-"""How far the others' logs were seen is written down this often."""
+"""How often the observed positions of the other nodes' logs are saved."""
 
 Deliver = Callable[[str, Sequence[bytes]], None]
 """Receives the replica messages from a node."""
@@ -43,7 +44,7 @@ log = logging.getLogger("ostraka.node")
 
 
 class Handshake:
-    """One node's `peers.connections.Handler`."""
+    """Creates this node's Hello and checks those of its peers. Implements `connections.Handler`."""
 
     def __init__(
         self,
@@ -56,8 +57,11 @@ class Handshake:
         on_waiting: Callable[[list[str]], object],
         say_hello: Callable[[], object],
     ) -> None:
-        """`on_refused` is told why this node must not go on, `on_waiting` which nodes the formation waits for;
-        `say_hello` is called when everyone is to hear what has changed. Raises DirectoryRefused."""
+        """Raises DirectoryRefused if the data directory cannot be used.
+
+        `on_refused` receives the error that must stop this node. `on_waiting` receives the nodes that the formation is
+        waiting for. `say_hello` sends a new Hello to all peers.
+        """
         self._config = config
         self._storage = storage
         self._clock = clock
@@ -68,25 +72,25 @@ class Handshake:
         self._log: AcceptorLog | None = None
         self._deliver: Deliver = lambda node, messages: None
         self.known: dict[str, wire.Hello] = {}
-        """What the others told last, by node."""
+        """The latest Hello of each peer."""
         self.formed = asyncio.Event()
-        """The first epoch has begun."""
+        """Set once the cluster has been formed."""
         self._on_refused = on_refused
         self._on_waiting = on_waiting
         self._say_hello = say_hello
 
     @property
     def announcement(self) -> Announcement:
-        """What this node has recorded."""
+        """The state of the formation that this node has durably recorded."""
         return self._record.announcement
 
     @property
     def missing(self) -> list[str]:
-        """The nodes without which the cluster cannot be formed; none once it is."""
+        """The nodes that the formation is waiting for. The list is empty once the cluster has been formed."""
         return [] if self._formation.started else self._formation.missing
 
     def form(self) -> None:
-        """Make the formation's next step durable, then tell it."""
+        """Make the next step of the formation durable, and then announce it."""
         step = self._formation.announcement
         if step != self._record.announcement:
             if step.stage is Stage.STARTED:
@@ -101,7 +105,7 @@ class Handshake:
             self._on_waiting(self._formation.missing)
 
     def serve(self, log: AcceptorLog, groups: Iterable[Group], deliver: Deliver) -> None:
-        """The groups are there: their messages are taken from now on, unless this node must not go on."""
+        """Start passing replica messages to `deliver`, and check this node's log against its peers' observations."""
         self._log, self._deliver = log, deliver
         for group in groups:
             self.levels.notice(group.machine.level)
@@ -109,25 +113,25 @@ class Handshake:
             self._check_own_log()
 
     async def run(self) -> None:
-        """Save what is seen of the others, for ever."""
-        beside = self._storage.runner("seen")  # a sync must not hold up the loop
+        """Periodically save the observed positions of the other nodes' logs, until cancelled."""
+        runner = self._storage.runner("seen")  # A sync must not block the event loop.
         try:
             while True:
                 await self._clock.sleep(SEEN_LOGS_SAVED_S)
                 seen = dict(self._rollback_guard.seen)
-                await beside.run(partial(self._storage.save_seen_logs, seen))
+                await runner.run(partial(self._storage.save_seen_logs, seen))
         finally:
-            beside.close()
+            runner.close()
 
     def close(self) -> None:
-        """Save it a last time, and let another process have the directory. Blocking."""
+        """Save the observed positions one last time, and unlock the data directory. This blocks."""
         self._storage.save_seen_logs(self._rollback_guard.seen)
         self._record.close()
 
-    # What peers tell (see peers.connections.Handler)
+    # The methods of `connections.Handler`
 
     def hello(self) -> wire.Hello:
-        """What to tell a peer first."""
+        """Return this node's current Hello."""
         announcement, config = self.announcement, self._config
         return wire.Hello(
             format=WIRE_FORMAT,
@@ -147,7 +151,7 @@ class Handshake:
         )
 
     def on_hello(self, hello: wire.Hello) -> str:
-        """Take a peer's Hello. Raises Stranger; where it is this node that must not go on, the node stops."""
+        """Accept a peer's Hello, or raise Stranger. If the Hello shows that this node is at fault, the node stops."""
         if hello.format != WIRE_FORMAT:
             raise Stranger(
                 f"the peer uses wire format {hello.format}, but this release uses {WIRE_FORMAT}: "
@@ -165,42 +169,44 @@ class Handshake:
             )
         node = hello.self.node
         try:
-            moved_on = self._formation.hear(_announcement(hello))
+            has_advanced = self._formation.hear(_announcement(hello))
         except FormationError as error:
-            self._refuse(error)
+            self._fail(error)
         self.known[node] = hello
         try:
             self.levels.hear(node, hello)
         except UnknownLevel as error:
-            self._refuse(error)
+            self._fail(error)
         seen = (each.sequence for each in hello.seen if each.node == self._config.node)
         self._rollback_guard.told(node, max(seen, default=0))
         self._check_own_log()
-        if moved_on or not self.formed.is_set():
+        if has_advanced or not self.formed.is_set():
             try:
                 self.form()
-            except (OSError, LogError) as error:  # nobody knows what is on the disk now, so it is not tried again
-                self._refuse(error)
+            except (OSError, LogError) as error:  # The state of the disk is now unknown, so a retry is unsafe.
+                self._fail(error)
         return node
 
     def takes_part(self, node: str) -> bool:
-        """Whether messages may be sent to the node."""
+        """Return whether replica messages may be sent to the node."""
         return node not in self.levels.outdated
 
     def sequence(self, node: str) -> int:
-        """How far `node` is told that this node's log is durable; 0 until it is open, when no messages are sent."""
+        """Return the durable position of this node's log to report to `node`, or 0 before the log is open."""
         if self._log is None:
             return 0
         return self._rollback_guard.to_tell(node, self._log.recovered_sequence, self._log.sequence)
 
     def on_messages(self, node: str, messages: Sequence[bytes], sequence: int) -> None:
-        """Replica messages; dropped until this node serves. Raises Stranger for a node that has forgotten something, or
-        does not know the cluster's feature level."""
+        """Deliver replica messages, or drop them if this node does not serve yet.
+
+        Raises Stranger if the sender's log has been rolled back, or if it does not support the cluster's feature level.
+        """
         self.levels.check(node)
         try:
             self._rollback_guard.saw(node, sequence)
         except Stranger:
-            self._say_hello()  # which tells it what it was seen at
+            self._say_hello()  # The Hello shows the peer that its log has been rolled back.
             raise
         self._deliver(node, messages)
 
@@ -208,10 +214,10 @@ class Handshake:
         if self._log is not None:
             try:
                 self._rollback_guard.check_own(self._log.recovered_sequence, self._log.sequence, self._storage.path)
-            except DirectoryRefused as refusal:
-                self._refuse(refusal)
+            except DirectoryRefused as error:
+                self._fail(error)
 
-    def _refuse(self, error: Exception) -> NoReturn:
+    def _fail(self, error: Exception) -> NoReturn:
         self._on_refused(error)
         raise Stranger("this node is stopping because of a fatal error: see its final error message") from error
 

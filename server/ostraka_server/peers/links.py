@@ -8,6 +8,8 @@ peers is linked to. That node is running, so an operator would count on it when 
 Rule 3: a node that is linked to none of this node's peers counts as down, and does not affect readiness.
 Rule 4: a node has *joined* once it has satisfied rules 1 and 2. After that, it disregards nodes that have not joined,
 and becomes unready only if a problem lasts for `GRACE_S`. So a restart or a crash does not make other nodes unready.
+Rule 5: requests go through a relay only to a node that this node is not linked to, and only if the relay is linked to
+both. A node that is down therefore causes no relaying.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The feature levels that the nodes of a cluster know, as their Hellos tell.
+"""Tracks the feature levels that the nodes of a cluster support, as reported in their Hellos.
 
-Rule 1: a node whose release does not know the cluster's level is not listened to and gets no messages.
-Rule 2: a node that learns that its own release does not know it must not go on.
+Rule 1: a node whose release does not support the cluster's level neither sends nor receives replica messages.
+Rule 2: a node that learns that its own release does not support the cluster's level stops.
 """
 
 from __future__ import annotations
@@ -15,32 +15,33 @@ from ostraka_server.wire.replica_pb2 import Hello
 
 
 class Known(NamedTuple):
-    """The highest level that a node knows, and since when it says so, on this node's clock."""
+    """The highest level that a node supports, and the time on this node's clock at which it first reported that."""
 
     level: int
     since: float
 
 
 class MemberLevels:
-    """What one node knows of it."""
+    """Records the feature level of the cluster and the levels that its nodes support."""
 
     def __init__(self, node: str, clock: Clock) -> None:
         self._clock = clock
         self.known = {node: Known(HIGHEST, clock.now())}
-        """By node: this one, and those that were heard since it started."""
+        """The supported level of this node, and of each peer that has sent a Hello to this process."""
         self.cluster: int = Level.FIRST
         """The highest level that a group is known to have."""
         self.outdated: frozenset[str] = frozenset()
-        """The nodes that do not know it."""
+        """The nodes that do not support the cluster's level."""
         self.formed_with: int = Level.FIRST
-        """What every node knew when the cluster was formed, where this process took part in that."""
+        """The highest level that all nodes supported at the formation, if this process took part in it."""
         self.asked = 0
-        """The highest level to which somebody asked to raise all groups. Every Hello passes it on."""
+        """The highest level to which an operator has asked to raise all groups. Every Hello propagates it."""
 
     def hear(self, node: str, hello: Hello) -> None:
-        """Take what a member tells; releases from before feature levels tell nothing.
+        """Record the levels in a peer's Hello. A Hello without levels comes from the release of the first level.
 
-        Raises Stranger where that node must not take part, UnknownLevel where this one must not."""
+        Raises Stranger if that node does not support the cluster's level, and UnknownLevel if this node does not.
+        """
         level = hello.feature_level or Level.FIRST
         if node not in self.known or self.known[node].level != level:
             self.known[node] = Known(level, self._clock.now())
@@ -51,12 +52,12 @@ class MemberLevels:
         self.check(node)
 
     def notice(self, level: int) -> None:
-        """A group has this level."""
+        """Record that a group has reached this level."""
         self.cluster = max(level, self.cluster)
         self.outdated = frozenset(node for node, known in self.known.items() if known.level < self.cluster)
 
     def check(self, node: str) -> None:
-        """Raises Stranger where the node does not know the cluster's level."""
+        """Raise Stranger if the node does not support the cluster's level."""
         if node in self.outdated:
             raise Stranger(
                 f"{node} knows feature levels up to {self.known[node].level} and the cluster has {self.cluster}: "
@@ -64,5 +65,5 @@ class MemberLevels:
             )
 
     def form(self) -> None:
-        """The cluster begins. Every member was heard."""
+        """Record the formation of the cluster, at which point every member has sent a Hello."""
         self.formed_with = min(known.level for known in self.known.values())

@@ -38,7 +38,7 @@ class Resolver:
     def __init__(self, clock: Clock, lookup: Callable[[str], Sequence[str]] = look_up) -> None:
         self._clock = clock
         self._lookup = lookup
-        self._told = Told(clock)
+        self._log_limiter = Told(clock)
         self._in_flight: dict[str, asyncio.Event] = {}
         self._addresses: dict[str, Sequence[str]] = {}
         self._errors: dict[str, str] = {}
@@ -50,13 +50,13 @@ class Resolver:
             return (host,)
         finished = self._in_flight.get(host) or self._start(host)
         if not await within(self._clock, self._clock.now() + SLOW_LOOKUP_S, finished.wait()):
-            if self._told.is_due(host, "slow"):
+            if self._log_limiter.is_due(host, "slow"):
                 log.warning("name lookup is slow: check the name servers", extra=fields(host=host))
             if host not in self._addresses:
                 await finished.wait()
         if host not in self._addresses:
             raise OSError(f"cannot resolve {host}: {self._errors[host]}")
-        if (error := self._errors.get(host)) and self._told.is_due(host, error):
+        if (error := self._errors.get(host)) and self._log_limiter.is_due(host, error):
             log.warning("name lookup failed: using the previous address", extra=fields(host=host, why=error))
         return self._addresses[host]
 

@@ -1,4 +1,4 @@
-"""What the replica transport needs of TCP: to listen and to connect. The simulator has a twin.
+"""The TCP operations that the replica transport needs. The simulator has its own implementation.
 
 Both ends are `asyncio.Protocol`s. Bytes arrive in the order in which they were written, or the connection is lost.
 """
@@ -19,8 +19,8 @@ from ostraka_server.tls import listening
 from ostraka_server.tls.certificates import Certificates
 
 UNACKNOWLEDGED_MAX_MS = 3000
-"""A peer that acknowledges nothing for so long has lost the connection. Without this TCP repeats what it sent at ever
-longer intervals, and an hour's partition is followed by minutes of silence."""
+"""A connection is closed if the peer acknowledges nothing for this long. Otherwise TCP would retransmit with
+exponential backoff, and a long partition would be followed by minutes of silence."""
 
 CONNECT_TIMEOUT_S = 2.0
 """The timeout for the TCP handshake with one IP address. It is short because a new attempt notices a healed network
@@ -33,21 +33,21 @@ P = TypeVar("P", bound=asyncio.Protocol)
 
 
 class Listener(Protocol):
-    """Takes connections until it is closed."""
+    """Accepts connections until it is closed."""
 
     @property
     def address(self) -> Address:
-        """With the port that was taken."""
+        """The listening address, with the port that was bound."""
 
     def close(self) -> None:
-        """Take no more. Connections that were taken go on."""
+        """Stop accepting connections. Existing connections stay open."""
 
 
 class Sockets(Protocol):
-    """A machine's TCP."""
+    """Listens for and opens TCP connections."""
 
     async def listen(self, make: Callable[[], asyncio.Protocol], address: Address) -> Listener:
-        """Have `make` take each connection. Raises OSError."""
+        """Accept connections, each with a protocol that `make` returns. Raises OSError."""
 
     async def connect(self, make: Callable[[], P], address: Address) -> P:
         """Open a connection. Raises OSError, also after a timeout and if a certificate is rejected."""
@@ -63,7 +63,7 @@ class _TcpListener:
 
 
 class TcpSockets:
-    """The operating system's, on the running loop; with certificates, those of TLS."""
+    """The operating system's sockets on the running event loop. They use TLS if certificates are given."""
 
     def __init__(
         self, clock: Clock, certificates: Certificates | None = None, resolver: Resolver | None = None
@@ -76,7 +76,7 @@ class TcpSockets:
         contexts = None if self._certificates is None else self._certificates.replicas
         server = await listening.listen(make, address, contexts)
         for each in server.sockets:
-            _notice_the_lost(each)  # which connections inherit
+            _detect_dead_peer(each)  # Accepted connections inherit these options.
         return _TcpListener(server, Address(address.host, server.sockets[0].getsockname()[1]))
 
     async def connect(self, make: Callable[[], P], address: Address) -> P:
@@ -95,7 +95,7 @@ class TcpSockets:
             raw.setblocking(False)
             if not await within(clock, clock.now() + CONNECT_TIMEOUT_S, loop.sock_connect(raw, (ip, address.port))):
                 raise TimeoutError(f"no response from {ip} within {CONNECT_TIMEOUT_S:g} s")
-            _notice_the_lost(raw)
+            _detect_dead_peer(raw)
         except BaseException:
             raw.close()
             raise
@@ -106,8 +106,8 @@ class TcpSockets:
         return protocol
 
 
-def _notice_the_lost(each: socket.socket) -> None:
-    """Have a connection end whose other side is gone, whether or not something is sent on it."""
+def _detect_dead_peer(each: socket.socket) -> None:
+    """Set the options that close a connection whose peer has disappeared, even if the connection is idle."""
     each.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     seconds = UNACKNOWLEDGED_MAX_MS // 1000
     for name, value in (

@@ -247,7 +247,7 @@ async def test_calls_on_a_stream_are_bounded(clock: VirtualClock) -> None:
     assert (error.detail.reason, error.detail.surely_not_done) == (Reason.OVERLOADED, True)
     assert error.detail.retry_after_ms > 0
     assert "calls_per_stream_max (2)" in error.message
-    assert entrance.gateway.tally.refusals[Reason.OVERLOADED] == 1
+    assert entrance.gateway.tally.errors[Reason.OVERLOADED] == 1
     await stream.stop()
 
 

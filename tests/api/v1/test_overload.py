@@ -26,7 +26,7 @@ async def test_a_frame_that_finds_the_node_full_is_refused_call_by_call(clock: V
         assert (reply.error.detail.reason, reply.error.detail.surely_not_done) == (Reason.OVERLOADED, True)
         assert "calls_in_flight_max" in reply.error.message
     assert entrance.gateway.in_flight == FULL
-    assert entrance.gateway.tally.refusals[Reason.OVERLOADED] == 3
+    assert entrance.gateway.tally.errors[Reason.OVERLOADED] == 3
     await full.stop()
     await late.stop()
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ostraka_server.gateway.layout import FIRST_GROUP
+from ostraka_server.gateway.routing import FIRST_GROUP
 from tests.client.virtual_time import virtual_time
 from tests.hosting.test_splits_in_trouble import started_on_files
 from tests.machine.commands import compact, delete

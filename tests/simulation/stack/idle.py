@@ -58,7 +58,7 @@ def left_over(cluster: Cluster) -> list[str]:
     inboxes = []
     for host in cluster.alive:
         node, groups, hosted = host.up.node, host.up.replicas.groups.values(), host.up.replicas.hosted.values()
-        roots += (node.gateway._admission, node.gateway, node.remote, node.services.exchange)
+        roots += (node.gateway._admission, node.gateway, node.remote, *node.peers.incoming, node.services.exchange)
         roots += (host.up.serving.transactions,)
         roots += (each for one in hosted for each in (one.source, one.sink))
         for group in groups:

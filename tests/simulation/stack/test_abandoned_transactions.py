@@ -137,7 +137,7 @@ def test_claims_are_released_when_a_forwarded_request_is_cancelled() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, withholder = await prepared(cluster), Withholder(cluster)
         await reset(cluster, client)
-        host = next(node for node in cluster.nodes if not node.up.replicas.local.group_of(b"a").leads)
+        host = next(node for node in cluster.nodes if not node.up.group.leads)
         gateway, command, replies = host.up.node.gateway, Command(), []
         for key in KEYS:
             command.txn.then.add(put=PutRequest(key=key.encode(), value=b"new"))
@@ -145,7 +145,7 @@ def test_claims_are_released_when_a_forwarded_request_is_cancelled() -> None:
         call = host.process.call(lambda: gateway.submit(command.SerializeToString(), 30_000, replies.append))
         await cluster.sleep(TIMEOUT_S)
         assert rule.held and staged(cluster) and not replies
-        host.process.call(lambda: gateway.withdraw(call))
+        host.process.call(lambda: gateway.cancel(call))
         await cluster.sleep(RELEASED_WITHIN_S)
         assert not staged(cluster)
         withholder.release(rule)

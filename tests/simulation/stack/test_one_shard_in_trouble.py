@@ -155,7 +155,7 @@ def test_calls_that_wait_for_a_leader_are_no_overload_for_other_shards():
             parked = asyncio.gather(*(failing(client.put(f"i{number}", "")) for number in range(3000)))
             for _ in range(20):
                 await cluster.sleep(0.2)
-                assert [node.up.gateway.refuse(1, 100) for node in cluster.nodes] == [None] * 3
+                assert [node.up.gateway.precheck(1, 100) for node in cluster.nodes] == [None] * 3
             assert sum(node.up.gateway.in_flight for node in cluster.nodes) == 3000
             await parked
 

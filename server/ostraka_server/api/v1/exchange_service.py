@@ -198,7 +198,7 @@ class _Stream:
     def reject_if_overloaded(self, frame: frames.ExchangeRequest) -> bool:
         """Reject all calls of a frame if the gateway would not even admit the first one. Return whether it did."""
         calls = frame.calls
-        rejection = self._gateway.refuse(len(calls), len(calls[0].command)) if calls else None
+        rejection = self._gateway.precheck(len(calls), len(calls[0].command)) if calls else None
         if rejection is None:
             return False
         body = rejection.SerializeToString()  # The replies differ only in their id, so the rest is encoded once.
@@ -262,7 +262,7 @@ class _Stream:
     def _cancel(self, call_ids: Iterable[int]) -> None:
         for call_id in call_ids:
             if (call := self._calls.get(call_id)) is not None:
-                self._gateway.withdraw(call)
+                self._gateway.cancel(call)
 
     def _reject(self, call_id: int, rejection: Reply) -> None:
         self._gateway.tally.count("unread", rejection)

@@ -34,8 +34,8 @@ class SplitInjectors:
         for host in self._scene.hosts:
             if not host.serves or host.process is None or host.process.paused:
                 continue
-            router = host.up.gateway.router
-            group = None if router is None else router.group_of(at)
+            local = host.up.replicas.local
+            group = local.groups.get(local.table.layout.shard_of(at).group)
             if group is None or not group.replica.serving:
                 continue
             self._scene.fired(Fault.SPLIT)

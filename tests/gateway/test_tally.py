@@ -24,7 +24,7 @@ def test_answers_are_counted_by_operation_and_code() -> None:
     tally.count("get", error(14, Reason.NO_LEADER))
     tally.count("put", error(14, Reason.NO_LEADER))
     assert tally.operations == Counter({("get", 0): 2, ("get", 14): 1, ("put", 14): 1})
-    assert tally.refusals == Counter({Reason.NO_LEADER: 2})
+    assert tally.errors == Counter({Reason.NO_LEADER: 2})
 
 
 def test_the_commands_of_a_batch_are_counted_by_their_kinds_and_answers() -> None:
@@ -45,11 +45,11 @@ def test_what_is_known_beforehand_counts_from_0() -> None:
     operations |= {"grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "wait"}
     operations |= {"stage", "commit", "resolve", "outcome", "forget", "token_floor"}
     assert set(tally.operations) == {(operation, 0) for operation in operations}
-    assert set(tally.refusals) == set(Reason.values())
-    assert not any(tally.operations.values()) and not any(tally.refusals.values())
+    assert set(tally.errors) == set(Reason.values())
+    assert not any(tally.operations.values()) and not any(tally.errors.values())
 
 
 def test_a_reason_that_is_not_known_here_counts_as_none() -> None:
     tally = Tally()
     tally.count("get", error(14, 99))
-    assert tally.refusals == Counter({Reason.REASON_UNSPECIFIED: 1})
+    assert tally.errors == Counter({Reason.REASON_UNSPECIFIED: 1})

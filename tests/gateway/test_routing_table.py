@@ -9,11 +9,20 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ostraka_server.disk.log import MAX_GROUPS
-from ostraka_server.gateway.router import Router
-from ostraka_server.gateway.routing import FIRST_LAYOUT, SHARDS_MAX, Layout, MalformedLayout, Shard, allot
+from ostraka_server.gateway.routing import (
+    FIRST_LAYOUT,
+    SHARDS_MAX,
+    Layout,
+    MalformedLayout,
+    RoutingTable,
+    Shard,
+    ShardDescriptor,
+    allot,
+)
 from ostraka_server.wire.layout_pb2 import Layout as StoredLayout
+from tests.gateway.wiring import hosting
 from tests.machine.splitting import split_shard
-from tests.shard.script import new_group
+from tests.shard.script import Script, new_group
 
 
 def layout_of(cuts: list[bytes], number: int = 1) -> Layout:
@@ -54,15 +63,34 @@ def test_a_layout_without_a_place_for_some_key_cannot_be(shards: tuple[Shard, ..
         Layout(1, shards)
 
 
-def test_a_router_starts_with_the_first_layout_and_follows_what_is_applied() -> None:
+def test_the_table_starts_with_the_first_layout_and_follows_what_is_applied() -> None:
     groups = {number: new_group(number=number) for number in (0, 1, 2)}
-    router = Router(groups)
-    assert router.layout == FIRST_LAYOUT
-    assert router.group_of(b"zebra") is groups[1]
+    local = hosting(groups)
+    assert (local.table.layout, local.table.descriptor(2)) == (FIRST_LAYOUT, None)
     split_shard(groups[1].machine, 2, b"m")
-    router.refresh()
-    assert router.layout.number == 2
-    assert (router.group_of(b"apple"), router.group_of(b"zebra")) == (groups[1], groups[2])
+    local.refresh()
+    assert local.table.layout.number == 2
+    assert [local.table.layout.shard_of(key).group for key in (b"apple", b"zebra")] == [1, 2]
+
+
+def test_the_table_follows_the_leader_that_a_local_replica_knows() -> None:
+    script = Script(new_group(number=1))
+    table, updated = hosting({1: script.group}).table, list[int]()
+    table.subscribe(updated.append)
+    assert table.leader_of(1) is None
+    script.lead()
+    assert table.descriptor(1) == ShardDescriptor(FIRST_LAYOUT.shards[0], 1, ("n1", "n2", "n3"), "n1")
+    assert set(updated) == {1}
+
+
+def test_the_layout_is_the_union_of_the_boundaries_in_any_order() -> None:
+    middle, last = Shard(2, 2, b"m", b""), Shard(3, 3, b"t", b"")
+    for shards in ((middle, last), (last, middle)):
+        table = RoutingTable()
+        for shard in shards:
+            table.update(ShardDescriptor(shard))
+        assert table.layout == Layout(3, (Shard(1, 1, b"", b"m"), replace(middle, end=b"t"), last))
+        assert (table.shard(3), table.shard(7)) == (last, None)
 
 
 def test_the_layout_follows_from_what_each_shard_has_split_off() -> None:
@@ -70,11 +98,11 @@ def test_the_layout_follows_from_what_each_shard_has_split_off() -> None:
     split_shard(groups[1].machine, 2, b"m")
     split_shard(groups[1].machine, 4, b"c")
     split_shard(groups[2].machine, 3, b"t")  # as it would have been after it got its state
-    router = Router(groups)
-    assert [(shard.start, shard.shard, shard.end) for shard in router.layout.shards] == [
+    table = hosting(groups).table
+    assert [(shard.start, shard.shard, shard.end) for shard in table.layout.shards] == [
         (b"", 1, b"c"), (b"c", 4, b"m"), (b"m", 2, b"t"), (b"t", 3, b""),
     ]  # fmt: skip
-    assert router.group_of(b"d") is None, "it is not here yet"
+    assert table.descriptor(4).replicas == (), "its replica is not open yet"
 
 
 def test_each_shards_next_number_is_set_aside_and_none_is_used_twice() -> None:
@@ -98,26 +126,6 @@ def test_no_more_numbers_are_set_aside_than_a_log_takes_groups() -> None:
             shards = [replace(shard, end=child.start) if shard is parent else shard for shard in published.shards]
             published = allot(Layout(count + 1, tuple(sorted([*shards, child], key=lambda s: s.start))), published)
     assert len(published.shards) == MAX_GROUPS - 1
-
-
-def test_a_request_need_not_name_the_only_shard() -> None:
-    groups = {number: new_group(number=number) for number in (0, 1, 2)}
-    router = Router(groups)
-    assert router.data_group(0) is router.data_group(1) is groups[1]
-    assert router.data_group(2) is None
-    split_shard(groups[1].machine, 2, b"m")
-    router.refresh()
-    assert router.data_group(0) is None
-    assert router.data_group(2) is groups[2]
-
-
-def test_shards_are_found_by_number_and_the_system_groups_is_0() -> None:
-    groups = {number: new_group(number=number) for number in (0, 1)}
-    router = Router(groups)
-    assert router.group_of_shard(0) is groups[0]
-    assert router.group_of_shard(1) is groups[1]
-    assert router.group_of_shard(7) is None
-    assert router.shard(7) is None
 
 
 @pytest.mark.parametrize(
