@@ -76,7 +76,7 @@ class Replica:
     def _walked(self, call: Call, answers: ReplyBuilder) -> Reply:
         """Row by row, and with steps of a flush in between."""
         read = Scan(call, answers)
-        while (reply := read.go_on(self.machine, ScanBudget(0), as_of=0.0, ballot_round=_BALLOT_ROUND)) is None:
+        while (reply := read.step(self.machine, ScanBudget(0), as_of=0.0, ballot_round=_BALLOT_ROUND)) is None:
             self.flush()
         return reply
 
