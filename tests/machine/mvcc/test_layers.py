@@ -40,7 +40,7 @@ def test_only_one_flush_at_a_time() -> None:
     apply(machine, b"")
     machine.begin_flush()
     apply(machine, b"")
-    with pytest.raises(AssertionError, match="a flush is under way"):
+    with pytest.raises(AssertionError, match="a flush is in progress"):
         machine.begin_flush()
 
 
