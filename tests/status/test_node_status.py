@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from itertools import count
+
+from ostraka.v1.transaction_pb2 import Attempt
+from ostraka_server.machine.txn.staging import Commit
 from ostraka_server.status.node_status import STARTUP_S
 from tests.metered_node import MeteredNode
 
@@ -33,3 +37,14 @@ def test_members_include_the_replicas_of_shards_that_splits_created() -> None:
     (after,) = node.status.members
     assert [(each.group, each.replica) for each in after.replicas] == [(0, 1), (1, 11), (5, 11)]
     assert after.replicas[:2] == before.replicas[:]
+
+
+def test_the_age_of_a_new_transaction_is_zero_although_the_clock_advances_during_the_request(monkeypatch) -> None:
+    node = MeteredNode()
+    node.serve()
+    resolver = node.status.serving().transactions._resolver
+    monkeypatch.setattr(resolver, "_led_groups", lambda: [node.group])
+    node.group.machine.staging.commits[b"attempt"] = Commit(Attempt(group=1, number=1), [])
+    readings = count(node.clock.now())
+    monkeypatch.setattr(node.clock, "now", lambda: next(readings))
+    assert [each.age_ms for each in node.status.report().transactions] == [0]

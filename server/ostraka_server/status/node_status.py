@@ -154,7 +154,7 @@ class NodeStatus:
                     shard=each.shard,
                     anchor=each.anchor,
                     committed=each.is_committed,
-                    age_ms=int((now - each.since) * 1000),
+                    age_ms=int(each.age_s * 1000),
                     shards=each.shards,
                 )
         return response

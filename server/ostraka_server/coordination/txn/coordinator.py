@@ -65,7 +65,7 @@ class Coordinator:
     @property
     def oldest_s(self) -> float:
         """The age of the oldest unfinished transaction, or 0 if there is none."""
-        return max((self._clock.now() - each.since for each in self.unfinished()), default=0.0)
+        return max((each.age_s for each in self.unfinished()), default=0.0)
 
     def may_commit(self, attempt: Attempt, anchor: Group) -> bool:
         """Return whether an attempt is running here, or belongs to a later leader of the anchor.

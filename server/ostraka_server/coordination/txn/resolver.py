@@ -40,8 +40,8 @@ class UnfinishedTransaction:
 
     attempt: Attempt
     shard: int
-    since: float
-    """When this node first saw the transaction, on its own clock."""
+    age_s: float
+    """The time since this node first saw the transaction."""
     is_committed: bool = False
     """True for a commit in the anchor. False for a staged part that waits for its anchor."""
     shards: Sequence[int] = ()
@@ -97,11 +97,11 @@ class Resolver:
         now, found = self._clock.now(), []
         for group in self._led_groups():
             for name, stage in group.machine.staging.stages.items():
-                found.append(UnfinishedTransaction(stage.attempt, group.shard, self._first_seen.get(name, now)))
+                found.append(UnfinishedTransaction(stage.attempt, group.shard, now - self._first_seen.get(name, now)))
             for name, commit in group.machine.staging.commits.items():
-                since, shards = self._first_seen.get(name, now), sorted({each.group for each in commit.staged})
-                found.append(UnfinishedTransaction(commit.attempt, group.shard, since, True, shards))
-        return sorted(found, key=lambda each: each.since)
+                age_s, shards = now - self._first_seen.get(name, now), sorted({each.group for each in commit.staged})
+                found.append(UnfinishedTransaction(commit.attempt, group.shard, age_s, True, shards))
+        return sorted(found, key=lambda each: -each.age_s)
 
     def commit(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
         """Start to apply the parts of a committed attempt, and then to remove its commit record (rule X7)."""
