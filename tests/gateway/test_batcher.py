@@ -29,7 +29,7 @@ async def carry_out(entrance: Entrance) -> None:
 
 
 @virtual_time
-async def test_puts_of_one_turn_share_a_command_and_have_a_revision_each(clock: VirtualClock) -> None:
+async def test_puts_of_one_iteration_share_a_command_and_get_consecutive_revisions(clock: VirtualClock) -> None:
     entrance, kv = leading(clock)
     puts = putting(kv, b"a", b"b", b"a")
     await turns()
@@ -40,7 +40,7 @@ async def test_puts_of_one_turn_share_a_command_and_have_a_revision_each(clock: 
 
 
 @virtual_time
-async def test_gets_of_one_turn_share_a_read(clock: VirtualClock) -> None:
+async def test_gets_of_one_iteration_share_a_read(clock: VirtualClock) -> None:
     entrance, kv = leading(clock)
     puts = putting(kv, b"a")
     await turns()
@@ -57,7 +57,7 @@ async def test_gets_of_one_turn_share_a_read(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_what_is_wrong_with_one_is_told_to_that_one(clock: VirtualClock) -> None:
+async def test_an_invalid_request_fails_without_affecting_its_batch(clock: VirtualClock) -> None:
     entrance, kv = leading(clock)
     limit = entrance.gateway._limits.key_bytes_max
     fine, wrong = putting(kv, b"a", b"k" * (limit + 1))
@@ -69,7 +69,7 @@ async def test_what_is_wrong_with_one_is_told_to_that_one(clock: VirtualClock) -
 
 
 @virtual_time
-async def test_calls_gather_while_a_command_is_under_way_but_not_for_long(clock: VirtualClock) -> None:
+async def test_requests_accumulate_until_a_reply_arrives_or_the_batch_in_flight_stalls(clock: VirtualClock) -> None:
     entrance, kv = leading(clock)
     (first,) = putting(kv, b"a")
     await turns()
@@ -103,7 +103,7 @@ async def test_a_command_is_withdrawn_once_nobody_waits_for_it(clock: VirtualClo
 
 
 @virtual_time
-async def test_an_error_is_every_callers(clock: VirtualClock) -> None:
+async def test_a_timeout_reaches_every_caller(clock: VirtualClock) -> None:
     kv = KvService(Entrance(clock).gateway, clock)
     contexts = [Context(0.5), Context(0.5)]
     puts = [asyncio.create_task(kv.Put(PutRequest(key=b"k"), context)) for context in contexts]
@@ -151,7 +151,7 @@ async def test_a_silent_shard_does_not_delay_other_shards(clock):
 
 
 @virtual_time
-async def test_a_put_whose_caller_has_gone_before_it_left_is_left_out(clock):
+async def test_a_put_that_is_cancelled_in_the_queue_is_not_sent(clock):
     entrance, kv = leading(clock)
     puts = putting(kv, b"a")
     await turns()
@@ -164,7 +164,7 @@ async def test_a_put_whose_caller_has_gone_before_it_left_is_left_out(clock):
 
 
 @virtual_time
-async def test_without_a_leader_each_call_ends_by_itself(clock):
+async def test_without_a_leader_each_request_keeps_its_own_deadline(clock):
     gateway = Entrance(clock).gateway
     kv = KvService(gateway, clock)
     patient, cancelled = putting(kv, b"a", b"b", remaining_s=30.0)
@@ -180,7 +180,7 @@ async def test_without_a_leader_each_call_ends_by_itself(clock):
 
 
 @virtual_time
-async def test_no_put_outlives_its_deadline_or_gets_anothers(clock):
+async def test_a_put_is_not_applied_after_its_deadline_and_does_not_shorten_another_deadline(clock):
     entrance, kv = leading(clock)
     (patient,), (hasty,) = putting(kv, b"a", remaining_s=30.0), putting(kv, b"b", remaining_s=0.1)
     await clock.sleep(0.2)
@@ -202,7 +202,7 @@ async def test_each_call_is_counted_once(clock):
 
 
 @pytest.mark.parametrize(("method", "kind"), [("Get", GetRequest), ("Put", PutRequest)])
-def test_nobody_waits_for_a_claim_on_anothers_key(method, kind):
+def test_a_claim_on_one_key_does_not_delay_requests_for_other_keys(method, kind):
     @virtual_time
     async def check(clock):
         node = LoneNode(clock)

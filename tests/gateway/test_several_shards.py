@@ -1,4 +1,4 @@
-"""What a gateway does with calls once there are several shards: to one, to each, or refused by name."""
+"""How the gateway routes, broadcasts or rejects calls when there are several shards."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ OVER_TWO = {
 
 
 @pytest.mark.parametrize("command", OVER_TWO.values(), ids=OVER_TWO)
-def test_what_one_shard_has_to_do_alone_is_refused_over_two_by_name(command: Command) -> None:
+def test_a_single_shard_command_that_spans_two_shards_is_rejected(command: Command) -> None:
     @virtual_time
     async def check(clock: VirtualClock) -> None:
         node = two_shards(clock)
@@ -56,7 +56,7 @@ def test_what_one_shard_has_to_do_alone_is_refused_over_two_by_name(command: Com
 
 
 @virtual_time
-async def test_the_same_within_one_shard_is_done_there(clock: VirtualClock) -> None:
+async def test_a_command_within_one_shard_is_executed_there(clock: VirtualClock) -> None:
     node = two_shards(clock)
     (reply,) = node.ask(txn(then=[put(b"m"), put(b"z")]))
     assert reply.txn.succeeded
@@ -66,7 +66,7 @@ async def test_the_same_within_one_shard_is_done_there(clock: VirtualClock) -> N
 
 
 @virtual_time
-async def test_who_names_no_shard_registers_with_each_and_closes_in_each(clock: VirtualClock) -> None:
+async def test_a_session_request_without_a_shard_goes_to_every_shard(clock: VirtualClock) -> None:
     """Clients of the first releases know of no shards."""
     node = two_shards(clock)
     for command, status in ((register(7), 0), (close(7), Status.FAILED_PRECONDITION)):
@@ -79,7 +79,7 @@ async def test_who_names_no_shard_registers_with_each_and_closes_in_each(clock: 
 
 
 @virtual_time
-async def test_a_lease_is_granted_where_a_key_says_so(clock: VirtualClock) -> None:
+async def test_a_lease_is_granted_in_the_shard_of_its_key(clock: VirtualClock) -> None:
     node = two_shards(clock)
     (reply,) = node.ask(Command(grant=GrantRequest(lease=5, ttl_ms=1000)))
     assert "key is empty, but the cluster has several shards" in reply.error.message
@@ -89,7 +89,7 @@ async def test_a_lease_is_granted_where_a_key_says_so(clock: VirtualClock) -> No
 
 
 @virtual_time
-async def test_history_is_given_up_shard_by_shard(clock: VirtualClock) -> None:
+async def test_compaction_applies_to_one_shard(clock: VirtualClock) -> None:
     node = two_shards(clock)
     node.ask(put(b"z"))
     assert node.ask(Command(compact=CompactRequest(shard=2, revision=2)))[0].HasField("compact")
@@ -97,7 +97,7 @@ async def test_history_is_given_up_shard_by_shard(clock: VirtualClock) -> None:
 
 
 @virtual_time
-async def test_a_call_that_came_by_an_old_layout_goes_on_to_the_shard_that_has_its_key(clock: VirtualClock) -> None:
+async def test_a_call_routed_by_an_old_layout_reaches_the_shard_of_its_key(clock: VirtualClock) -> None:
     node = two_shards(clock)
     table = node.local.table
     current, table.layout = table.layout, FIRST_LAYOUT
@@ -110,7 +110,7 @@ async def test_a_call_that_came_by_an_old_layout_goes_on_to_the_shard_that_has_i
 
 
 @virtual_time
-async def test_a_read_that_was_passed_on_as_one_shards_goes_back_where_it_is_in_several(clock: VirtualClock) -> None:
+async def test_a_forwarded_read_that_now_spans_shards_returns_to_its_sender(clock: VirtualClock) -> None:
     node = two_shards(clock)
     (reply,) = node.ask(whole_range(), forwarded=True)
     assert reply.error.detail.reason == Reason.WRONG_SHARD
@@ -138,7 +138,7 @@ async def test_a_range_waits_for_a_shard_that_is_not_here_yet_and_no_longer_than
     ("starts", "revision"),
     [((b"", b"z", b"m"), 1), ((b"", b"m", b"m"), 1), ([b"%03d" % n for n in range(300)], 1), ((b"", b"m"), 0)],
 )
-def test_a_position_that_no_answer_can_have_told_is_refused(starts: Sequence[bytes], revision: int) -> None:
+def test_an_invalid_position_is_rejected(starts: Sequence[bytes], revision: int) -> None:
     @virtual_time
     async def check(clock: VirtualClock) -> None:
         position = Position(parts=[Position.Part(start=start, revision=revision) for start in starts])
@@ -151,7 +151,7 @@ def test_a_position_that_no_answer_can_have_told_is_refused(starts: Sequence[byt
 
 
 @virtual_time
-async def test_however_many_shards_a_range_is_in_it_is_one_call(clock: VirtualClock) -> None:
+async def test_a_cross_shard_range_counts_as_one_call(clock: VirtualClock) -> None:
     node = two_shards(clock)
     replies: list[Reply] = node.ask(whole_range())
     assert node.gateway.in_flight == 1
@@ -161,7 +161,7 @@ async def test_however_many_shards_a_range_is_in_it_is_one_call(clock: VirtualCl
 
 
 @virtual_time
-async def test_a_write_that_was_done_before_the_split_is_told_so_and_not_refused(clock: VirtualClock) -> None:
+async def test_a_write_retried_after_a_split_gets_its_saved_reply(clock: VirtualClock) -> None:
     node = LoneNode(clock)
     node.ask(register(5))
     write = numbered(txn(then=[put(b"a"), put(b"z")]), 5, 1)
@@ -186,7 +186,7 @@ async def test_a_call_for_a_shard_that_a_client_knows_earlier_waits_for_it(clock
 
 
 @pytest.mark.parametrize(("rounds_ahead", "pending"), [(0, False), (1, True)])
-def test_a_leader_does_not_declare_dead_what_a_later_one_attempts(rounds_ahead: int, pending: bool) -> None:
+def test_a_leader_does_not_abort_the_attempt_of_a_later_leader(rounds_ahead: int, pending: bool) -> None:
     @virtual_time
     async def check(clock: VirtualClock) -> None:
         node = two_shards(clock)

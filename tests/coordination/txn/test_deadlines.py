@@ -18,7 +18,7 @@ from tests.gateway.lone_node import LoneNode
 
 
 @pytest.mark.parametrize(("silent", "surely_not_done"), [("stage", True), ("commit", False)])
-def test_it_is_answered_at_its_deadline(silent: str, surely_not_done: bool) -> None:
+def test_a_transaction_gets_its_reply_at_its_deadline(silent: str, surely_not_done: bool) -> None:
     request = ShardClient.request
 
     async def asked(self: ShardClient, command: Command, deadline: float) -> Any:

@@ -1,4 +1,4 @@
-"""A transaction over several shards does and answers what it would do and answer in one."""
+"""A cross-shard transaction has the same effect and the same response as it would have in one shard."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ async def _answer(node: LoneNode, command: Command) -> Reply:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_what_comes_of_it_does_not_depend_on_where_keys_are(seed: int) -> None:
+def test_the_result_of_a_transaction_does_not_depend_on_the_layout(seed: int) -> None:
     @virtual_time
     async def check(clock) -> None:
         chance = Random(seed)

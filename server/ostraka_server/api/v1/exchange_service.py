@@ -136,8 +136,8 @@ class Intake:
     """Limits the calls that enter in one event loop iteration, and lets waiting frames enter in arrival order.
 
     An iteration runs everything that is ready: the next frame of every stream, heartbeats and the driver. Hundreds of
-    busy streams could otherwise make it so long that the other nodes consider this one dead. Frames are not divided, so
-    the last frame of an iteration may exceed the limit.
+    busy streams could otherwise delay the heartbeats until the other nodes start an election. Frames are not divided,
+    so the last frame of an iteration may exceed the limit.
     """
 
     def __init__(self, calls_max: int) -> None:

@@ -36,7 +36,7 @@ FORGET_S = 0.5
 
 @dataclass(frozen=True, slots=True)
 class UnfinishedTransaction:
-    """What the leader of one shard knows about a transaction that has not been resolved yet."""
+    """A transaction that has not been resolved yet, as the leader of one of its shards sees it."""
 
     attempt: Attempt
     shard: int
