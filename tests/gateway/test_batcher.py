@@ -10,7 +10,7 @@ from ostraka.errors import Status
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.kv_pb2 import GetRequest, PutRequest
 from ostraka_server.api.v1.command_services import KvService
-from ostraka_server.gateway.batcher import BATCH_REQUESTS_MAX, DEADLINE_SHARE, STALLED_S
+from ostraka_server.gateway.batcher import BATCH_REQUESTS_MAX, DEADLINE_SHARE, QUIET_ITERATIONS, STALLED_S
 from ostraka_server.machine.claims import of_key
 from tests.api.v1.test_command_services import Aborted, Context, leading
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
@@ -22,17 +22,22 @@ def putting(kv: KvService, *keys: bytes, remaining_s: float | None = None) -> li
     return [asyncio.create_task(kv.Put(PutRequest(key=key, value=b"v"), Context(remaining_s))) for key in keys]
 
 
+async def settle() -> None:
+    """Run the event loop, without letting time pass, until every open batch has been sent."""
+    await turns(3 * QUIET_ITERATIONS)
+
+
 async def carry_out(entrance: Entrance) -> None:
     entrance.data.turn()
     entrance.data.accept()
-    await turns()
+    await settle()
 
 
 @virtual_time
 async def test_puts_of_one_iteration_share_a_command_and_get_consecutive_revisions(clock: VirtualClock) -> None:
     entrance, kv = leading(clock)
     puts = putting(kv, b"a", b"b", b"a")
-    await turns()
+    await settle()
     assert entrance.gateway.in_flight == 3 and entrance.data.group.queued_writes == 1
     await carry_out(entrance)
     assert [put.result().header.revision for put in puts] == [2, 3, 4]
@@ -43,11 +48,11 @@ async def test_puts_of_one_iteration_share_a_command_and_get_consecutive_revisio
 async def test_gets_of_one_iteration_share_a_read(clock: VirtualClock) -> None:
     entrance, kv = leading(clock)
     puts = putting(kv, b"a")
-    await turns()
+    await settle()
     await carry_out(entrance)
     assert puts[0].done()
     gets = [asyncio.create_task(kv.Get(GetRequest(key=key), Context())) for key in (b"a", b"none", b"a")]
-    await turns()
+    await settle()
     assert entrance.data.group.pending_reads == 1
     entrance.data.turn()
     entrance.data.acknowledge()
@@ -61,7 +66,7 @@ async def test_an_invalid_request_fails_without_affecting_its_batch(clock: Virtu
     entrance, kv = leading(clock)
     limit = entrance.gateway._limits.key_bytes_max
     fine, wrong = putting(kv, b"a", b"k" * (limit + 1))
-    await turns()
+    await settle()
     with pytest.raises(Aborted):
         await wrong
     await carry_out(entrance)
@@ -72,16 +77,16 @@ async def test_an_invalid_request_fails_without_affecting_its_batch(clock: Virtu
 async def test_requests_accumulate_until_a_reply_arrives_or_the_batch_in_flight_stalls(clock: VirtualClock) -> None:
     entrance, kv = leading(clock)
     (first,) = putting(kv, b"a")
-    await turns()
+    await settle()
     second = putting(kv, b"b")
-    await turns()
+    await settle()
     second += putting(kv, b"c")
-    await turns()
+    await settle()
     assert entrance.gateway.in_flight == 1, "the others wait"
     await carry_out(entrance)
     assert first.done() and entrance.gateway.in_flight == 2
     third = putting(kv, b"d")
-    await turns()
+    await settle()
     assert entrance.gateway.in_flight == 2
     await clock.sleep(STALLED_S)
     assert entrance.gateway.in_flight == 3
@@ -93,12 +98,12 @@ async def test_requests_accumulate_until_a_reply_arrives_or_the_batch_in_flight_
 async def test_a_command_is_withdrawn_once_nobody_waits_for_it(clock: VirtualClock) -> None:
     entrance, kv = leading(clock)
     puts = putting(kv, b"a", b"b")
-    await turns()
+    await settle()
     puts[0].cancel()
-    await turns()
+    await settle()
     assert entrance.gateway.in_flight == 2
     puts[1].cancel()
-    await turns()
+    await settle()
     assert entrance.gateway.in_flight == 0
 
 
@@ -116,7 +121,7 @@ async def test_a_timeout_reaches_every_caller(clock: VirtualClock) -> None:
 async def test_a_request_with_a_short_timeout_waits_only_briefly_for_a_stalled_batch(clock):
     entrance, kv = leading(clock)
     puts = putting(kv, b"a")
-    await turns()
+    await settle()
     puts += putting(kv, b"b", remaining_s=0.1)
     await clock.sleep(1.1 * DEADLINE_SHARE * 0.1)
     assert entrance.gateway.in_flight == 2
@@ -125,12 +130,36 @@ async def test_a_request_with_a_short_timeout_waits_only_briefly_for_a_stalled_b
 
 
 @virtual_time
+async def test_requests_that_arrive_a_few_iterations_apart_share_a_batch_without_any_wait(clock):
+    entrance, kv = leading(clock)
+    began, puts = clock.now(), putting(kv, b"a", b"b")
+    for _ in range(10):
+        await turns(QUIET_ITERATIONS // 2)
+        puts += putting(kv, b"c")
+    assert entrance.gateway.in_flight == 0
+    await turns(2 * QUIET_ITERATIONS)
+    assert (entrance.gateway.in_flight, clock.now()) == (len(puts), began)
+    await carry_out(entrance)
+    assert all(put.done() for put in puts)
+
+
+@virtual_time
+async def test_a_single_request_is_sent_in_the_next_iteration(clock):
+    entrance, kv = leading(clock)
+    (put,) = putting(kv, b"a")
+    await turns(2)
+    assert entrance.gateway.in_flight == 1
+    await carry_out(entrance)
+    assert put.done()
+
+
+@virtual_time
 async def test_a_full_batch_does_not_wait(clock):
     entrance, kv = leading(clock)
     puts = putting(kv, b"a")
-    await turns()
+    await settle()
     puts += putting(kv, *[b"b"] * (BATCH_REQUESTS_MAX + 1))
-    await turns()
+    await settle()
     assert entrance.gateway.in_flight == 1 + BATCH_REQUESTS_MAX
     await carry_out(entrance)
     await carry_out(entrance)
@@ -147,16 +176,16 @@ async def test_a_silent_shard_does_not_delay_other_shards(clock):
     for _ in range(10):
         await asyncio.gather(*putting(kv, b"a", b"b"))
     assert clock.now() == began and stuck.cancel()
-    await turns()
+    await settle()
 
 
 @virtual_time
 async def test_a_put_that_is_cancelled_in_the_queue_is_not_sent(clock):
     entrance, kv = leading(clock)
     puts = putting(kv, b"a")
-    await turns()
+    await settle()
     puts += putting(kv, b"gone", b"b")
-    await turns()
+    await settle()
     puts[1].cancel()
     await carry_out(entrance)
     await carry_out(entrance)
@@ -169,14 +198,14 @@ async def test_without_a_leader_each_request_keeps_its_own_deadline(clock):
     kv = KvService(gateway, clock)
     patient, cancelled = putting(kv, b"a", b"b", remaining_s=30.0)
     (hasty,), (by_default,) = putting(kv, b"c", remaining_s=0.5), putting(kv, b"d")
-    await turns()
+    await settle()
     cancelled.cancel()
     await clock.sleep(0.6)
     assert gateway.in_flight == 2 and isinstance(hasty.exception(), Aborted)
     await clock.sleep(gateway.default_timeout_ms / 1000)
     assert gateway.in_flight == 1 and isinstance(by_default.exception(), Aborted)
     patient.cancel()
-    await turns()
+    await settle()
 
 
 @virtual_time
@@ -209,12 +238,12 @@ def test_a_claim_on_one_key_does_not_delay_requests_for_other_keys(method, kind)
         node.groups[1].machine.staging.claims.add(b"somebody", [of_key(b"claimed", writes=True)])
         ask = getattr(KvService(node.gateway, clock), method)
         claimed, free = (asyncio.create_task(ask(kind(key=key), Context())) for key in (b"claimed", b"free"))
-        await turns()
+        await settle()
         assert free.done() and not free.exception() and not claimed.done()
         for _ in range(10):
             await ask(kind(key=b"free"), Context())
         assert clock.now() == 0, "later requests do not wait either"
         claimed.cancel()
-        await turns()
+        await settle()
 
     check()

@@ -5,10 +5,13 @@ the same for callers that send one request per RPC.
 
 1. Each shard has one queue for puts and one for gets, and the queues are independent. An idle queue sends at the end of
    the event loop iteration. Otherwise it accumulates requests until a reply arrives or the batch is full.
-2. A batch that is stalled holds back later requests for at most `STALLED_S`, or `DEADLINE_SHARE` of their timeout.
-3. Requests share a batch only if their deadlines differ by at most `DEADLINE_SHARE` of their remaining time. The batch
+2. grpcio delivers the requests that it has already received one at a time, several iterations apart. A batch of several
+   requests therefore stays open until `QUIET_ITERATIONS` have added none. The event loop never sleeps meanwhile, and a
+   single request is sent immediately.
+3. No request stays in the queue for longer than `STALLED_S`, or `DEADLINE_SHARE` of its timeout.
+4. Requests share a batch only if their deadlines differ by at most `DEADLINE_SHARE` of their remaining time. The batch
    has the earliest of these deadlines, so no put starts after its own deadline.
-4. A batch never waits for a leader or for a claim; it is rejected instead. After a rejection, which may concern only
+5. A batch never waits for a leader or for a claim; it is rejected instead. After a rejection, which may concern only
    one of the requests, each request is sent separately, outside the queue. Any other error applies to all of them.
 """
 
@@ -34,6 +37,7 @@ BATCH_REQUESTS_MAX = 256
 PUT_BYTES_MAX = 4096
 """A larger put is not batched, because its cost depends mostly on its size."""
 
+QUIET_ITERATIONS = 8
 STALLED_S = 0.05
 DEADLINE_SHARE = 0.05
 
@@ -113,9 +117,8 @@ class _Queue:
         self._waiting.append(caller)
         if len(self._waiting) == BATCH_REQUESTS_MAX:
             self._flush()
-        elif self._latest is None or self._latest.is_done:
-            if len(self._waiting) == 1:
-                loop.call_soon(self._flush)
+        elif len(self._waiting) == 1 and (self._latest is None or self._latest.is_done):
+            loop.call_soon(self._flush_when_drained, self._waiting, 1)
         elif (send_by := now + min(STALLED_S, DEADLINE_SHARE * (deadline - now))) < self._send_by:
             self._set_timer(send_by)
         try:
@@ -131,6 +134,16 @@ class _Queue:
         if self._timer is not None:
             self._timer.cancel()
         self._send_by, self._timer = send_by, None if send_by == inf else self._clock.call_at(send_by, self._flush)
+
+    def _flush_when_drained(self, batch: list[_Caller], size: int, quiet_iterations: int = 0) -> None:
+        """Send a batch as soon as the front end has no more requests ready (rule 2). `size` is its previous size."""
+        if batch is not self._waiting:  # It has been sent already.
+            return
+        quiet_iterations = 0 if len(batch) > size else quiet_iterations + 1
+        if len(batch) == 1 or quiet_iterations > QUIET_ITERATIONS:
+            self._flush()
+        else:
+            asyncio.get_running_loop().call_soon(self._flush_when_drained, batch, len(batch), quiet_iterations)
 
     def _flush(self) -> None:
         """Send the waiting requests, in one batch for each group of similar deadlines."""
@@ -163,7 +176,7 @@ class _Queue:
         else:
             _complete(callers, [] if should_retry_separately(reply) else [reply] * len(callers))
         if self._waiting:
-            self._flush()
+            self._flush_when_drained(self._waiting, len(self._waiting))
 
 
 def _complete(callers: Sequence[_Caller], results: Sequence[Any]) -> None:
