@@ -137,6 +137,22 @@ class ConnectionLost(Retryable):
     )
 
 
+class _NoLeaderAndConnectionLost(_NoLeaderTimeout, ConnectionLost):
+    """One node knew no leader, and another could not be reached. Programs may catch any base class."""
+
+
+class _NodeNotReadyAndConnectionLost(NodeNotReady, ConnectionLost):
+    """One node was not ready, and another could not be reached. Programs may catch either base class."""
+
+
+class _OverloadedAndConnectionLost(Overloaded, ConnectionLost):
+    """One node was overloaded, and another could not be reached. Programs may catch either base class."""
+
+
+class _DeadlineAndConnectionLost(DeadlineExceeded, ConnectionLost):
+    """The deadline passed at one node, and another could not be reached. Programs may catch either base class."""
+
+
 class WrongShard(Retryable):
     """The shard layout kept changing while the call was being routed."""
 

@@ -11,13 +11,14 @@ import asyncio
 import functools
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, TypeVar
 
 from google.protobuf.message import Message
 
 from ostraka._calls.discovery import REFRESH_TIMEOUT_S, Discovery
 from ostraka._calls.failover import Failover
 from ostraka._calls.hedging import HedgedReads
+from ostraka._routing.failures import Failures, TimeoutWithoutLeader, no_node
 from ostraka._routing.retries import BACKOFF_MAX_S
 from ostraka._routing.router import Router
 from ostraka.balancing import Balancing, Endpoint
@@ -25,12 +26,10 @@ from ostraka.clock import Clock
 from ostraka.errors import (
     ClientClosed,
     DeadlineExceeded,
-    NoLeader,
     OstrakaError,
     OutcomeUnknown,
     Retryable,
     Status,
-    _NoLeaderTimeout,
     from_wire,
     to_wire,
 )
@@ -38,7 +37,7 @@ from ostraka.transport import MEMBERS, Method, Transport, TransportError, proces
 from ostraka.transport.connection import ConnectionPool
 from ostraka.transport.identity import OneCluster, OtherCluster
 from ostraka.v1.cluster_pb2 import MembersRequest, SplitRequest, TransferLeaderRequest
-from ostraka.v1.common_pb2 import DEADLINE, NO_LEADER, REASON_UNSPECIFIED
+from ostraka.v1.common_pb2 import DEADLINE, NO_LEADER
 from ostraka.v1.exchange_pb2 import Error, Reply
 
 REFRESH_POLL_S: Final = 0.01
@@ -50,16 +49,6 @@ _logger: Final = logging.getLogger("ostraka")
 
 Result = TypeVar("Result")
 Response = TypeVar("Response", bound=Message)
-
-
-class _Failure(NamedTuple):
-    """The latest failed attempt of a call."""
-
-    address: str
-    error: Error
-    attempt: int = 1
-    previous: Error | None = None
-    """The error of the attempt before it, unless that was a redirect."""
 
 
 class Caller:
@@ -94,9 +83,9 @@ class Caller:
         try:
             return await self._call(command, key, address, timeout)
         except TransportError as failed:
-            failure = _Failure(address, failed.error)
+            failures = Failures(address, failed)
         send = functools.partial(self._call, command, key)
-        return await self._retry(send, key, failure, write=write, timeout=timeout, began=began)
+        return await self._retry(send, key, failures, write=write, timeout=timeout, began=began)
 
     async def read(self, command: bytes, key: bytes, *, timeout: float, is_small: bool = True) -> Reply:
         """Send a serialized read that starts at `key` to any replica, and return its successful reply.
@@ -113,8 +102,8 @@ class Caller:
         try:
             return await self._read(node, command, key, timeout, is_small=is_small)
         except TransportError as failed:
-            failure = _Failure(node.address, failed.error)
-        return await self._retry(send, None, failure, write=False, timeout=timeout, began=began, reads=key)
+            failures = Failures(node.address, failed)
+        return await self._retry(send, None, failures, write=False, timeout=timeout, began=began, reads=key)
 
     async def call_any(self, method: Method[Response], request: Message, *, write: bool, timeout: float) -> Response:
         """Make a unary call that any node can serve."""
@@ -141,9 +130,9 @@ class Caller:
         try:
             return await send(address, timeout)
         except TransportError as failed:
-            failure = _Failure(address, failed.error)
+            failures = Failures(address, failed)
         try:
-            return await self._retry(send, None, failure, write=write, timeout=timeout, began=began)
+            return await self._retry(send, None, failures, write=write, timeout=timeout, began=began)
         except OstrakaError as error:
             if is_in_doubt and not isinstance(error, OutcomeUnknown):
                 raise OutcomeUnknown(f"an attempt got no response; then {error.what}: {error.why}") from None
@@ -245,7 +234,8 @@ class Caller:
             self._failover.forget(attempt)
         result = reply.WhichOneof("result")
         if result is None or result == "error":
-            raise TransportError(reply.error)
+            is_leaderless = attempt.node_lacks_leader and reply.error.detail.reason == DEADLINE
+            raise (TimeoutWithoutLeader if is_leaderless else TransportError)(reply.error)
         header = getattr(reply, result).header
         self.router.answered(key, header.shard, header.node)
         self._reached(address)
@@ -318,7 +308,7 @@ class Caller:
         self,
         send: Callable[[str, float], Awaitable[Result]],
         key: bytes | None,
-        failure: _Failure,
+        failures: Failures,
         *,
         write: bool,
         timeout: float,
@@ -332,7 +322,7 @@ class Caller:
         deadline = began + timeout
         while True:
             now = self._clock.now()
-            pause = self._pause_after(failure, key, now, write=write, timeout=timeout, deadline=deadline)
+            pause = self._pause_after(failures, key, now, write=write, timeout=timeout, deadline=deadline)
             if pause > 0:
                 await self.pause(now + pause)
                 now = self._clock.now()
@@ -341,22 +331,21 @@ class Caller:
             try:
                 return await send(address, deadline - now)
             except TransportError as failed:
-                previous = None if failure.error.detail.leader_address else failure.error
-                failure = _Failure(address, failed.error, failure.attempt + 1, previous)
+                failures.add(address, failed)
 
     def _pause_after(
-        self, failure: _Failure, key: bytes | None, now: float, *, write: bool, timeout: float, deadline: float
+        self, failures: Failures, key: bytes | None, now: float, *, write: bool, timeout: float, deadline: float
     ) -> float:
         """Return the number of seconds to wait before the next attempt. Raises OstrakaError if there is none."""
-        error, address, attempt = failure.error, failure.address, failure.attempt
+        error, address, attempt = failures.error, failures.address, failures.count
         step = self.router.after_failure(error, address, key, write=write, attempt=attempt, now=now)
         if key is None and error.detail.reason == NO_LEADER and not self._nodes.is_ejected(address):
             self._discovery.probe(address)
         self._discovery.poll()
         if self._closed and isinstance(step, float | Retryable):
             raise ClientClosed("close() was called during the call")
-        if isinstance(step, DeadlineExceeded) and failure.previous is not None:
-            raise self._out_of_time(failure.previous, address, attempt, timeout)  # The previous error names the cause.
+        if isinstance(step, DeadlineExceeded) and failures.has_cause:
+            raise failures.as_timeout(timeout, self._nodes.unreachable)
         if isinstance(step, OstrakaError):
             try:
                 raise step
@@ -365,7 +354,7 @@ class Caller:
         if now + step >= deadline and deadline - now > BACKOFF_MAX_S:
             step = (deadline - now) / 2  # Leave time for one more attempt.
         if now + step >= deadline:
-            raise self._out_of_time(error, address, attempt, timeout)
+            raise failures.as_timeout(timeout, self._nodes.unreachable)
         if now - (deadline - timeout) >= UNREACHABLE_WARNING_S and not self._has_warned:
             self._warn_unreachable(deadline - now)
         return step
@@ -374,17 +363,7 @@ class Caller:
         if reasons := self._nodes.unreachable:
             self._has_warned = True
             text = "%s; trying for %.3g s more. `ostraka dev` starts a cluster on this machine"
-            _logger.warning(text, _no_node(reasons), left)
-
-    def _out_of_time(self, error: Error, address: str, attempts: int, timeout: float) -> OstrakaError:
-        """Describe a timeout by its last error. Only reads and writes that were definitely not applied get this far."""
-        tried, reasons = Error(), self._nodes.unreachable
-        tried.CopyFrom(error)
-        if len(reasons) > 1 and error.detail.reason == REASON_UNSPECIFIED:
-            tried.message = _no_node(reasons)
-        tried.message += f"; tried {attempts} times in {timeout:.3g} s"
-        failure = from_wire(tried, write=False, origin=address)
-        return _NoLeaderTimeout(failure.why, detail=failure.detail) if isinstance(failure, NoLeader) else failure
+            _logger.warning(text, no_node(reasons), left)
 
     def _pick(self, key: bytes | None, now: float) -> str:
         self._check_usable()
@@ -432,7 +411,3 @@ def _is_idempotent(request: Message) -> bool:
 def _end(pause: asyncio.Future[None]) -> None:
     if not pause.done():
         pause.set_result(None)
-
-
-def _no_node(reasons: dict[str, str]) -> str:
-    return "no node can be reached: " + ", ".join(f"{address} ({why})" for address, why in reasons.items())

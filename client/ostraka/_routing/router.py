@@ -19,6 +19,7 @@ from itertools import takewhile
 from math import ceil
 from typing import Final
 
+from ostraka._routing.failures import root_cause
 from ostraka._routing.nodes import Nodes
 from ostraka._routing.retries import BACKOFF_MAX_S, BACKOFF_THROTTLED_S, RetryBudget, backoff
 from ostraka.balancing import Endpoint
@@ -188,7 +189,7 @@ class Router:
         lacks_leader = key is None and detail.reason == pb.NO_LEADER  # A probe finds out which shards are affected.
         is_gone = detail.reason in _NODE_GONE or (lacks_leader and not self.is_sharded)
         if unreachable:
-            self.nodes.eject(address, now, _root_cause(error.message), reachable=False)
+            self.nodes.eject(address, now, root_cause(error.message), reachable=False)
         elif is_gone:
             self.nodes.eject(address, now, error.message, reachable=True)
         elif not lacks_leader and detail.reason not in (pb.DEADLINE, pb.NOT_LEADER):  # The client creates these too.
@@ -201,8 +202,3 @@ class Router:
             self.stale = True
         if key is not None and detail.leader_address:
             self.record_leader(key, detail.leader_address)
-
-
-def _root_cause(message: str) -> str:
-    """Extract the end of a gRPC message such as "failed to connect; last error: ...: Connection refused (111)"."""
-    return message.rpartition(": ")[2] or "no reason given"

@@ -1,0 +1,118 @@
+"""Chooses the exception for a call that has run out of time. This module does no I/O.
+
+The last attempt often says little: it had almost no time, or it went to a node that is down while another one is up.
+From the most to the least informative, the evidence is:
+
+1. The rejection by a running node, such as "no leader". It no longer counts once that node has become unreachable.
+2. A timeout at a node that was not found unreachable.
+3. The failure to connect.
+
+If a better cause replaces a failure to connect, the exception is also a `ConnectionLost`, so programs can catch either.
+Only reads, and writes that were definitely not applied, get this far.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ostraka import errors
+from ostraka.errors import ConnectionLost, DeadlineExceeded, NoLeader, OstrakaError, from_wire
+from ostraka.transport import TransportError
+from ostraka.v1.common_pb2 import DEADLINE, NO_LEADER, REASON_UNSPECIFIED
+from ostraka.v1.exchange_pb2 import Error
+
+_ALSO_CONNECTION_LOST: Final[dict[type[OstrakaError], type[OstrakaError]]] = {
+    NoLeader: errors._NoLeaderAndConnectionLost,
+    errors.NodeNotReady: errors._NodeNotReadyAndConnectionLost,
+    errors.Overloaded: errors._OverloadedAndConnectionLost,
+    DeadlineExceeded: errors._DeadlineAndConnectionLost,
+}
+
+
+class TimeoutWithoutLeader(TransportError):
+    """An attempt timed out at a node that had reported no leader for the shard while the attempt waited."""
+
+
+class Failures:
+    """The failed attempts of one call.
+
+    Attributes:
+        count: The number of attempts.
+        address, error: The node and the error of the latest attempt.
+        has_cause: Whether more is known than that the time ran out.
+    """
+
+    def __init__(self, address: str, failed: TransportError) -> None:
+        self.count = 0
+        self._causes: dict[str, Error] = {}
+        """The latest error of each node, except timeouts and redirects. The most recent one comes last."""
+        self._last_was_connection_lost = False
+        self.add(address, failed)
+
+    def add(self, address: str, failed: TransportError) -> None:
+        """Record another attempt."""
+        self.count += 1
+        self.address, self.error = address, failed.error
+        cause = failed.error
+        if cause.detail.reason != DEADLINE:
+            kind = from_wire(cause, write=False, origin=address)
+            if isinstance(kind, DeadlineExceeded):  # gRPC ended a unary call.
+                return
+            self._last_was_connection_lost = isinstance(kind, ConnectionLost)
+        elif isinstance(failed, TimeoutWithoutLeader):
+            cause = Error(code=cause.code, message="the node knows no leader for the shard", detail=cause.detail)
+            cause.detail.reason = NO_LEADER
+            if self._causes.get(address, Error()).detail.reason == NO_LEADER:
+                return  # The node's own message is more precise.
+        else:
+            return
+        self._causes.pop(address, None)
+        if not cause.detail.leader_address:
+            self._causes[address] = cause
+
+    @property
+    def has_cause(self) -> bool:
+        return bool(self._causes)
+
+    def as_timeout(self, timeout: float, unreachable: dict[str, str]) -> OstrakaError:
+        """Return the exception. `unreachable` has the reason for each node if none of them can be reached."""
+        address, cause = self._best_cause(unreachable)
+        error = Error()
+        error.CopyFrom(cause)
+        if len(unreachable) > 1 and error.detail.reason == REASON_UNSPECIFIED:
+            error.message = no_node(unreachable)
+        elif error.detail.reason == DEADLINE:
+            reasons = {node: root_cause(each.message) for node, each in self._causes.items()}
+            error.message += f"; could not reach {_listed(reasons)}"
+        error.message += f"; tried {self.count} times in {timeout:.3g} s"
+        failure = from_wire(error, write=False, origin=address)
+        if self._last_was_connection_lost and type(failure) in _ALSO_CONNECTION_LOST:
+            return _ALSO_CONNECTION_LOST[type(failure)](failure.why, detail=failure.detail)
+        return errors._NoLeaderTimeout(failure.why, detail=failure.detail) if isinstance(failure, NoLeader) else failure
+
+    def _best_cause(self, unreachable: dict[str, str]) -> tuple[str, Error]:
+        latest = self.address, self.error
+        if self.error.detail.leader_address or not self._causes:
+            return latest
+        newest_first = list(reversed(self._causes.items()))
+        for address, error in newest_first:
+            kind = type(from_wire(error, write=False, origin=address))
+            can_replace = kind in _ALSO_CONNECTION_LOST or not self._last_was_connection_lost
+            if kind is not ConnectionLost and can_replace and address not in unreachable:
+                return address, error
+        is_timeout = self.error.detail.reason == DEADLINE and self.address not in self._causes
+        return latest if is_timeout and not unreachable else newest_first[0]
+
+
+def no_node(reasons: dict[str, str]) -> str:
+    """Describe a cluster none of whose nodes can be reached, given the reason for each address."""
+    return f"no node can be reached: {_listed(reasons)}"
+
+
+def root_cause(message: str) -> str:
+    """Extract the end of a gRPC message such as "failed to connect; last error: ...: Connection refused (111)"."""
+    return message.rpartition(": ")[2] or "no reason given"
+
+
+def _listed(reasons: dict[str, str]) -> str:
+    return ", ".join(f"{address} ({why})" for address, why in reasons.items())
