@@ -292,6 +292,7 @@ def _state_of(file: Path) -> tuple[int, int, int] | None:
 
 _UNVERIFIED: Final = re.compile("CERTIFICATE_VERIFY_FAILED: (.*)")
 _OTHER_NAME: Final = re.compile("Peer name (.*) is not in peer certificate")
+_CLOSED: Final = re.compile("Socket closed$|Connection reset by peer|Broken pipe")
 
 
 def why_not_connected(details: str, tls: Tls | None) -> str:
@@ -311,7 +312,7 @@ def why_not_connected(details: str, tls: Tls | None) -> str:
         return "this is not a client port (use the node's client address)"
     if "WRONG_VERSION_NUMBER" in details:
         return "the node does not use TLS"
-    if "failed to connect" in details and details.endswith("Socket closed"):  # The node sends no reason.
+    if "failed to connect" in details and _CLOSED.search(details):  # The node sends no reason.
         if tls is None:
             return (
                 "the node closed the connection, possibly because it requires TLS (set `ca` to the cluster's CA file)"

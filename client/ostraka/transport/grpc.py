@@ -17,6 +17,7 @@ from ostraka.clock import BootClock, Clock, SystemWallClock
 from ostraka.errors import Status, to_wire
 from ostraka.tls import GrpcCredentials, MadeOfFiles, Pem, Tls, default_ca_paths, default_cas, why_not_connected
 from ostraka.transport import CONNECT_ATTEMPT_S, DETAIL_KEY, EXCHANGE, TransportError, process
+from ostraka.transport.connect_failures import ConnectFailures
 from ostraka.v1.common_pb2 import REASON_UNSPECIFIED, ErrorDetail
 from ostraka.v1.exchange_pb2 import Error
 
@@ -115,6 +116,8 @@ class GrpcTransport:
         self._tls = tls
         self._credentials = None if tls is None else _credentials(tls)
         self._channels: dict[str, _Channel] = {}
+        self._failures: dict[str, ConnectFailures] = {}
+        self._current_credentials: grpc.ChannelCredentials | None = None
 
     async def open(self, address: str) -> GrpcStream:
         channel = self._channel(address)
@@ -124,14 +127,15 @@ class GrpcTransport:
         try:
             await call.wait_for_connection()
         except grpc.aio.AioRpcError as error:
-            self._not_reached(address, call)
             mapped = _stream_error(error)
-            mapped.message = why_not_connected(mapped.message, self._tls)
+            mapped.message = self._explain(address, mapped.message)
+            self._not_reached(address, call)
             raise TransportError(mapped) from error
         except asyncio.CancelledError:
             call.cancel()
             self._not_reached(address, call)
             raise
+        self._failures.pop(address, None)
         return GrpcStream(call)
 
     async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
@@ -140,18 +144,20 @@ class GrpcTransport:
         call = function(request, timeout=timeout)
         channel.add(call)
         try:
-            return await call
+            response = await call
         except grpc.aio.AioRpcError as error:
             mapped = _error(error)
             if mapped.code in _UNREACHED and mapped.detail.reason == REASON_UNSPECIFIED:
+                mapped.message = self._explain(address, mapped.message)
                 self._not_reached(address, call)
-                mapped.message = why_not_connected(mapped.message, self._tls)
             raise TransportError(mapped) from error
         except asyncio.CancelledError as cancelled:
             if _cancelled_by_caller():
                 raise
             why = "the connection was closed on this side"  # gRPC reports this by cancelling the call's task.
             raise TransportError(to_wire(Status.UNAVAILABLE, why)) from cancelled
+        self._failures.pop(address, None)
+        return response
 
     async def close(self) -> None:
         if process.is_lost():  # The channels belong to the parent process, which closing them would disturb.
@@ -162,8 +168,14 @@ class GrpcTransport:
             await each.channel.close()
 
     def _channel(self, address: str) -> _Channel:
+        """Return the channel for a new call. Raises TransportError during the backoff after a failed handshake."""
         channel = self._channels.get(address)
         credentials = None if self._credentials is None else self._credentials.get()
+        if credentials is not self._current_credentials:  # The new certificates may have fixed the failures.
+            self._current_credentials = credentials
+            self._failures.clear()
+        if (details := self._paused_by(address)) is not None:
+            raise TransportError(to_wire(Status.UNAVAILABLE, why_not_connected(details, self._tls)))
         if channel is None or channel.credentials is not credentials:
             process.mark_used()
             made = (
@@ -174,16 +186,27 @@ class GrpcTransport:
             channel = self._channels[address] = _Channel(made, credentials, self._clock.now())
         return channel
 
+    def _explain(self, address: str, details: str) -> str:
+        """Record a failure to reach a node, and return the message for it."""
+        failures = self._failures.setdefault(address, ConnectFailures())
+        return why_not_connected(failures.record(details, self._clock.now()), self._tls)
+
+    def _paused_by(self, address: str) -> str | None:
+        failures = self._failures.get(address)
+        return None if failures is None else failures.paused_by(self._clock.now())
+
     def _not_reached(self, address: str, failed: grpc.aio.Call) -> None:
         """Drop the channel of a failed call, unless it is new, may still connect, or carries other calls.
 
+        After a failed handshake, even a new channel is dropped, because it would keep reconnecting in the background.
         gRPC closes a channel that is no longer referenced. Calling its `close` method would scan all tasks of the loop.
         """
         channel = self._channels.get(address)
         if channel is None or failed not in channel.calls:
             return
         has_failed = channel.channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
-        if self._clock.now() < channel.made + (CHANNEL_SECONDS_MIN if has_failed else CONNECT_ATTEMPT_S):
+        is_new = self._clock.now() < channel.made + (CHANNEL_SECONDS_MIN if has_failed else CONNECT_ATTEMPT_S)
+        if is_new and self._paused_by(address) is None:
             return
         if all(call.done() for call in channel.calls if call is not failed):
             del self._channels[address]
