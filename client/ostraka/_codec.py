@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from operator import attrgetter
-from typing import Any, Final, Literal, Protocol, cast
+from operator import attrgetter, index
+from typing import Any, Final, Literal, Protocol, SupportsIndex, cast
 
 from ostraka.clock import SystemWallClock
 from ostraka.errors import Status, from_wire, to_wire
@@ -23,7 +23,7 @@ from ostraka.v1.common_pb2 import BOUNDED, SERIALIZABLE
 from ostraka.v1.common_pb2 import KeyValue as WireKeyValue
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import DeleteResponse, GetRequest, GetResponse, PutResponse, RangeRequest, TxnRequest
-from ostraka.v1.lock_pb2 import FencedRequest
+from ostraka.v1.lock_pb2 import FencedRequest, LockClient
 from ostraka.values import DeleteResult, KeyValue, PutResult
 
 SMALLEST_KEY: Final = b"\0"
@@ -39,6 +39,7 @@ SORT_TARGETS: Final[Mapping[SortBy, kv_pb2.SortTarget.ValueType]] = {
     "value": kv_pb2.BY_VALUE,
 }
 
+_NAME_TYPES: Final = (str, bytes, bytearray, memoryview)
 _STALENESS_MS_MAX = 2**32 - 1
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _CLOCK_SLACK_MS: Final = 60_000
@@ -70,22 +71,42 @@ def fenced(fence: Fence | Iterable[Fence] | None, **request: Any) -> Command:
     """Build a write that is applied only while the given locks, if any, are held."""
     if fence is None:
         return Command(**request)
-    several = isinstance(fence, Iterable) and not _is_fence(fence)
-    fences = list(cast("Iterable[Fence]", fence)) if several else [fence]
+    fences = list(cast("Iterable[Fence]", fence)) if _is_collection(fence) else [fence]
     if not fences:
         raise ValueError("fence is empty: pass at least one lock, or omit fence for an unfenced write")
     command = Command(fenced=FencedRequest(**request))
-    for each in fences:
-        if not _is_fence(each):
-            raise TypeError(f"fence must be a held lock or a (name, token) pair; got {each!r:.100}")
-        name, token = each if isinstance(each, tuple) else cast("Fencing", each).fence
-        command.fenced.fences.add(name=as_bytes(name), token=token)
+    for name, token in map(name_and_token, fences):
+        command.fenced.fences.add(name=name, token=token)
     return command
 
 
-def _is_fence(fence: object) -> bool:
-    is_pair = isinstance(fence, tuple) and len(fence) == 2 and isinstance(fence[1], int)
-    return is_pair or hasattr(fence, "fence")
+def _is_collection(fence: object) -> bool:
+    """Return whether `fence` contains several fences. A sequence that starts with a name is meant to be one fence."""
+    if isinstance(fence, tuple | list) and fence and isinstance(fence[0], _NAME_TYPES):
+        return False
+    return isinstance(fence, Iterable) and not isinstance(fence, _NAME_TYPES) and not hasattr(fence, "fence")
+
+
+def name_and_token(fence: object) -> tuple[bytes, int]:
+    """Validate one fence. Raises TypeError or ValueError, or LockError for a lock that is not held."""
+    pair = getattr(fence, "fence", fence)
+    if not isinstance(pair, tuple) or len(pair) != 2:
+        raise TypeError(f"a fence must be a held lock or a (name, token) tuple; got {fence!r:.100}")
+    name, token = pair
+    if not isinstance(token, SupportsIndex):
+        got = f"{token!r:.100}"
+        if isinstance(token, str | bytes):
+            got = f"the {type(token).__name__} {got}: convert it with int()"
+        raise TypeError(f"the fencing token of lock {name!r:.100} must be an int; got {got}")
+    if not 0 <= index(token) < UINT64_LIMIT:
+        raise ValueError(f"the fencing token of lock {name!r:.100} must be between 0 and 2^64 - 1; got {token}")
+    return as_bytes(name), index(token)
+
+
+def owner_name(by: LockClient) -> str:
+    """Return the label of a lock's holder or waiter, or else its `host:pid`. Clients need not send any of these."""
+    host = by.host or "unknown"
+    return by.label or (f"{host}:{by.pid}" if by.pid else host)
 
 
 def leased_put(

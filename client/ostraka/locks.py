@@ -19,12 +19,21 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Final, Self
 
-from ostraka._codec import as_bytes, ms_of, ttl_of
+from ostraka._codec import as_bytes, ms_of, owner_name, ttl_of
 from ostraka._leases.call_site import CallSite
 from ostraka._leases.lease import DEFAULT_TTL_S, RETRY_PAUSE_S, WAIT_S, Hold, Leasing, Lost, describe, logging_failure
 from ostraka._leases.validity import HeldLease
 from ostraka._sync.loop_thread import caller
-from ostraka.errors import LockError, LockNotOwnedError, OstrakaError, OutcomeUnknown, Permanent, Retryable
+from ostraka.errors import (
+    DeadlineExceeded,
+    LockError,
+    LockNotOwnedError,
+    NoLeader,
+    OstrakaError,
+    OutcomeUnknown,
+    Permanent,
+    Retryable,
+)
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.lock_pb2 import AcquireResponse, LockInfo
 
@@ -87,6 +96,8 @@ class Lock:
         self._label = label
         self._on_lost = on_lost
         self._value = b""
+        self._failure: OstrakaError | None = None
+        """The error because of which a call of `acquire` is repeating its request. The command line reports it."""
         self._holds: dict[object, Hold] = {}
         """The latest hold of each owner, until it is released."""
         self._blocks: list[Hold] = []
@@ -237,14 +248,14 @@ class Lock:
         """List the holder and the first 100 waiters.
 
         Returns:
-            The label of each one, or its `host:pid`, starting with the holder.
+            The label of each one, or its `host:pid`, starting with the holder. A client that sent neither is "unknown".
 
         Raises:
             Retryable: The cluster did not respond within the client's timeout.
         """
         info = await self.info()
         owners = [*([info.holder] if info.HasField("holder") else []), *info.waiters]
-        return [each.by.label or f"{each.by.host}:{each.by.pid}" for each in owners]
+        return [owner_name(each.by) for each in owners]
 
     async def release_by_force(self, reason: str = "") -> bool:
         """Release the lock, regardless of who holds it.
@@ -468,7 +479,9 @@ class _Acquisition:
                     return grant
                 failure = None
             except (Retryable, OutcomeUnknown) as error:
-                failure = failure if isinstance(failure, OutcomeUnknown) else error
+                says_less = isinstance(failure, NoLeader) and type(error) is DeadlineExceeded
+                failure = failure if isinstance(failure, OutcomeUnknown) or says_less else error
+                self._lock._failure = error.again()
                 await self._leasing.caller.pause(min(self._deadline, self._clock.now() + RETRY_PAUSE_S))
             self._request_s_min = SLACK_S
             if self._clock.now() >= self._deadline:
@@ -493,6 +506,7 @@ class _Acquisition:
         self._leasing.waiting[owner] = self._lock._release
         try:
             response = await self._request()
+            self._lock._failure = None
             left = response.remaining_ms / 1000
             while response.position and self._clock.now() < self._deadline:
                 sent_at = self._clock.now()

@@ -31,6 +31,7 @@ from ostraka._codec import (
     key_or_range,
     key_range,
     key_values,
+    name_and_token,
     position_range,
     put_order_and_filters,
     put_result,
@@ -186,8 +187,8 @@ def held(lock: Fence) -> Compare:
 
     Pass a lock that you hold, as in `held(lock)`, or its name and token, as in `held(("orders/17", token))`.
     """
-    name, token = lock if isinstance(lock, tuple) else lock.fence
-    return Compare(kv_pb2.Compare(operator=_EQUAL, key=as_bytes(name), held=token))
+    name, token = name_and_token(lock)
+    return Compare(kv_pb2.Compare(operator=_EQUAL, key=name, held=token))
 
 
 # -- operations

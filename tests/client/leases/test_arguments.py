@@ -21,7 +21,7 @@ from ostraka.aio import Client
         ({"ttl": 1, "lease": 1}, ValueError, "either ttl or lease, not both"),
         ({"lease": "x"}, TypeError, "or its id; got 'x'"),
         ({"fence": "door"}, TypeError, "fence must be a held lock or"),
-        ({"fence": ["door"]}, TypeError, "got 'door'"),
+        ({"fence": ["door"]}, TypeError, r"got \['door'\]"),
         ({"fence": []}, ValueError, "fence is empty"),
     ],
 )
