@@ -62,7 +62,14 @@ class FakeClient:
         return self.rows.get(key)
 
     async def put(
-        self, key: bytes, value: bytes, *, prev: bool = False, ttl: float | None = None, lease: int | None = None
+        self,
+        key: bytes,
+        value: bytes,
+        *,
+        prev: bool = False,
+        ttl: float | None = None,
+        lease: int | None = None,
+        fence: object = None,
     ) -> PutResult:
         self._called("put", key, value)
         self.revision += 1
@@ -72,7 +79,13 @@ class FakeClient:
         return PutResult(self.revision, before if prev else None)
 
     async def delete(
-        self, key: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None, prev: bool = False
+        self,
+        key: bytes | None = None,
+        end: bytes | None = None,
+        *,
+        prefix: bytes | None = None,
+        prev: bool = False,
+        fence: object = None,
     ) -> DeleteResult:
         self._called("delete", key, end, prefix)
         only = key is not None and end is None
@@ -110,7 +123,12 @@ class FakeClient:
         ]
 
     async def txn(
-        self, compares: Sequence[Compare], *, then: Sequence[Operation[Any]], otherwise: Sequence[Operation[Any]]
+        self,
+        compares: Sequence[Compare],
+        *,
+        then: Sequence[Operation[Any]],
+        otherwise: Sequence[Operation[Any]],
+        fence: object = None,
     ) -> TxnResult:
         """As the real machine answers, which stands on no rows of these."""
         self._called("txn")
@@ -119,7 +137,7 @@ class FakeClient:
         transaction.fill(command.txn)
         (result,) = apply(self.machine, entry(command))
         asked = Asked(command)
-        asked.answer(ANSWERS.to_write(asked, result, self.machine, 1))
+        asked.respond(ANSWERS.to_write(asked, result, self.machine, 1))
         return transaction.read(asked.reply.txn)
 
     async def position(self, at: object = None) -> Position:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
@@ -10,6 +11,7 @@ from typing import IO, TYPE_CHECKING, Any, TypedDict, TypeVar
 import click
 
 from ostraka.parsing import durations, moments, paths
+from ostraka.parsing.numbers import UINT64_LIMIT
 
 if TYPE_CHECKING:
     from ostraka.position import Position
@@ -115,6 +117,31 @@ class _Revision(click.IntRange):
 REVISION = _Revision(1, 2**64 - 1)
 LEASE_ID = click.IntRange(1, 2**64 - 1)
 """A lease ID. JSON output shows it as a string, because many parsers round integers above 2**53."""
+
+
+Fences = list[tuple[bytes, int]] | None
+"""The value of `fence_option`, which is also the SDK's argument `fence`."""
+
+
+def _fence(text: str) -> tuple[bytes, int]:
+    """Parse NAME:TOKEN. The name may contain colons. Raises BadParameter."""
+    name, _, token = text.rpartition(":")
+    if not (name and token.isascii() and token.isdigit() and len(token) <= 20 and 0 < int(token) < UINT64_LIMIT):
+        raise click.BadParameter(
+            f"expected NAME:TOKEN, such as backup:42; got {text!r:.100}. Under `ostraka lock`, pass "
+            '"$OSTRAKA_LOCK_NAME:$OSTRAKA_LOCK_TOKEN"'
+        )
+    return os.fsencode(name), int(token)
+
+
+fence_option = click.option(
+    "--fence",
+    multiple=True,
+    callback=lambda context, parameter, texts: list(map(_fence, texts)) or None,
+    metavar="NAME:TOKEN",
+    help="Write only if the lock NAME is held with this fencing token, and otherwise exit with code 4. Repeat the "
+    "option for several locks.",
+)
 
 
 class ReadOptions(TypedDict):

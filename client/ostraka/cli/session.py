@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -47,9 +48,13 @@ class Session:
     """The client options `ca`, `cert` and `key`, if they were given."""
     connect: Callable[..., Client] = sdk_client
 
-    def run(self, work: Callable[[Client], Awaitable[T]], **options: Any) -> T:
-        """Create a client with `options`, run `work` with it and return the result. SDK errors become Failure."""
+    def run(self, work: Callable[[Client], Awaitable[T]], *, reports_outages: bool = False, **options: Any) -> T:
+        """Create a client with `options`, run `work` with it and return the result. SDK errors become Failure.
+
+        If `work` reports outages itself, no hint about unreachable nodes is printed.
+        """
         import asyncio
+        import logging
 
         from ostraka.cli.interrupts import interrupted_once
         from ostraka.cli.unreachable import hint_if_unreachable
@@ -60,10 +65,12 @@ class Session:
                 client = self.connect(self.endpoints, self.timeout, **options, **self.tls)
             except ValueError as error:
                 raise click.UsageError(str(error)) from error
-            with interrupted_once(), hint_if_unreachable(self.endpoints, self.timeout):
+            hint = nullcontext() if reports_outages else hint_if_unreachable(self.endpoints, self.timeout)
+            with interrupted_once(), hint:
                 async with client:
                     return await work(client)
 
+        logging.getLogger("ostraka").addHandler(logging.NullHandler())  # Suppress the SDK's duplicate warnings.
         try:
             return asyncio.run(connected())
         except OstrakaError as error:

@@ -1,21 +1,84 @@
-"""Prints a hint while a command is waiting for an unreachable cluster."""
+"""Explains on standard error why a command is waiting for the cluster.
+
+A command with a timeout prints a hint if no node accepts connections, and otherwise fails soon enough with the cause.
+A command that outlasts outages reports the cause once for each outage, and reports its end.
+"""
 
 from __future__ import annotations
 
-import logging
+import asyncio
 import socket
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from threading import Condition, Thread
 
 import click
 
 from ostraka._routing.endpoints import checked
+from ostraka.clock import Clock
+from ostraka.errors import OstrakaError, OutcomeUnknown, Retryable
 from ostraka.parsing.addresses import host_and_port
 
 HINT_DELAY_S = 1.0
 """No hint is printed for a command that finishes within this time."""
 CONNECT_TIMEOUT_S = 0.5
+CHECK_INTERVAL_S = 2.0
+"""The pause between two checks of the cluster while a command waits."""
+CHECK_TIMEOUT_S = 2.0
+"""The timeout of a check. Most leader elections take less time, and are therefore not reported."""
+
+
+class OutageReport:
+    """Prints one line when an outage begins, and one when it ends."""
+
+    def __init__(self) -> None:
+        self._is_reported = False
+
+    def failed(self, error: OstrakaError) -> None:
+        """Record that a request has failed and will be repeated."""
+        if not self._is_reported:
+            self._is_reported = True
+            _print(f"Waiting for the cluster: {error.what}: {error.why}. Retrying.")
+
+    def recovered(self) -> None:
+        """Record that the cluster serves the command's requests."""
+        if self._is_reported:
+            self._is_reported = False
+            _print("The cluster is available again.")
+
+
+@asynccontextmanager
+async def reporting_outages(clock: Clock, check: Callable[[float], Awaitable[object]]) -> AsyncIterator[OutageReport]:
+    """Report outages while the block runs. `check` takes a timeout, and raises the SDK's error during an outage.
+
+    The block's own requests cannot provide this information, because a wait for a lock gets no response for a long
+    time even from a healthy cluster.
+    """
+    report = OutageReport()
+
+    async def watch() -> None:
+        await clock.sleep(HINT_DELAY_S)
+        while True:
+            try:
+                await check(CHECK_TIMEOUT_S)
+            except (Retryable, OutcomeUnknown) as error:
+                report.failed(error)
+            except OstrakaError:  # The cluster has responded.
+                report.recovered()
+            else:
+                report.recovered()
+            await clock.sleep(CHECK_INTERVAL_S)
+
+    watching = asyncio.create_task(watch())
+    try:
+        yield report
+    finally:
+        watching.cancel()
+
+
+def _print(message: str) -> None:
+    with suppress(OSError):  # A closed terminal or pipe must not change the outcome of the command.
+        click.echo(message, err=True)
 
 
 @contextmanager
@@ -24,7 +87,6 @@ def hint_if_unreachable(endpoints: Sequence[str], timeout: float) -> Iterator[No
 
     The check runs in a thread, because a DNS lookup can block for longer than the request's timeout.
     """
-    logging.getLogger("ostraka").addHandler(logging.NullHandler())  # Suppress the SDK's duplicate warning.
     condition, is_done = Condition(), False
 
     def watch() -> None:

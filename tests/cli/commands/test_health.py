@@ -165,3 +165,13 @@ def test_a_frozen_node_does_not_extend_the_wait_by_a_long_request_timeout(client
     client.status = status
     assert asyncio.run(check(client, clock, 10, 600, lambda _: None)).health is Health.DEGRADED
     assert 10 <= clock.time <= 10 + LAST_REQUEST_S
+
+
+def test_waiting_reports_its_cause_without_a_terminal(
+    ostraka: Runner, client: FakeClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ostraka.cli.commands.status.BootClock", SteppingClock)
+    client.failures = [ConnectionLost("the node does not use TLS")] * 3
+    outcome = ostraka("health", "--wait", "60")
+    assert outcome.code == 0 and outcome.out.startswith(b"healthy")
+    assert outcome.err.count(b"the node does not use TLS") == 1

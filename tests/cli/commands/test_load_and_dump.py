@@ -267,3 +267,12 @@ def test_a_truncated_etcd_export_loads_with_a_warning(ostraka, tmp_path):
         dump.write_text(text)
         loaded = ostraka("load", str(dump))
         assert (loaded.code, b"export is incomplete" in loaded.err, b"token" in loaded.err) == (0, warns, False)
+
+
+def test_a_load_reports_an_outage_once_and_then_its_end(capfd: pytest.CaptureFixture[str]) -> None:
+    client = FakeClient(failures=[NoLeader("election") for _ in range(3)])
+    asyncio.run(load_records(cast(Client, client), io.BytesIO(records(5)), 1, InstantClock(), lambda done: None))
+    assert capfd.readouterr().err.splitlines() == [
+        "Waiting for the cluster: no leader: election. Retrying.",
+        "The cluster is available again.",
+    ]

@@ -11,8 +11,9 @@ from ostraka.aio import Client
 from ostraka.cli.app import run
 from ostraka.cli.process import child
 from ostraka.cli.session import Failure, Session, exit_code_of
-from ostraka.errors import OstrakaError
-from tests.client.fake_cluster import client_of
+from ostraka.errors import OstrakaError, Status
+from ostraka.v1.common_pb2 import OVERLOADED
+from tests.client.fake_cluster import client_of, failing
 from tests.client.lock_cluster import LockCluster
 from tests.client.virtual_time import VirtualClock, virtual_time
 
@@ -26,6 +27,7 @@ class Outage(Session):
         super().__init__()
         self.cluster, self.seconds, self.elapsed = LockCluster(), seconds, 0.0
         self.cluster.is_down = seconds > 0
+        self.events: dict[float, Callable[[], object]] = {}
 
     def run(self, work: Callable[[Client], Awaitable[Any]], **options: Any) -> Any:
         results = []
@@ -34,6 +36,8 @@ class Outage(Session):
         async def connected(clock: VirtualClock) -> None:
             if self.seconds:
                 clock.call_at(self.seconds, lambda: setattr(self.cluster, "is_down", False))
+            for when, event in self.events.items():
+                clock.call_at(when, event)
             try:
                 async with client_of(self.cluster, clock) as client:
                     results.append(await work(client))
@@ -105,3 +109,69 @@ def test_a_failed_release_does_not_hide_the_exit_code(
     monkeypatch.setattr(child, "start", start)
     assert run(f"{holder} -- job".split(), session) == 7
     assert "warning: lock door may not have been released" in capfd.readouterr().err
+
+
+def reports(capfd: pytest.CaptureFixture[str]) -> list[str]:
+    return [line for line in capfd.readouterr().err.splitlines() if not line.startswith("Error")]
+
+
+def reject_connections(session: Outage) -> str:
+    session.cluster.nodes[0].die()
+    return "connection refused"
+
+
+def lose_the_leader(session: Outage) -> str:
+    session.cluster.is_down = True
+    return "no leader"
+
+
+def fill_the_disk(session: Outage) -> str:
+    serve, reject = session.cluster._serve, failing(Status.RESOURCE_EXHAUSTED, OVERLOADED)
+    session.cluster.nodes[0].behaviour = lambda call: (reject if call.command.sequence else serve)(call)
+    return "overloaded"
+
+
+def recover(session: Outage) -> None:
+    node = session.cluster.nodes[0]
+    session.cluster.is_down, node.up, node.behaviour = False, True, session.cluster._serve
+
+
+@pytest.mark.parametrize("holder", HOLDERS)
+@pytest.mark.parametrize("fault", [reject_connections, lose_the_leader, fill_the_disk])
+def test_a_waiting_holder_reports_the_cause_once_and_then_the_recovery(
+    holder: str, fault: Callable[[Outage], str], capfd: pytest.CaptureFixture[str]
+) -> None:
+    session, early = Outage(0), list[str]()
+    cause = fault(session)
+    session.events = {8: lambda: early.extend(reports(capfd)), 30: lambda: recover(session)}
+    assert run(f"{holder} -- job".split(), session) == 7
+    assert len(early) == 1 and early[0].startswith("Waiting") and cause in early[0]
+    assert reports(capfd) == ["The cluster is available again."]
+
+
+@pytest.mark.parametrize("command", ["lock door -- job", "elect --listen door"])
+def test_each_outage_during_a_long_wait_is_reported(command: str, capfd: pytest.CaptureFixture[str]) -> None:
+    session, seen = Outage(0), list[list[str]]()
+    session.cluster.queues[b"door"].append(1)
+    node = session.cluster.nodes[0]
+
+    def hold_long_polls(call: Any) -> Any:
+        is_long_poll = call.command.HasField("wait") or call.command.locks.after_revision
+        return None if is_long_poll else session.cluster._serve(call)
+
+    def stop() -> None:
+        raise SystemExit(0)
+
+    node.behaviour = hold_long_polls
+    for start in (30, 60):
+        session.events |= {start: node.die, start + 15: lambda: setattr(node, "up", True)}
+    session.events |= {when: lambda: seen.append(reports(capfd)) for when in (29, 36, 44, 51, 66, 81)} | {82: stop}
+    with pytest.raises(SystemExit):
+        run(command.split(), session)
+    words = [[line.split()[0] for line in lines] for lines in seen]
+    assert words == [[], ["Waiting"], [], ["The"], ["Waiting"], ["The"]]
+
+
+def test_a_wait_that_expires_during_an_outage_reports_no_recovery(capfd: pytest.CaptureFixture[str]) -> None:
+    assert run(["lock", "door", "--wait", "10", "--", "job"], Outage(60)) == 3
+    assert [line.split()[0] for line in reports(capfd)] == ["Waiting"]

@@ -134,3 +134,17 @@ def test_options_may_appear_anywhere_before_the_command(line: str, expected: dic
     name, *words = line.split()
     parsed = {"lock": lock, "elect": elect}[name].make_context(name, words).params
     assert {key: parsed[key] for key in expected} == expected
+
+
+@pytest.mark.parametrize(
+    ("by", "shown"),
+    [(LockClient(), b"unknown"), (LockClient(host="db1"), b"db1"), (LockClient(pid=17), b"unknown:17")],
+)
+def test_a_holder_without_details_is_not_listed_with_pid_0(
+    ostraka: Runner, client: FakeClient, by: LockClient, shown: bytes
+) -> None:
+    async def locks(prefix: bytes) -> list[LockInfo]:
+        return [LockInfo(name=b"door", holder=LockOwner(owner=5, token=3, by=by))]
+
+    client.locks = locks
+    assert ostraka("locks").out.splitlines()[1].split()[:2] == [b"door", shown]

@@ -24,7 +24,7 @@ class LimitedClient(FakeClient):
 
     after_delete: Callable[[], object] = lambda: None
 
-    async def delete(self, key=None, end=None, *, prefix=None, prev=False) -> DeleteResult:
+    async def delete(self, key=None, end=None, *, prefix=None, prev=False, fence=None) -> DeleteResult:
         keys = self._between(key, key + b"\0" if key and not end else end, prefix)
         if sum(len(self.rows[each].value) for each in keys) > BYTES_MAX:
             raise TooLarge("over the limit")

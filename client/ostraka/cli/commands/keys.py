@@ -15,10 +15,12 @@ from ostraka.cli.output.key_values import document, write_key_table
 from ostraka.cli.output.progress import progress
 from ostraka.cli.parameters import (
     LEASE_ID,
+    Fences,
     FileType,
     ReadOptions,
     TimeToLive,
     check_read_options,
+    fence_option,
     read_options,
     stacked,
 )
@@ -76,6 +78,7 @@ listing_options = stacked(
 @click.option(
     "--lease", type=LEASE_ID, metavar="ID", help="Attach the key to this lease. The key is deleted when the lease ends."
 )
+@fence_option
 @pass_session
 def put(
     session: Session,
@@ -85,6 +88,7 @@ def put(
     prev: bool,
     ttl: float | None,
     lease: int | None,
+    fence: Fences,
 ) -> None:
     """Set KEY to VALUE.
 
@@ -106,7 +110,9 @@ def put(
         raise click.UsageError("--ttl and --lease cannot be combined, because a lease has its own TTL")
     source = file or (sys.stdin.buffer if value == "-" else None)
     data = _read_value(source) if source else os.fsencode(value or "")
-    result = session.run(lambda client: client.put(os.fsencode(key), data, prev=prev, ttl=ttl, lease=lease))
+    result = session.run(
+        lambda client: client.put(os.fsencode(key), data, prev=prev, ttl=ttl, lease=lease, fence=fence)
+    )
     if session.json:
         before = {"prev": document(result.prev) if result.prev else None} if prev else {}
         write_json({"revision": result.revision} | before)
@@ -279,9 +285,10 @@ def _show_range(
 @click.option("--prefix", help="Delete the keys with this prefix.")
 @click.option("--prev", is_flag=True, help="Also print the deleted keys and values, in the format of `ostraka range`.")
 @click.option("--paged", is_flag=True, help="Delete a range of any size in pages. This is not atomic.")
+@fence_option
 @pass_session
 def delete(
-    session: Session, key: str | None, range_end: str | None, prefix: str | None, prev: bool, paged: bool
+    session: Session, key: str | None, range_end: str | None, prefix: str | None, prev: bool, paged: bool, fence: Fences
 ) -> None:
     """Delete KEY or a range of keys.
 
@@ -311,7 +318,9 @@ def delete(
     if paged and prev:
         raise click.UsageError("--paged cannot be combined with --prev; save the keys with `ostraka dump` first")
     span = _span(key, range_end, prefix)
-    result = session.run(lambda client: _delete_paged(client, span) if paged else _delete(client, span, prev))
+    result = session.run(
+        lambda client: _delete_paged(client, span, fence) if paged else _delete(client, span, prev, fence)
+    )
     if session.json:
         before = {"prev": list(map(document, result.prev))} if prev else {}
         write_json({"deleted": result.deleted, "revision": result.revision} | before)
@@ -321,12 +330,12 @@ def delete(
         write_key_table(result.prev)
 
 
-async def _delete(client: Client, span: Span, prev: bool) -> DeleteResult:
+async def _delete(client: Client, span: Span, prev: bool, fence: Fences) -> DeleteResult:
     """Delete a key or range atomically. If a range is too large, the error suggests --paged."""
     from ostraka.errors import TooLarge
 
     try:
-        return await client.delete(span["start"], span["end"], prefix=span["prefix"], prev=prev)
+        return await client.delete(span["start"], span["end"], prefix=span["prefix"], prev=prev, fence=fence)
     except TooLarge as error:
         if span["end"] is None and span["prefix"] is None:
             raise
@@ -338,7 +347,7 @@ async def _delete(client: Client, span: Span, prev: bool) -> DeleteResult:
         ) from error
 
 
-async def _delete_paged(client: Client, span: Span) -> DeleteResult:
+async def _delete_paged(client: Client, span: Span, fence: Fences) -> DeleteResult:
     """Delete a range in pages. If it stops early, report how many keys are known to be deleted."""
     from ostraka._codec import key_range
     from ostraka.values import DeleteResult
@@ -346,7 +355,7 @@ async def _delete_paged(client: Client, span: Span) -> DeleteResult:
     deleted = revision = 0
     try:
         with progress("del", None, "keys", calls_per_update=1) as advance:
-            async for page in _delete_in_pages(client, *key_range(**span)):
+            async for page in _delete_in_pages(client, *key_range(**span), fence):
                 deleted, revision = deleted + page.deleted, page.revision
                 advance(page.deleted)
     except BaseException:
@@ -358,7 +367,7 @@ async def _delete_paged(client: Client, span: Span) -> DeleteResult:
     return DeleteResult(revision, deleted, ())
 
 
-async def _delete_in_pages(client: Client, start: bytes, end: bytes) -> AsyncIterator[DeleteResult]:
+async def _delete_in_pages(client: Client, start: bytes, end: bytes, fence: Fences) -> AsyncIterator[DeleteResult]:
     """Delete the keys of [start, end) in ascending order, and yield the result of each delete.
 
     The limit on a delete counts the values too, but only the keys are read. So a page that is too large is halved until
@@ -375,7 +384,7 @@ async def _delete_in_pages(client: Client, start: bytes, end: bytes) -> AsyncIte
         while keys:
             page = keys[:size]
             try:
-                result = await client.delete(page[0], page[-1] + b"\0" if len(page) > 1 else None)
+                result = await client.delete(page[0], page[-1] + b"\0" if len(page) > 1 else None, fence=fence)
             except TooLarge:
                 if len(page) == 1:
                     raise

@@ -21,6 +21,7 @@ from ostraka.cli.output.phrases import counted
 from ostraka.cli.output.progress import progress
 from ostraka.cli.parameters import FileType
 from ostraka.cli.session import Session, pass_session
+from ostraka.cli.unreachable import OutageReport
 from ostraka.clock import BootClock, Clock
 from ostraka.errors import OstrakaError, OutcomeUnknown, Retryable
 
@@ -148,6 +149,8 @@ class _Writer:
         self._reported_bytes = 0  # Bytes of the file already reported as progress.
         self.records = 0
         self.retries = 0
+        self._retrying: set[bytes] = set()  # The keys whose puts have failed and are being repeated.
+        self._outage = OutageReport()
 
     async def put_all(self, records: AsyncIterator[Record]) -> None:
         async with asyncio.TaskGroup() as callers:
@@ -176,11 +179,17 @@ class _Writer:
         for attempt in range(1, ATTEMPTS + 1):
             try:
                 await self._client.put(record.key, record.value)
-                return
             except OstrakaError as error:
                 if attempt == ATTEMPTS or not isinstance(error, Retryable | OutcomeUnknown):
                     error.add_note(f"line {record.line}")
                     raise
+                self._retrying.add(record.key)
+                self._outage.failed(error)
+            else:
+                self._retrying.discard(record.key)
+                if not self._retrying:
+                    self._outage.recovered()
+                return
             self.retries += 1
             await self._clock.sleep(BACKOFF_S * attempt)
 

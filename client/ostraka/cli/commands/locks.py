@@ -6,12 +6,13 @@ import asyncio
 import os
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from ostraka._codec import owner_name
 from ostraka.cli.exits import Exit
 from ostraka.cli.output.console import printable, write_json, write_table
 from ostraka.cli.output.messages import as_json
@@ -22,6 +23,7 @@ from ostraka.cli.process.guarded_command import Guard, GuardedCommand, StopPolic
 from ostraka.cli.process.signals import Signals
 from ostraka.cli.process.subreaper import original_environment
 from ostraka.cli.session import Failure, Session, pass_session
+from ostraka.cli.unreachable import OutageReport, reporting_outages
 from ostraka.clock import BootClock
 from ostraka.errors import LockError, OstrakaError
 
@@ -159,7 +161,7 @@ def lock(session: Session, name: str, command: Sequence[str], **flags: Any) -> i
         held = client.lock(
             os.fsencode(name), options.ttl, thread_local=False, label=options.label, on_lost=lambda _: lost.set()
         )
-        async with _holding(held, name, options, signals):
+        async with _holding(client, held, name, options, signals):
             return await _run_command(command, held.token, Guard(name, lambda: bool(held), lost), options, signals)
 
     return _run_with_signals(session, hold)
@@ -186,15 +188,17 @@ def elect(session: Session, name: str, value: str | None, command: Sequence[str]
     options, lost, published = HolderOptions(**flags), asyncio.Event(), os.fsencode(value or "")
 
     async def observe(client: Client, signals: Signals) -> int:
-        async for leader in client.election(os.fsencode(name)).observe():
-            _print_leader(session, leader)
+        election = client.election(os.fsencode(name))
+        async with _reporting_outages(client, election.lock, name):
+            async for leader in election.observe():
+                _print_leader(session, leader)
         return Exit.OK
 
     async def lead(client: Client, signals: Signals) -> int:
         held = client.election(
             os.fsencode(name), published, timeout=options.ttl, label=options.label, on_lost=lambda _: lost.set()
         ).lock
-        async with _holding(held, name, options, signals):
+        async with _holding(client, held, name, options, signals):
             _print_leader(session, published)
             if command:
                 return await _run_command(command, held.token, Guard(name, lambda: bool(held), lost), options, signals)
@@ -210,22 +214,39 @@ def elect(session: Session, name: str, value: str | None, command: Sequence[str]
 
 def _run_with_signals(session: Session, work: Callable[[Client, Signals], Awaitable[int]]) -> int:
     with Signals() as signals:
-        code = session.run(lambda client: signals.run(lambda: work(client, signals)))
+        code = session.run(lambda client: signals.run(lambda: work(client, signals)), reports_outages=True)
     signals.reraise_interrupt(code)
     return code
 
 
 @asynccontextmanager
-async def _holding(held: Lock, name: str, options: HolderOptions, signals: Signals) -> AsyncIterator[None]:
+async def _holding(
+    client: Client, held: Lock, name: str, options: HolderOptions, signals: Signals
+) -> AsyncIterator[None]:
     """Hold the lock while the block runs. Raises Failure if it is not acquired in time."""
     wait = options.wait
-    if not await held.acquire(blocking_timeout=wait):
+    async with _reporting_outages(client, held, name) as outage:
+        is_acquired = await held.acquire(blocking_timeout=wait)
+    if not is_acquired:
         message = f"lock {name} was not acquired within {wait:g} s; run `ostraka lock-info {name}` to see its holder"
         raise Failure(message, Exit.UNAVAILABLE)
     try:
+        outage.recovered()
         yield
     finally:
         await _release(held, name, options.ttl, signals)
+
+
+def _reporting_outages(client: Client, wanted: Lock, name: str) -> AbstractAsyncContextManager[OutageReport]:
+    """Report the times in which the lock's shard serves no reads, or rejects the request for the lock."""
+    key = os.fsencode(name)
+
+    async def check(timeout: float) -> None:
+        await client.count(key, key + b"\0", timeout=timeout)
+        if wanted._failure is not None:  # For example, a full disk stops only writes.
+            raise wanted._failure.again()
+
+    return reporting_outages(client._clock, check)
 
 
 async def _run_command(
@@ -368,4 +389,4 @@ def _lock_json(info: LockInfo) -> dict[str, Any]:
 
 
 def _owner_name(owner: LockOwner) -> str:
-    return printable((owner.by.label or f"{owner.by.host}:{owner.by.pid}").encode())
+    return printable(owner_name(owner.by).encode())

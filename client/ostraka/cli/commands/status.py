@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import click
@@ -95,12 +93,11 @@ def health(session: Session, wait: float) -> Exit:
     """
 
     def waiting(verdict: Verdict) -> None:
-        if sys.stderr.isatty():
-            click.echo(f"Waiting; the cluster is {verdict.health}: {verdict.summary}.", err=True)
+        click.echo(f"Waiting; the cluster is {_verdict_text(verdict)}", err=True, nl=False)
 
-    # The hint about unreachable nodes states the session's timeout, so that timeout must be the length of the wait.
-    overall = replace(session, timeout=wait or session.timeout)
-    verdict = overall.run(lambda client: check(client, BootClock(), wait, session.timeout, waiting))
+    verdict = session.run(
+        lambda client: check(client, BootClock(), wait, session.timeout, waiting), reports_outages=wait > 0
+    )
     write_json(_verdict_json(verdict)) if session.json else write_text(_verdict_text(verdict))
     return EXITS[verdict.health]
 

@@ -9,7 +9,7 @@ import click
 from ostraka.cli.exits import Exit
 from ostraka.cli.output.console import printable, write, write_json, write_table
 from ostraka.cli.output.key_values import document
-from ostraka.cli.parameters import FileType
+from ostraka.cli.parameters import Fences, FileType, fence_option
 from ostraka.cli.session import Failure, Session, pass_session
 from ostraka.cli.txn_syntax.parser import SECTIONS, TxnParser
 from ostraka.cli.txn_syntax.tokens import BadLine, as_bytes, as_text
@@ -23,8 +23,9 @@ if TYPE_CHECKING:
 
 @click.command()
 @click.argument("file", type=FileType("rb"), default="-")
+@fence_option
 @pass_session
-def txn(session: Session, file: BinaryIO) -> None:
+def txn(session: Session, file: BinaryIO, fence: Fences) -> None:
     """Run a conditional transaction atomically.
 
     The transaction is read from FILE or standard input. It has three sections, each ended by an empty line: the
@@ -66,7 +67,9 @@ def txn(session: Session, file: BinaryIO) -> None:
     parser = _prompt(file) if is_interactive else _read(file)
     if parser.otherwise and not parser.compares:
         click.echo("Note: the transaction has no compares, so the `otherwise` operations will never run", err=True)
-    result = session.run(lambda client: client.txn(parser.compares, then=parser.then, otherwise=parser.otherwise))
+    result = session.run(
+        lambda client: client.txn(parser.compares, then=parser.then, otherwise=parser.otherwise, fence=fence)
+    )
     executed = parser.then if result.succeeded else parser.otherwise
     if session.json:
         results = [_document(operation, result[operation]) for operation in executed]

@@ -12,6 +12,7 @@ import click
 
 from ostraka.clock import SystemWallClock
 from ostraka.errors import NotUpgraded
+from ostraka.parsing.numbers import TOKEN_FLOOR_LIMIT
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
@@ -22,7 +23,6 @@ MARGIN: Final = 1 << 40
 """Covers the tokens that the source issues after the dump. At 50,000 writes/s per shard, it lasts 250 days."""
 
 EXACT_IN_A_DOUBLE: Final = 1 << 53
-FLOOR_LIMIT: Final = 1 << 63
 
 UNKNOWN: Final = (
     "warning: this input has no token floor. If it comes from a cluster whose fencing tokens are stored elsewhere, "
@@ -92,4 +92,4 @@ async def apply(client: Client, floor: int, *, required: bool) -> None:
 
 def _parsed(text: str) -> int | None:
     is_number = text.isascii() and text.isdigit() and len(text) <= 19
-    return int(text) if is_number and int(text) < FLOOR_LIMIT else None
+    return int(text) if is_number and int(text) < TOKEN_FLOOR_LIMIT else None

@@ -81,7 +81,7 @@ def _split(line: str, pattern: re.Pattern[str]) -> list[Token]:
 
 
 def _check_bare(token: str) -> None:
-    """Raise BadLine if a word processor, wiki or chat program has substituted typographic quotes or dashes."""
+    """Raise BadLine if a text editor, wiki or chat program has substituted typographic quotes or dashes."""
     if token[0] in TYPOGRAPHIC_QUOTES + "`":
         raise BadLine(f"{token} has typographic quotes, which would become part of the text: use \" or '")
     if token[0] in TYPOGRAPHIC_DASHES and token[1:2].isalpha():
