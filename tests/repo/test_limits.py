@@ -13,7 +13,7 @@ from ostraka.parsing.numbers import size
 from ostraka.transport import connection
 from ostraka_server.commands import txn_validation, validation
 from ostraka_server.config import Config
-from ostraka_server.gateway import layout
+from ostraka_server.gateway import routing
 from ostraka_server.machine import sessions
 from ostraka_server.machine.lease import leases, locks
 from ostraka_server.machine.mvcc import deleting
@@ -29,7 +29,7 @@ FIXED_LIMITS = {
     "TXN_RESPONSE_BYTES_MAX": transaction.TXN_RESPONSE_BYTES_MAX,
     "TXN_ROWS_MAX": transaction.TXN_ROWS_MAX,
     "TXN_DEPTH_MAX": txn_validation.TXN_DEPTH_MAX,
-    "SHARDS_MAX": layout.SHARDS_MAX,
+    "SHARDS_MAX": routing.SHARDS_MAX,
     "TTL_MS_MIN": validation.TTL_MS_MIN,
     "TTL_MS_MAX": validation.TTL_MS_MAX,
     "LEASES_MAX": leases.LEASES_MAX,
