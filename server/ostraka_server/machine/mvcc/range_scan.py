@@ -107,7 +107,7 @@ def needs_scan(request: RangeRequest) -> bool:
 def read(rows: Rows, request: RangeRequest, bytes_max: int) -> RangeResult:
     """Execute a range read in a single step, even if that scans the whole range.
 
-    The result has at most about `bytes_max` bytes, but at least one row if any matches, so that paging makes progress.
+    The result is limited to about `bytes_max` bytes. It always has the first matching row, so paging makes progress.
     `count` covers the whole range regardless of limit and filters, and is 0 with `without_count`. The request must be
     well-formed (`CommandSpec.check`). Its revision is ignored, because `rows` determines the state.
     """
@@ -137,8 +137,8 @@ def _first_page(found: Iterable[Row], limit: int, bytes_max: int) -> tuple[list[
 class RangeScan:
     """An incremental range read of one state.
 
-    It holds only the rows that it will return: at most `limit` rows and about `bytes_max` bytes, but at least one row
-    if any matches, so that paging makes progress.
+    It holds only the rows that it will return: at most `limit` rows and about `bytes_max` bytes. The first matching
+    row is always returned, so that paging makes progress.
     """
 
     def __init__(self, request: RangeRequest, bytes_max: int) -> None:
