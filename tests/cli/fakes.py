@@ -130,7 +130,7 @@ class FakeClient:
         otherwise: Sequence[Operation[Any]],
         fence: object = None,
     ) -> TxnResult:
-        """As the real machine answers, which stands on no rows of these."""
+        """Execute the transaction in a real state machine, which does not see the rows of this fake."""
         self._called("txn")
         transaction = Txn(compares, then=then, otherwise=otherwise)
         command = Command(txn=TxnRequest())

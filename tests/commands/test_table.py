@@ -8,8 +8,9 @@ from google.protobuf.descriptor import FieldDescriptor
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.calls.lease_responses import LEASE_READERS
 from ostraka_server.calls.responses import READERS
-from ostraka_server.commands.spec import Routing, always, never
+from ostraka_server.commands.spec import CrossShard, Routing, always, never
 from ostraka_server.commands.table import MISSING, SPECS, request_in
+from ostraka_server.coordination.merges import MERGES
 from ostraka_server.levels import Level
 from tests.machine.bases import empty
 
@@ -27,6 +28,11 @@ def test_a_command_has_a_handler_for_reading_or_writing_as_it_needs(field: Field
     spec = SPECS[field.name]
     assert (spec in empty().handlers) is (spec.read_only is not always), "see Machine._create_handlers"
     assert (spec in READERS or spec in LEASE_READERS) is (spec.read_only is not never), "see calls/responses.py"
+
+
+def test_a_command_that_is_scattered_over_shards_has_a_merge_function() -> None:
+    scattered = {spec for spec in SPECS.values() if spec.cross_shard in (CrossShard.MERGE, CrossShard.BROADCAST)}
+    assert set(MERGES) == scattered, "see coordination/merges.py"
 
 
 def test_the_entries_are_consistent() -> None:

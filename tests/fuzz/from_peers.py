@@ -58,7 +58,7 @@ def decoders(traffic: Traffic) -> list[Decoder]:
     hellos = [_hello_of(1, stage).SerializeToString() for stage in Stage]
     entries = [*traffic.samples("entry"), entry(put(b"a", b"v", prev_kv=True), delete(b"a", b"c", prev_kv=True))]
     transfers = [cluster_pb2.TransferLeaderResponse().SerializeToString(), *traffic.samples("response")]
-    pass_on = ("api.v1.cluster_service:ClusterService._pass_on",)
+    pass_on = ("cluster.admin:Admin._forward",)
     return [
         Decoder(
             "frames", ("peers.frames:FrameReader.feed", "peers.frames:_described"), _frames,
@@ -83,7 +83,7 @@ def decoders(traffic: Traffic) -> list[Decoder]:
         ),
         Decoder("hello", (), _hello, hellos, (MalformedFrame, Stranger), replica_pb2.Hello),
         Decoder(
-            "entry", ("machine.entry:opened", "machine.machine:Machine._execute"), _entry,
+            "entry", ("machine.entry:decode_entry", "machine.machine:Machine._execute"), _entry,
             entries, (UnknownEntry,), Entry,
         ),
         Decoder(

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
+from itertools import combinations
 from pathlib import Path
 from typing import Annotated
 
@@ -178,9 +179,14 @@ class Config:
     @property
     def open_to_others(self) -> list[Address]:
         """The listen addresses at which other hosts can connect without TLS."""
-        listened = [self.listen_client, self.listen_replica, self.listen_http]
-        own = [address for address in listened if address.host == "localhost" or is_loopback(address.host)]
-        return [] if self.tls.cert else [address for address in listened if address not in own]
+        addresses = [] if self.tls.cert else self._listen_addresses.values()
+        return [each for each in addresses if each.host != "localhost" and not is_loopback(each.host)]
+
+    @property
+    def _listen_addresses(self) -> dict[str, Address]:
+        """The `listen_*` settings that have a value, by name."""
+        settings = {each.name: getattr(self, each.name) for each in fields(self) if each.name.startswith("listen_")}
+        return {name: address for name, address in settings.items() if address is not None}
 
     def _problems_of_addresses(self) -> Iterator[str]:
         for kind in ("client", "replica", "http"):
@@ -190,10 +196,9 @@ class Config:
                     f"cannot advertise the wildcard address {advertised}: "
                     f"set advertise_{kind} to an address that other hosts can reach"
                 )
-        listened = [self.listen_client, self.listen_replica, self.listen_http, self.listen_channelz]
-        fixed = [address for address in listened if address is not None and address.port]
-        if len(set(fixed)) < len(fixed):
-            yield "listen_client, listen_replica, listen_http and listen_channelz must be different addresses"
+        for (name, address), (other_name, other) in combinations(self._listen_addresses.items(), 2):
+            if address.port and address == other:
+                yield f"{name} and {other_name} must be different addresses, but both are {address}"
 
     def _problems_of_members(self) -> Iterator[str]:
         own = Member(self.node, self.advertise_replica, self.advertise_client)
