@@ -238,7 +238,7 @@ def test_names_are_plain_words(value: str) -> None:
         ({"limits.connection_age_grace_ms": "60000"}, "limits.connection_age_grace_ms must exceed"),
         ({"listen_client": "0.0.0.0:7401"}, "set advertise_client to an address that other hosts can reach"),
         ({"listen_http": "127.0.0.1:7401"}, "listen_client and listen_http must be different"),
-        ({"listen_channelz": "127.0.0.1:9401"}, "listen_client and listen_http must be different"),
+        ({"listen_channelz": "127.0.0.1:9401"}, "listen_http and listen_channelz must be different"),
         ({"node": "n2"}, "members does not list this node, n2"),
         ({"advertise_replica": "db1:7501"}, "n1 in members differ from advertise_replica (db1:7501)"),
         ({"members": FLAGS["members"] + ",n1=h:1/h:2"}, "members lists a node name twice"),

@@ -51,7 +51,7 @@ class Breakable(Protocol):
 
 
 class Frames(Network[Letter]):
-    """Replica messages on top of connections: `replication.driver.Transport` may lose, double and reorder them, so here
+    """Replica messages on top of connections: `driver.outbox.Transport` may lose, double and reorder them, so here
     they are. What is in order goes by its connection; what is late or comes again, past it."""
 
     unheard: frozenset[Link] = frozenset()
