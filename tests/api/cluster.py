@@ -190,7 +190,7 @@ class Cluster:
     def turn(self, node: str, group: Group) -> bool:
         """Turn a node's group once; whether it had anything to do."""
         ready = group.step(self.clock.now())
-        for send in (*ready.at_once, *ready.after_sync):
+        for send in (*ready.before_sync, *ready.after_sync):
             to = group.members[send.to]
             if to == node or not {to, node} & self.cut_off:
                 self.nodes[to][group.id].receive(group.replica.id, send.message)

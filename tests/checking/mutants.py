@@ -76,7 +76,10 @@ def _functions(module: ModuleType) -> Iterator[tuple[str, FunctionType]]:
 
 MUTANTS = [
     Mutant(
-        "memo ignores the state", f"{WGL}.wgl", "(*self._so_far(), after)", "(*self._so_far(), self._model.initial)"
+        "memo ignores the state",
+        f"{WGL}.wgl",
+        "(*self._placed_set(), after)",
+        "(*self._placed_set(), self._model.initial)",
     ),
     Mutant(
         "memo ignores what was taken of the unknown",
@@ -164,8 +167,8 @@ MUTANTS = [
     Mutant("two rw count as one", f"{TRANSACTIONS}.cycles", "kinds.count(RW) > 1", "kinds.count(RW) > 2"),
     Mutant("rw apart may touch", f"{TRANSACTIONS}.cycles", "if rw_after_rw else", "if not rw_after_rw else"),
     Mutant(
-        "knots fall apart",
-        f"{TRANSACTIONS}.knots",
+        "cyclic components fall apart",
+        f"{TRANSACTIONS}.components",
         "min(lowest[parent], lowest[node])",
         "lowest[parent]",
     ),

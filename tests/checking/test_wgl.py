@@ -47,7 +47,7 @@ def test_the_order_found_explains_every_answer() -> None:
     assert found.order == (first, read, second)
     assert found.state == 3
     assert found.culprit is None
-    assert not found.gave_up
+    assert not found.exhausted_budget
 
 
 def test_no_order_goes_against_real_time() -> None:
@@ -88,10 +88,10 @@ def test_optional_operations_that_do_the_same_or_nothing_are_not_all_tried() -> 
 def test_the_budget_is_kept(max_steps: int) -> None:
     chain = [Add(0, 9, 1, total) for total in (1, 2, 3)]
     found = search(Counter(), chain, max_steps)
-    assert found.gave_up
+    assert found.exhausted_budget
     assert found.steps == max_steps
     assert found.culprit is None
-    assert not search(Counter(), chain, 3).gave_up
+    assert not search(Counter(), chain, 3).exhausted_budget
 
 
 def test_a_configuration_is_tried_once() -> None:

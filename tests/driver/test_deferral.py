@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import asynccontextmanager
 
 from ostraka_server.driver.deferral import DEFERRED_BYTES_MAX, DEFERRED_S
-from ostraka_server.paxos.leadership import COMPETE_EVERY
+from ostraka_server.paxos.leadership import SPARE_RESET_ENTRIES
 from ostraka_server.paxos.messages import Accept
 from ostraka_server.shard.reads.read_index import ReadIndexRequest, ReadIndexResponse
 from tests.client.virtual_time import turns, virtual_time
@@ -78,7 +78,7 @@ async def test_a_later_write_that_stalls_waits_no_longer(clock):
 async def test_after_some_entries_and_a_heartbeat_all_get_the_next_one_at_once(clock):
     async with leading(clock) as turner:
         at_once = []
-        for slot in range(3, 3 + 2 * COMPETE_EVERY):
+        for slot in range(3, 3 + 2 * SPARE_RESET_ENTRIES):
             await clock.sleep(1.1 * turner.group.replica.config.heartbeat_s)
             await write(turner)
             at_once.append([slot] in slots_sent(turner, "n3"))

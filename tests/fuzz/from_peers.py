@@ -25,8 +25,8 @@ from ostraka_server.machine import Machine, UnknownEntry
 from ostraka_server.paxos.formation import (
     Announcement,
     Identity,
+    PeerRejected,
     Stage,
-    Stranger,
     members_of,
 )
 from ostraka_server.peers.frames import HEADER_BYTES, FrameReader, MalformedFrame, seal
@@ -81,7 +81,7 @@ def decoders(traffic: Traffic) -> list[Decoder]:
             "errand", ("peers.legacy:LegacyAdapter._handle_errand",), _errand,
             traffic.samples("replica"), shape=replica_pb2.Message,
         ),
-        Decoder("hello", (), _hello, hellos, (MalformedFrame, Stranger), replica_pb2.Hello),
+        Decoder("hello", (), _hello, hellos, (MalformedFrame, PeerRejected), replica_pb2.Hello),
         Decoder(
             "entry", ("machine.entry:decode_entry", "machine.machine:Machine._execute"), _entry,
             entries, (UnknownEntry,), Entry,

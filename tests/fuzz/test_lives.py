@@ -22,7 +22,7 @@ def _heeds_strangers(replica: Replica, sender: int, message: Message, now: float
 
 BUGS: dict[Kind, tuple[type, str, Callable[..., object]]] = {
     Kind.STRANGERS: (Replica, "step", _heeds_strangers),
-    Kind.REPLAYS: (Replica, "_refuse_lower", lambda *_: False),
+    Kind.REPLAYS: (Replica, "_reject_lower", lambda *_: False),
     Kind.LIES: (Acceptor, "contradicts", lambda *_: False),
 }
 

@@ -74,7 +74,7 @@ class Seat:
         while ready := self.replica.ready():
             self._check(ready)
             own = [send.message for send in ready.after_sync if send.to == self.me]
-            self._post(ready.at_once)
+            self._post(ready.before_sync)
             self._persist(ready)
             self._post(send for send in ready.after_sync if send.to != self.me)
             for entry in ready.decided:
@@ -95,7 +95,7 @@ class Seat:
         assert slots == list(range(len(self.decided) + 1, len(self.decided) + 1 + len(slots))), "P6: a gap"
         assert replica.decided_through == len(self.decided) + len(slots), "P6: decided, and not handed out"
         assert len(acceptor.accepted) <= 2 * AHEAD_ENTRIES_MAX, "more is held than the bound admits"
-        for send in ready.at_once:
+        for send in ready.before_sync:
             assert send.to != self.me and not isinstance(send.message, _CLAIMS), "it claims what is not durable yet"
             if isinstance(send.message, HeartbeatAck):
                 assert send.message.ballot <= self._promised_durably, "an ack claims what is not durable yet"

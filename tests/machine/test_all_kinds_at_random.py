@@ -12,7 +12,7 @@ from ostraka_server.commands.result_codec import encode_result
 from ostraka_server.commands.results import StagedResult
 from ostraka_server.commands.table import TXN
 from ostraka_server.config import Limits
-from ostraka_server.disk.store import MemoryFactory, Owner, Store, begin_with
+from ostraka_server.disk.store import MemoryFactory, Owner, Store, copy_for_child
 from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.machine import Machine
 from ostraka_server.values import EMPTY_STATE
@@ -228,7 +228,7 @@ class Twins:
         self.flush()
         flush(self.steady, self.base)
         factory = MemoryFactory(name=f"group {group}")
-        begin_with(self.factory, self.group, image := factory.begin(), owner(group))
+        copy_for_child(self.factory, self.group, image := factory.begin(), owner(group))
         factory.replace(image)
         return Twins(group, deepcopy(self.base), factory)
 

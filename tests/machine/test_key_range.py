@@ -46,7 +46,7 @@ def refusal(key_range: KeyRange, command) -> int | None:
 @pytest.mark.parametrize("key", [b"\0", b"a", b"\xff" * 100])
 def test_a_shard_that_was_never_split_has_every_key(key):
     key_range = KeyRange(1)
-    assert key_range.is_whole and key_range.has(key)
+    assert key_range.has_all_keys and key_range.has(key)
 
 
 @pytest.mark.parametrize(
@@ -74,7 +74,7 @@ def test_zero_bytes_at_the_end_of_a_key_count(key, is_there):
 
 def test_the_last_shard_has_no_end():
     key_range = domain_of(b"m", b"")
-    assert key_range.has(b"\xff" * 1000) and not key_range.is_whole
+    assert key_range.has(b"\xff" * 1000) and not key_range.has_all_keys
 
 
 # Splits
@@ -107,7 +107,7 @@ def test_there_is_no_split_at_the_first_key_nor_at_one_of_another_shard(at):
 def test_the_first_shard_is_not_split_at_the_empty_key():
     key_range = KeyRange(2)
     assert not key_range.split(1, 3, b"", 1)
-    assert key_range.is_whole and not key_range.changed()
+    assert key_range.has_all_keys and not key_range.changed()
 
 
 @pytest.mark.parametrize("group", [2, 3, 4], ids=["its own", "its parent's", "a child's"])
@@ -142,7 +142,7 @@ def test_a_domain_is_recorded_once_and_comes_back():
     assert parent.changed() == {}
     anew = KeyRange(2)
     anew.load(records)
-    assert (anew.range, anew.children, anew.is_whole) == ((b"", b"m"), (MIDDLE,), False)
+    assert (anew.range, anew.children, anew.has_all_keys) == ((b"", b"m"), (MIDDLE,), False)
     assert children_in(records, 2) == (MIDDLE,)
     assert anew.changed() == {}
 

@@ -150,7 +150,7 @@ def test_a_shard_below_the_level_of_splits_is_not_split():
     machine = Machine(base, base.state, group=PARENT)
     early = Entry(format=Level.FIRST, split=Split(group=CHILD, at=AT))
     apply(machine, early.SerializeToString())
-    assert machine.key_range.is_whole and not machine.key_range.children
+    assert machine.key_range.has_all_keys and not machine.key_range.children
 
 
 def test_a_split_that_comes_again_or_lies_outside_leaves_state_and_digest_as_an_empty_entry_does():

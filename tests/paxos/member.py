@@ -130,11 +130,11 @@ class Member:
     def turn(self, now: float) -> None:
         """Take the Ready and obey it, as far as the disk allows."""
         ready = self.up.ready()
-        assert all(send.to != self.number for send in ready.at_once), "a message to itself before the sync"
+        assert all(send.to != self.number for send in ready.before_sync), "a message to itself before the sync"
         if self.standing() != self._standing:
             self._standing = self.standing()
             self.out.append(f"  {self.number} {self._standing}")
-        self._post(ready.at_once)
+        self._post(ready.before_sync)
         if ready:
             self._unsynced.append(ready)
         if not self.held:

@@ -112,7 +112,7 @@ def test_deciding_makes_room() -> None:
     acceptor, half = Acceptor(Durable()), b"x" * (AHEAD_BYTES_MAX // 2)
     acceptor.accept(LOW, entries(LOW, 1, 2, payload=half), Ready())
     assert acceptor.accept(LOW, entries(LOW, 3, payload=half), Ready()) == []
-    assert acceptor.believe(LOW, 1, Ready())
+    assert acceptor.mark_decided(LOW, 1, Ready())
     assert acceptor.accept(LOW, entries(LOW, 3, payload=half), Ready()) == [3]
 
 
@@ -128,21 +128,21 @@ def test_replacing_an_entry_frees_its_bytes() -> None:
 
 def test_believing_decides_in_order_and_each_slot_once() -> None:
     acceptor, ready = acceptor_of(*entries(LOW, 1, 2, 3)), Ready()
-    assert acceptor.believe(LOW, 2, ready)
-    assert acceptor.believe(LOW, 2, ready)
+    assert acceptor.mark_decided(LOW, 2, ready)
+    assert acceptor.mark_decided(LOW, 2, ready)
     assert ready.decided == entries(LOW, 1, 2) and not ready.must_sync()
     assert acceptor.accepted_from(1) == tuple(entries(LOW, 3))
 
 
 def test_a_leader_is_not_believed_about_an_entry_of_another_ballot() -> None:
     acceptor, ready = acceptor_of(*entries(HIGH, 1), *entries(LOW, 2), *entries(HIGH, 3)), Ready()
-    assert not acceptor.believe(HIGH, 3, ready)
+    assert not acceptor.mark_decided(HIGH, 3, ready)
     assert ready.decided == entries(HIGH, 1)
 
 
 def test_a_leader_is_not_believed_about_a_hole() -> None:
     acceptor, ready = acceptor_of(*entries(LOW, 2)), Ready()
-    assert not acceptor.believe(LOW, 2, ready)
+    assert not acceptor.mark_decided(LOW, 2, ready)
     assert not ready.decided
 
 

@@ -16,7 +16,7 @@ def promise(decided_through: int = 0, ballot: Ballot = BALLOT) -> Promise:
 
 
 def test_it_begins_by_asking() -> None:
-    assert Campaign(BALLOT, quorum=2).phase is Phase.ASKING
+    assert Campaign(BALLOT, quorum=2).phase is Phase.PRE_VOTING
 
 
 def test_a_replica_grants_once_however_often_it_answers() -> None:

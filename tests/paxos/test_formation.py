@@ -13,8 +13,8 @@ from ostraka_server.paxos.formation import (
     Formation,
     FormationError,
     Identity,
+    PeerRejected,
     Stage,
-    Stranger,
     members_of,
 )
 
@@ -43,9 +43,9 @@ class Cluster:
         self.disks = {node: announcement(node, Stage.FORMATTED) for node in NODES}
         self.nodes = {node: formation(node) for node in NODES}
 
-    def hear(self, hearer: str, speaker: str, *, dies: bool = False) -> None:
+    def receive(self, hearer: str, speaker: str, *, dies: bool = False) -> None:
         """One announcement arrives; whoever `dies` does so before it recorded what it made of it."""
-        self.nodes[hearer].hear(self.disks[speaker])
+        self.nodes[hearer].receive(self.disks[speaker])
         if dies:
             self.nodes[hearer] = Formation(self.disks[hearer], frozenset(NODES))
         self.disks[hearer] = self.nodes[hearer].announcement
@@ -68,25 +68,25 @@ class Cluster:
 def test_a_formatted_node_waits_for_all_others() -> None:
     node = formation("a")
     assert node.missing == ["b", "c"] and not node.started
-    assert not node.hear(announcement("b", Stage.FORMATTED))
+    assert not node.receive(announcement("b", Stage.FORMATTED))
     assert node.missing == ["c"]
-    assert node.hear(announcement("c", Stage.FORMATTED))
+    assert node.receive(announcement("c", Stage.FORMATTED))
     assert node.announcement == announcement("a", Stage.RECORDED)
 
 
 def test_a_recorded_node_waits_until_all_others_have_recorded() -> None:
     node = formation("a", Stage.RECORDED)
-    node.hear(announcement("b", Stage.FORMATTED))
+    node.receive(announcement("b", Stage.FORMATTED))
     assert node.missing == ["b", "c"]
-    assert not node.hear(announcement("b", Stage.RECORDED))
+    assert not node.receive(announcement("b", Stage.RECORDED))
     assert not node.started and node.missing == ["c"]
-    assert node.hear(announcement("c", Stage.RECORDED))
+    assert node.receive(announcement("c", Stage.RECORDED))
     assert node.announcement == announcement("a", Stage.STARTED) and not node.missing
 
 
 def test_one_that_has_started_is_proof_enough() -> None:
     node = formation("a", Stage.RECORDED)
-    assert node.hear(announcement("b", Stage.STARTED))
+    assert node.receive(announcement("b", Stage.STARTED))
     assert node.started
 
 
@@ -98,14 +98,14 @@ def test_a_single_node_begins_alone() -> None:
 def test_hearing_the_same_again_changes_nothing() -> None:
     node = formation("a")
     for _ in range(3):
-        assert not node.hear(announcement("b", Stage.FORMATTED))
+        assert not node.receive(announcement("b", Stage.FORMATTED))
 
 
 def test_in_every_order_of_hearing_all_start_in_the_end() -> None:
     for order in permutations(permutations(NODES, 2)):
         cluster = Cluster()
         for hearer, speaker in order * 3:
-            cluster.hear(hearer, speaker)
+            cluster.receive(hearer, speaker)
         assert all(node.started for node in cluster.nodes.values()), order
 
 
@@ -119,10 +119,10 @@ def test_crashes_at_any_moment_lose_nothing(history: list[tuple[tuple[str, str],
         if what == "restarts":
             cluster.restart(hearer)
         else:
-            cluster.hear(hearer, speaker, dies=what == "dies")
+            cluster.receive(hearer, speaker, dies=what == "dies")
     for _ in range(3):
         for hearer, speaker in permutations(NODES, 2):
-            cluster.hear(hearer, speaker)
+            cluster.receive(hearer, speaker)
     assert all(node.started for node in cluster.nodes.values())
 
 
@@ -137,19 +137,19 @@ def test_a_restarted_node_tells_what_it_had_told(stage: Stage) -> None:
 @pytest.mark.parametrize("stage", [Stage.RECORDED, Stage.STARTED])
 def test_an_emptied_directory_is_refused_by_all_and_told_what_to_do(stage: Stage) -> None:
     member = formation("a", stage)
-    with pytest.raises(Stranger, match=r"the data directory of node 'b' is not the one recorded for that member"):
-        member.hear(emptied("b"))
+    with pytest.raises(PeerRejected, match=r"the data directory of node 'b' is not the one recorded for that member"):
+        member.receive(emptied("b"))
     assert member.announcement == announcement("a", stage), "undisturbed"
     newcomer = Formation(emptied("b"), frozenset(NODES))
     with pytest.raises(FormationError, match=r"directory of node 'b' is new(.|\n)*`ostraka dump`"):
-        newcomer.hear(announcement("a", stage))
+        newcomer.receive(announcement("a", stage))
 
 
 def test_an_emptied_directory_before_anybody_recorded_it_just_joins() -> None:
     node = formation("a")
-    node.hear(announcement("b", Stage.FORMATTED))
-    node.hear(emptied("b"))
-    node.hear(announcement("c", Stage.FORMATTED))
+    node.receive(announcement("b", Stage.FORMATTED))
+    node.receive(emptied("b"))
+    node.receive(announcement("c", Stage.FORMATTED))
     assert emptied("b").identity in node.announcement.members
 
 
@@ -157,36 +157,36 @@ def test_members_recorded_differently_are_a_conflict_that_names_the_remedy() -> 
     """b was emptied after a, and before c, had recorded the members."""
     others = (IDENTITIES["a"], emptied("b").identity, IDENTITIES["c"])
     with pytest.raises(FormationError, match="empty all data directories and start again"):
-        formation("a", Stage.RECORDED).hear(announcement("c", Stage.RECORDED, others))
+        formation("a", Stage.RECORDED).receive(announcement("c", Stage.RECORDED, others))
 
 
 def test_members_recorded_differently_never_start() -> None:
     others = (IDENTITIES["a"], emptied("b").identity, IDENTITIES["c"])
     node = formation("a", Stage.RECORDED)
-    node.hear(announcement("b", Stage.RECORDED))
+    node.receive(announcement("b", Stage.RECORDED))
     with pytest.raises(FormationError):
-        node.hear(announcement("c", Stage.STARTED, others))
+        node.receive(announcement("c", Stage.STARTED, others))
     assert not node.started
 
 
 @pytest.mark.parametrize("stage", Stage)
 def test_a_node_of_another_cluster_is_a_stranger(stage: Stage) -> None:
     node = formation("a", stage)
-    with pytest.raises(Stranger, match=r"'z' is not among the other members"):
-        node.hear(Announcement(Identity("z", ((1, 99),)), Stage.FORMATTED))
+    with pytest.raises(PeerRejected, match=r"'z' is not among the other members"):
+        node.receive(Announcement(Identity("z", ((1, 99),)), Stage.FORMATTED))
     assert node.announcement == announcement("a", stage)
 
 
 @pytest.mark.parametrize("stage", [Stage.RECORDED, Stage.STARTED])
 def test_a_node_of_another_cluster_that_bears_a_members_name_is_a_stranger(stage: Stage) -> None:
     theirs = Identity("b", ((1, 99),))
-    with pytest.raises(Stranger):
-        formation("a", stage).hear(Announcement(theirs, Stage.STARTED, (theirs,)))
+    with pytest.raises(PeerRejected):
+        formation("a", stage).receive(Announcement(theirs, Stage.STARTED, (theirs,)))
 
 
 def test_another_node_of_ones_own_name_is_a_stranger() -> None:
-    with pytest.raises(Stranger):
-        formation("a").hear(emptied("a"))
+    with pytest.raises(PeerRejected):
+        formation("a").receive(emptied("a"))
 
 
 # After
@@ -216,17 +216,17 @@ def test_replicas_that_make_no_cluster_are_refused_before_they_are_recorded(
     replicas: tuple[tuple[int, int], ...],
 ) -> None:
     node = formation("a")
-    node.hear(announcement("c", Stage.FORMATTED))
-    with pytest.raises(Stranger, match="node 'b'"):
-        node.hear(Announcement(Identity("b", replicas), Stage.FORMATTED))
+    node.receive(announcement("c", Stage.FORMATTED))
+    with pytest.raises(PeerRejected, match="node 'b'"):
+        node.receive(Announcement(Identity("b", replicas), Stage.FORMATTED))
     assert node.missing == ["b"]
-    node.hear(announcement("b", Stage.FORMATTED))
+    node.receive(announcement("b", Stage.FORMATTED))
     assert node.announcement.members == MEMBERS
 
 
 def test_a_node_that_has_started_is_not_stopped_by_whoever_names_other_members() -> None:
     others = (IDENTITIES["a"], emptied("b").identity, IDENTITIES["c"])
     node = formation("a", Stage.STARTED)
-    with pytest.raises(Stranger, match="lists different members"):
-        node.hear(announcement("c", Stage.STARTED, others))
+    with pytest.raises(PeerRejected, match="lists different members"):
+        node.receive(announcement("c", Stage.STARTED, others))
     assert node.announcement == announcement("a", Stage.STARTED)

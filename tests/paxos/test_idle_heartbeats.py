@@ -197,9 +197,9 @@ def test_who_has_heard_a_pulse_supports_nobody_else():
     later = rest.now + 5.0
     rest.follower.receive_idle_heartbeat(1, rest.beat, later)
     rest.other.tick(later)
-    (ask, _) = rest.other.ready().at_once
+    (ask, _) = rest.other.ready().before_sync
     rest.follower.step(3, ask.message, later)
-    (answer,) = rest.follower.ready().at_once
+    (answer,) = rest.follower.ready().before_sync
     assert isinstance(answer.message, PrePromise) and not answer.message.granted
 
 
@@ -271,7 +271,7 @@ def test_a_pulse_does_to_a_follower_what_a_heartbeat_in_a_turn_does():
     answer = pulsed.follower.receive_idle_heartbeat(1, pulsed.beat, pulsed.now)
     turned.follower.step(1, turned.beat, turned.now)
     ready = turned.follower.ready()
-    assert [(send.to, send.message) for send in ready.at_once] == [(1, answer)]
+    assert [(send.to, send.message) for send in ready.before_sync] == [(1, answer)]
     assert not (ready.after_sync or ready.entries or ready.decided or ready.promise)
     assert turned.follower.deadline == pulsed.follower.deadline
 

@@ -47,7 +47,7 @@ class Leader:
 
 
 def accepts(ready: Ready, to: int) -> list[Accept]:
-    messages: list[Message] = [send.message for send in ready.at_once if send.to == to]
+    messages: list[Message] = [send.message for send in ready.before_sync if send.to == to]
     return [message for message in messages if isinstance(message, Accept)]
 
 
@@ -203,14 +203,14 @@ def test_a_follower_that_was_silent_is_sent_what_it_lacks_as_soon_as_it_is_heard
 
 def test_the_leader_and_one_other_are_a_quorum_of_three() -> None:
     lead = Leader().lead
-    assert lead.hears_quorum(3.0), "those who have just promised count as heard"
-    assert not lead.hears_quorum(3.1)
+    assert lead.has_active_quorum(3.0), "those who have just promised count as heard"
+    assert not lead.has_active_quorum(3.1)
     lead.acknowledged(3, HeartbeatAck(BALLOT, 1, 0), 1.0, Ready())
-    assert lead.hears_quorum(4.0)
+    assert lead.has_active_quorum(4.0)
 
 
 def test_alone_it_is_its_own_quorum() -> None:
-    assert Leader(others=()).lead.hears_quorum(99.0)
+    assert Leader(others=()).lead.has_active_quorum(99.0)
 
 
 def test_nonces_are_never_used_again() -> None:
@@ -224,9 +224,9 @@ def test_nonces_are_never_used_again() -> None:
 
 def test_whoever_accepts_is_heard() -> None:
     leader, late = Leader(), 10 * CONFIG.election_timeout_s
-    assert not leader.lead.hears_quorum(late)
+    assert not leader.lead.has_active_quorum(late)
     leader.accepted(2, now=late)
-    assert leader.lead.hears_quorum(late + CONFIG.election_timeout_s)
+    assert leader.lead.has_active_quorum(late + CONFIG.election_timeout_s)
 
 
 # Hand-over
@@ -241,7 +241,7 @@ def test_a_target_that_lags_is_asked_again_once_however_often_its_answer_comes()
     for now in (0.1, 0.2, 0.3):
         leader.lead.acknowledged(2, lagging, now, leader.ready)
         leader.lead.tick(now, leader.ready)
-        sent.append([type(send.message) for send in leader.turn().at_once if send.to == 2])
+        sent.append([type(send.message) for send in leader.turn().before_sync if send.to == 2])
     assert sent == [[Heartbeat], [], []]
 
 
@@ -252,4 +252,4 @@ def test_an_answer_to_an_earlier_heartbeat_shows_as_well_that_the_target_has_eve
     leader.lead.tick(CONFIG.heartbeat_s, leader.ready)
     leader.turn()
     leader.lead.acknowledged(2, level, CONFIG.heartbeat_s, leader.ready)
-    assert leader.turn().at_once == [Send(2, TakeOver(BALLOT))]
+    assert leader.turn().before_sync == [Send(2, TakeOver(BALLOT))]

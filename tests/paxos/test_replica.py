@@ -176,7 +176,7 @@ def test_a_candidate_gives_up_when_refused_and_goes_above_what_was_promised() ->
 def test_nobody_supports_a_candidate_that_is_far_behind(lag: int, granted: bool) -> None:
     voter = replica(Durable(decided_through=100), PaxosConfig(election_lag_entries=10))
     voter.step(2, PrePrepare(Ballot(1, 1, 2), 100 - lag), now=0.1)
-    [send] = voter.ready().at_once
+    [send] = voter.ready().before_sync
     assert send.message == PrePromise(Ballot(1, 1, 2), granted, NO_BALLOT, 100)
 
 
@@ -267,7 +267,7 @@ def test_a_replica_that_may_not_lead_asks_nobody_and_takes_over_from_nobody() ->
     ballot = Ballot(1, 1, 2)
     member.step(2, Heartbeat(ballot, 1, 0), 5.0)
     member.step(2, TakeOver(ballot), 5.0)
-    assert member.role == "follower" and not member.ready().at_once
+    assert member.role == "follower" and not member.ready().before_sync
 
 
 def test_who_takes_over_has_a_whole_timeout_for_its_election() -> None:
@@ -289,7 +289,7 @@ def test_a_leader_that_resigns_fails_its_reads_and_does_not_run_again() -> None:
     member.resign(2.0)
     assert (member.role, member.ready().failed_reads) == ("follower", [7])
     member.tick(9.0)
-    assert member.role == "follower" and not member.ready().at_once
+    assert member.role == "follower" and not member.ready().before_sync
 
 
 def test_a_candidate_that_resigns_takes_no_promises() -> None:
@@ -303,7 +303,7 @@ def test_a_candidate_that_resigns_takes_no_promises() -> None:
 
 def _asks(member: Replica) -> Ballot:
     member.tick(2.0)
-    (message,) = {send.message for send in member.ready().at_once}
+    (message,) = {send.message for send in member.ready().before_sync}
     return message.ballot
 
 
@@ -312,7 +312,7 @@ def learning(*entries: Entry) -> Replica:
     behind = replica(Durable(promised=Ballot(1, 5, 3)))
     behind.step(2, PrePromise(Ballot(1, 5, 1), False, Ballot(1, 9, 2), len(entries)), now=0.1)
     behind.tick(now=0.5)
-    assert Send(2, Fetch(Ballot(1, 5, 3), 1)) in behind.ready().at_once
+    assert Send(2, Fetch(Ballot(1, 5, 3), 1)) in behind.ready().before_sync
     behind.step(2, Decided(Ballot(1, 5, 3), 1, entries, len(entries)), now=0.6)
     return behind
 
@@ -325,7 +325,7 @@ def test_what_is_learned_is_accepted_and_so_promised() -> None:
     assert ready.promise == Ballot(1, 9, 2)
     assert [entry.slot for entry in ready.decided] == [1, 2]
     behind.step(3, Prepare(Ballot(1, 7, 3), 1), now=0.7)
-    assert behind.ready().at_once == [Send(3, Nack(Ballot(1, 7, 3), Ballot(1, 9, 2)))]
+    assert behind.ready().before_sync == [Send(3, Nack(Ballot(1, 7, 3), Ballot(1, 9, 2)))]
 
 
 def test_a_candidate_that_learns_of_a_higher_ballot_gives_up_and_asks_above_it() -> None:
@@ -339,7 +339,7 @@ def test_a_candidate_that_learns_of_a_higher_ballot_gives_up_and_asks_above_it()
     assert (behind.role, behind.ballot, behind.decided_through) == ("follower", Ballot(1, 9, 3), 1)
     behind.ready()
     behind.tick(now=5.0)
-    assert Send(2, PrePrepare(Ballot(1, 10, 1), 1)) in behind.ready().at_once
+    assert Send(2, PrePrepare(Ballot(1, 10, 1), 1)) in behind.ready().before_sync
 
 
 @pytest.mark.parametrize("ballot", [Ballot(1, ROUND_MAX + 1, 2), Ballot(2, 1, 2)])

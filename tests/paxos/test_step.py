@@ -118,7 +118,7 @@ class Watched:
     def obey(self) -> None:
         ready = self.replica.ready()
         self._watch(ready)
-        sends = ready.at_once + ready.after_sync
+        sends = ready.before_sync + ready.after_sync
         self.sent = [send for send in sends if send.to != ME] or self.sent
         for send in ready.after_sync:
             if send.to == ME:
@@ -129,7 +129,7 @@ class Watched:
         assert all(entry.ballot <= self.replica.ballot for entry in ready.entries), "P2: accepted above the promise"
         slots = [entry.slot for entry in ready.decided]
         assert slots == list(range(self.applied + 1, self.applied + 1 + len(slots))), "P6: a gap"
-        assert all(send.to != ME for send in ready.at_once), "a message to itself before the sync"
+        assert all(send.to != ME for send in ready.before_sync), "a message to itself before the sync"
         self.promised = self.replica.ballot
         self.applied += len(slots)
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from ostraka.clock import BootClock
 from ostraka_server.config import Address
-from ostraka_server.paxos.formation import Stranger
+from ostraka_server.paxos.formation import PeerRejected
 from ostraka_server.peers import connections as peers_module
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.frames import FRAME_BYTES_MAX, FrameReader, encode
@@ -37,7 +37,7 @@ class Handler:
     def on_hello(self, hello: Hello) -> str:
         node: str = getattr(hello, "self").node  # noqa: B009  # the field's name is taken by Python
         if node in self.refuses:
-            raise Stranger("unknown")
+            raise PeerRejected("unknown")
         self.hellos.append(hello)
         self.changed.set()
         return node

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ostraka_server.levels import HIGHEST, UnknownLevel
-from ostraka_server.paxos.formation import Stranger
+from ostraka_server.paxos.formation import PeerRejected
 from ostraka_server.peers.member_levels import Known, MemberLevels
 from ostraka_server.wire.replica_pb2 import Hello
 from tests.api.cluster import ManualClock
@@ -36,7 +36,9 @@ def test_a_node_that_does_not_know_the_clusters_level_is_refused_by_name() -> No
     levels.hear("n2", OLD)
     levels.notice(5)
     for what in (lambda: levels.check("n2"), lambda: levels.hear("n2", OLD)):
-        with pytest.raises(Stranger, match="n2 knows feature levels up to 4 and the cluster has 5: install a release"):
+        with pytest.raises(
+            PeerRejected, match="n2 knows feature levels up to 4 and the cluster has 5: install a release"
+        ):
             what()
     assert levels.outdated == {"n2"}
     levels.hear("n2", hello())

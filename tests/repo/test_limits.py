@@ -23,7 +23,7 @@ from tests.repo import sources
 
 FIXED_LIMITS = {
     "KEYS_TOGETHER_MAX": validation.KEYS_TOGETHER_MAX,
-    "ENDED_BYTES_MAX": proposals.ENDED_BYTES_MAX,
+    "REPLACED_BYTES_MAX": proposals.REPLACED_BYTES_MAX,
     "DELETE_BYTES_MAX": deleting.DELETE_BYTES_MAX,
     "DELETE_PREV_BYTES_MAX": deleting.DELETE_PREV_BYTES_MAX,
     "TXN_RESPONSE_BYTES_MAX": transaction.TXN_RESPONSE_BYTES_MAX,

@@ -158,7 +158,7 @@ class Script:
     def turn(self) -> Ready:
         """One turn; votes for itself are taken in the next."""
         ready = self.group.step(self.now)
-        for send in (*ready.at_once, *ready.after_sync):
+        for send in (*ready.before_sync, *ready.after_sync):
             if send.to == 1:
                 self.group.receive(1, send.message)
             else:

@@ -9,7 +9,7 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import DeleteRequest, Operation, TxnRequest
 from ostraka_server.calls.call import Call
 from ostraka_server.paxos import PaxosConfig
-from ostraka_server.shard.proposals import ENDED_BYTES_MAX, ENTRY_COMMANDS_MAX, PendingWrites
+from ostraka_server.shard.proposals import ENTRY_COMMANDS_MAX, REPLACED_BYTES_MAX, PendingWrites
 from ostraka_server.values import Ballot, Entry
 from ostraka_server.wire.entry_pb2 import Entry as EntryPayload
 from tests.machine.commands import puts
@@ -21,15 +21,15 @@ def no_value(call: Call) -> Iterator[int]:
     return iter(())
 
 
-def ending(size: int) -> Callable[[Call], list[int]]:
+def replacing(size: int) -> Callable[[Call], list[int]]:
     """The key `large` has a value of this size."""
     return lambda call: [size if key == b"large" else 0 for key in call.spec.written_keys(call.request)]
 
 
 def pending(
-    ended: Callable[[Call], Iterable[int]] = no_value, clock: ScriptClock | None = None, **limit: int
+    replaced: Callable[[Call], Iterable[int]] = no_value, clock: ScriptClock | None = None, **limit: int
 ) -> PendingWrites:
-    return PendingWrites(clock or ScriptClock(), ended, **limit)
+    return PendingWrites(clock or ScriptClock(), replaced, **limit)
 
 
 def proposed(proposals: PendingWrites, slot: int, *calls: Asked) -> bytes:
@@ -100,7 +100,7 @@ def test_what_ends_large_values_goes_in_several_entries() -> None:
     """They are held until the store has them, however small the commands that end them are."""
     large = Command(delete=DeleteRequest(key=b"large"))
     both = Command(txn=TxnRequest(then=[Operation(delete=large.delete)], otherwise=[Operation(put=put(b"large").put)]))
-    proposals = pending(ending(ENDED_BYTES_MAX // 4))
+    proposals = pending(replacing(REPLACED_BYTES_MAX // 4))
     for command in (large, put(), put(b"large"), put(), both, large, put(), both, both, both):
         proposals.add(Asked(command))
     assert [len(proposals.next_batch()) for _ in range(3)] == [5, 3, 2]
@@ -108,7 +108,7 @@ def test_what_ends_large_values_goes_in_several_entries() -> None:
 
 
 def test_many_puts_that_end_too_much_together_are_refused_and_others_go_on() -> None:
-    proposals = pending(ending(ENDED_BYTES_MAX // 2))
+    proposals = pending(replacing(REPLACED_BYTES_MAX // 2))
     large = (b"large", b"")
     within, beyond, after = Asked(puts(large, large)), Asked(puts(large, large, large)), Asked(puts(large, (b"k", b"")))
     for call in (within, beyond, after):

@@ -63,7 +63,7 @@ class OpenCall(Generic[Record]):
     def __init__(self, begun: Record, now: Callable[[], float]) -> None:
         self._record = begun
         self._now = now
-        self._told = False
+        self._is_reported = False
 
     @property
     def record(self) -> Record:
@@ -72,17 +72,17 @@ class OpenCall(Generic[Record]):
 
     def failed(self) -> None:
         """Report that the call was definitely not applied and never will be."""
-        self._tell(replace(self._record, returned=self._now(), outcome=Outcome.FAILED))
+        self._report(replace(self._record, returned=self._now(), outcome=Outcome.FAILED))
 
     def unknown(self) -> None:
         """Report that the call may or may not take effect."""
-        self._tell(self._record)
+        self._report(self._record)
 
-    def _tell(self, told: Record) -> None:
-        if self._told:
+    def _report(self, told: Record) -> None:
+        if self._is_reported:
             raise RuntimeError("the outcome of this call is already recorded: call ok(), failed() or unknown() once")
         self._record = told
-        self._told = True
+        self._is_reported = True
 
     def __enter__(self) -> Self:
         return self
@@ -90,7 +90,7 @@ class OpenCall(Generic[Record]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if error is None and not self._told:
+        if error is None and not self._is_reported:
             raise RuntimeError("the body of a recorded call must end with ok(), failed() or unknown()")
 
 

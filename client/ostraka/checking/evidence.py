@@ -23,7 +23,7 @@ def settle(operations: Sequence[Operation]) -> list[Effect]:
     unknown write's value was read and no other put writes that value, the write took effect before the first such read
     returned.
     """
-    noticed = _Noticed(operations)
+    noticed = _ObservedStates(operations)
     settled = []
     for operation in operations:
         if operation.returned is None:
@@ -49,7 +49,7 @@ def narrow(effects: Iterable[Effect]) -> list[Effect]:
     return narrowed if all(effect.call <= effect.before for effect in narrowed) else ordered
 
 
-class _Noticed:
+class _ObservedStates:
     """Indexes the states that one key's successful operations observed, and the latest time of each observation."""
 
     def __init__(self, operations: Sequence[Operation]) -> None:

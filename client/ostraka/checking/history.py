@@ -79,7 +79,7 @@ class Call(OpenCall[Operation]):
             if value is not None:
                 raise ValueError("a put returns no value: call ok() without value=")
             value = self._record.value
-        self._tell(
+        self._report(
             replace(
                 self._record,
                 returned=self._now(),

@@ -87,7 +87,7 @@ def check_linearizable(operations: Iterable[Operation], *, max_steps: int = 2_00
             plain = search(RegisterModel(), effects, max_steps - steps)
             violation = Violation.of(key, history, found if plain.culprit is None else plain)
             return Result(Verdict.VIOLATION, total, len(by_key), steps, violation)
-        if found.gave_up:
+        if found.exhausted_budget:
             undecided.append(key)
     verdict = Verdict.UNKNOWN if undecided else Verdict.LINEARIZABLE
     return Result(verdict, total, len(by_key), steps, undecided=tuple(undecided))

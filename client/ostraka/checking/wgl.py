@@ -47,11 +47,11 @@ class Model(Protocol[OpIn, State]):
 
 @dataclass(frozen=True, slots=True)
 class Search(Generic[Op, State]):
-    """The result of a search. `order` explains every result unless `gave_up` or `culprit` is set."""
+    """The result of a search. `order` explains every result unless `exhausted_budget` or `culprit` is set."""
 
     steps: int
     """The number of configurations tried."""
-    gave_up: bool
+    exhausted_budget: bool
     """Whether the search exhausted its budget without reaching a verdict."""
     culprit: Op | None
     """The offending operation, if any. The history is linearizable only until just before this operation returned."""
@@ -93,19 +93,19 @@ class _Searcher(Generic[Op, State]):
         while self._timeline:
             for operation, after in choices:
                 self._place(operation)
-                configuration = (*self._so_far(), after)
+                configuration = (*self._placed_set(), after)
                 if configuration not in seen:
                     break
-                self._take_back(operation)
+                self._undo(operation)
             else:
                 self._note_dead_end(state)
                 if not self._path:
-                    return self._unexplained(len(seen), gave_up=False)
+                    return self._unexplained(len(seen), exhausted_budget=False)
                 operation, state, choices = self._path.pop()
-                self._take_back(operation)
+                self._undo(operation)
                 continue
             if len(seen) == max_steps:
-                return self._unexplained(len(seen), gave_up=True)
+                return self._unexplained(len(seen), exhausted_budget=True)
             seen.add(configuration)
             self._path.append((operation, state, choices))
             state, choices = after, self._choices(after)
@@ -148,14 +148,14 @@ class _Searcher(Generic[Op, State]):
         else:
             self._taken ^= 1 << (operation - self._returned)
 
-    def _take_back(self, operation: int) -> None:
+    def _undo(self, operation: int) -> None:
         if operation < self._returned:
             self._placed ^= 1 << operation
             self._timeline.restore(operation)
         else:
             self._taken ^= 1 << (operation - self._returned)
 
-    def _so_far(self) -> tuple[int, int, int]:
+    def _placed_set(self) -> tuple[int, int, int]:
         """Return the set of placed operations in compact form.
 
         It consists of the first unplaced operation, a bit mask of the operations from there on, and a bit mask of the
@@ -173,7 +173,7 @@ class _Searcher(Generic[Op, State]):
             self._furthest_path = [operation for operation, _, _ in self._path]
             self._furthest_state = state
 
-    def _unexplained(self, steps: int, *, gave_up: bool) -> Search[Op, State]:
+    def _unexplained(self, steps: int, *, exhausted_budget: bool) -> Search[Op, State]:
         order = tuple(self._operations[operation] for operation in self._furthest_path)
-        culprit = None if gave_up else self._operations[self._furthest[1]]
-        return Search(steps, gave_up, culprit, order, self._furthest_state)
+        culprit = None if exhausted_budget else self._operations[self._furthest[1]]
+        return Search(steps, exhausted_budget, culprit, order, self._furthest_state)

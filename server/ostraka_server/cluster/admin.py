@@ -73,7 +73,7 @@ class Admin:
         if group is None or not group.leads:
             return await self._forward(TRANSFER_LEADER, descriptor.shard, request, timeout_s)
         target = next(id_ for id_, node in group.members.items() if node == request.node)
-        is_balanced = group.id != SYSTEM_GROUP and not self._table.is_whole and target != group.replica.id
+        is_balanced = group.id != SYSTEM_GROUP and not self._table.has_one_shard and target != group.replica.id
         failure = await transfer(group, target, self._clock, self._clock.now() + TIMEOUT_FRACTION * timeout_s)
         if failure is TransferFailure.BUSY:
             return errors.transfer_busy(request.shard, failure.value)

@@ -87,7 +87,7 @@ class LeaderBalancer:
             shards = [group for number, group in groups.items() if number != SYSTEM_GROUP]
             self._led_since = {group: self._led_since.get(group, due) for group in shards if group.leads}
             self._is_fully_drained = self._is_fully_drained and not self._led_since
-            if not self._table.is_whole and (move := self._choose(groups[SYSTEM_GROUP])) is not None:
+            if not self._table.has_one_shard and (move := self._choose(groups[SYSTEM_GROUP])) is not None:
                 await self._offer(*move)
 
     async def _offer(self, group: Group, target: int) -> None:
@@ -124,7 +124,7 @@ class LeaderBalancer:
             what = "this node is too slow to lead and is giving up leadership: check whether it has enough CPU"
             log.warning(what, extra=fields(behind_ms=round(1000 * late_s), groups=len(led)))
             for leadership in led:
-                leadership.give_way()
+                leadership.yield_leadership()
 
     def _choose(self, system: Group) -> tuple[Group, int] | None:
         """Return a group that this node leads and the replica that should lead it instead, or None."""
@@ -138,7 +138,7 @@ class LeaderBalancer:
             if lead is None or not lead.serving or (is_cooling_down and not is_full):
                 continue
             willing = [other for other in group.replica.others if group.members[other] not in declined]
-            responsive = [other for other in willing if lead.is_prompt(other, now)]
+            responsive = [other for other in willing if lead.is_responsive(other, now)]
             target = min(responsive, key=lambda other: led[group.members[other]], default=None)
             if target is not None and (is_full or led[group.members[target]] + 2 <= led[group.leader_node]):
                 return group, target

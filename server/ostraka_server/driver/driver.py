@@ -164,7 +164,7 @@ class Driver:
         groups = self._schedule.start_iteration(began)
         steps = [(group, ready) for group in groups if (ready := group.step(began)) or group.has_changed]
         for group, ready in steps:
-            self._post(group, ready.at_once)  # These messages assert nothing about durability.
+            self._post(group, ready.before_sync)  # These messages assert nothing about durability.
         self._outbox.send()
 
         must_sync = self._persist(steps)

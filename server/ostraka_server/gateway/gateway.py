@@ -214,7 +214,7 @@ class Gateway:
         """
         rejection = self.rejection
         if rejection is None:
-            limit = self._admission.check_node(first_bytes, self._clock.now(), has_shards=not self._table.is_whole)
+            limit = self._admission.check_node(first_bytes, self._clock.now(), has_shards=not self._table.has_one_shard)
             if limit is None:
                 return None
             rejection = errors.overloaded(f"node {self._node}'s {limit}")
@@ -243,7 +243,10 @@ class Gateway:
     def _admit(self, call: Call, target: Target) -> Reply | None:
         """Count the call as in flight, or return the error that rejects it."""
         shard = target if isinstance(target, int) and not call.is_cross_shard else SEVERAL_SHARDS
-        if not self._table.is_whole and (limit := self._admission.check_shard(shard, call.received_at)) is not None:
+        if (
+            not self._table.has_one_shard
+            and (limit := self._admission.check_shard(shard, call.received_at)) is not None
+        ):
             return errors.overloaded(f"node {self._node}'s {limit}")
         self._admission.admit(shard, len(call.command), call.size)
         self._admitted[call] = shard
@@ -318,7 +321,7 @@ class Gateway:
             if table.shard(number) is None and self._clock.now() >= call.received_at + LAYOUT_LAG_S:
                 return errors.no_such_shard(number)
             return number  # A data shard has the same number as its group.
-        if table.is_whole:
+        if table.has_one_shard:
             return table.layout.shards[0].group
         if call.spec.cross_shard is CrossShard.BROADCAST:
             return table.layout.shards

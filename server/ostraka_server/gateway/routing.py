@@ -149,7 +149,7 @@ class RoutingTable:
         self._listeners: list[Callable[[int], object]] = []
 
     @property
-    def is_whole(self) -> bool:
+    def has_one_shard(self) -> bool:
         """Whether one shard holds all keys."""
         return len(self.layout.shards) == 1
 

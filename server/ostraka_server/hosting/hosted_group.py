@@ -21,7 +21,7 @@ from ostraka_server.disk.store import (
     Owner,
     Store,
     StoreError,
-    begin_with,
+    copy_for_child,
     records_in,
 )
 from ostraka_server.driver.driver import Driver
@@ -215,7 +215,7 @@ class HostedGroup:
             raise StoreError(f"copying the parent's store of {size} bytes would use the disk reserve: free disk space")
         number, image = parent.group.id, self._factory.begin()
         with self._node.space.set_aside(size):
-            await self._node.snapshot_runner.run(lambda: begin_with(parent._factory, number, image, self._owner))
+            await self._node.snapshot_runner.run(lambda: copy_for_child(parent._factory, number, image, self._owner))
         await self._installer.adopt_copy(image)
         self.group.applier.borrows_store = False
 
@@ -329,7 +329,7 @@ class HostedGroup:
             return Durable(decided_through=max(applied_slot, acceptor_log.base(number)))
         acceptor_log.truncate(number, self.store.installed_slot())  # This completes an interrupted install.
         recovered, base = acceptor_log.recovered[number], acceptor_log.base(number)
-        if applied_slot >= base and (lacks := acceptor_log.lacks(number, applied_slot)) > base:
+        if applied_slot >= base and (lacks := acceptor_log.last_missing_slot(number, applied_slot)) > base:
             # An applied entry has become unreadable, so the store must be durable without it.
             durable = self.store.checkpoint()
             assert durable == applied_slot, "no reader can block the checkpoint yet"
@@ -339,7 +339,7 @@ class HostedGroup:
         faulty = tuple(Faulty(each.slot, each.ballot) for each in recovered.faulty if each.slot > covered)
         # A decided slot without a readable entry must be fetched before any later slot can be applied. Such an entry is
         # faulty, or was never logged: early releases could record its slot as decided when they started a segment.
-        while (lacking := acceptor_log.lacks(number, decided_through)) > covered:
+        while (lacking := acceptor_log.last_missing_slot(number, decided_through)) > covered:
             decided_through = lacking - 1
         entries = tuple(acceptor_log.above(number, decided_through))
         return Durable(recovered.promised, decided_through, entries, faulty)

@@ -52,7 +52,7 @@ class KeyRange:
         self.group = group
         self.start = self.end = b""
         """The key range. An `end` of b"" means unbounded."""
-        self.is_whole = True
+        self.has_all_keys = True
         """Whether the shard holds all keys. Callers test this first, because it makes range checks unnecessary."""
         self.children: tuple[ChildShard, ...] = ()
         self.began = self.parent = 0
@@ -71,7 +71,7 @@ class KeyRange:
                 raise MalformedRecord(f"the checkpoint of shard {self.group} has the key range of shard {record.group}")
             self.start, self.end, self.children = child.start, child.end, ()
             self.began, self.parent, self._changed = child.slot, record.group, True
-        self.is_whole = not (self.start or self.end)
+        self.has_all_keys = not (self.start or self.end)
 
     def changed(self) -> Mapping[bytes, bytes | None]:
         if not self._changed:
@@ -111,12 +111,12 @@ class KeyRange:
         if group in taken or at <= self.start or not self.has(at):
             return False
         self.children = (*self.children, ChildShard(slot, group, at, self.end, revision))
-        self.end, self.is_whole, self._changed = at, False, True
+        self.end, self.has_all_keys, self._changed = at, False, True
         return True
 
     def check(self, spec: CommandSpec[Any], request: Any) -> Rejected | None:
         """Return an error if the request is not entirely within this shard, or else None."""
-        if self.is_whole or (bounds := spec.bounds(request)) is None:
+        if self.has_all_keys or (bounds := spec.bounds(request)) is None:
             return None
         start, end = bounds
         if self.start <= start and (not self.end or (end is not None and end <= self.end)):

@@ -154,7 +154,7 @@ class Machine:
                 self.lessor.begin(level, wall_ms, digest)
         before, key_range = self._revision, self.key_range
         self.lessor.locks.changes.clear()
-        if not key_range.is_whole and slot == key_range.split_slot + 1:
+        if not key_range.has_all_keys and slot == key_range.split_slot + 1:
             self.lessor.finish_split()
             self.staging.finish_split()
         if self._level >= Level.TRANSACTIONS:
@@ -166,7 +166,7 @@ class Machine:
         if split is not None and self._level >= Level.SHARDS:
             self._split(slot, split, digest)
         if self._revision != before:
-            digest.made_at(self._times.note(wall_ms, self._revision))
+            digest.revision_time(self._times.note(wall_ms, self._revision))
         self._applied_slot, self._digest = slot, digest.value()
         return results
 
@@ -206,7 +206,7 @@ class Machine:
         """Check a request and execute it. The order of the checks is part of the entry format."""
         if self._level < spec.level or (spec is table.TXN and self._level < Level.LEASES and needs_leases(request)):
             return _UNKNOWN  # Reject it like an older release, which does not know these fields.
-        if not self.key_range.is_whole and (rejected := self.key_range.check(spec, request)) is not None:
+        if not self.key_range.has_all_keys and (rejected := self.key_range.check(spec, request)) is not None:
             return _PARTLY_ELSEWHERE if spec.cross_shard in _PLANNED_AGAIN else rejected
         claims = self.staging.claims
         # The participant checks the claims of transactions itself, because an attempt never conflicts with its own.

@@ -64,7 +64,7 @@ class StateDigest:
     def compact(self, revision: int) -> None:
         self._hash.update(_COMPACT.pack(b"C", revision))
 
-    def made_at(self, unix_ms: int) -> None:
+    def revision_time(self, unix_ms: int) -> None:
         """Hash the time that was recorded for the slot's revisions."""
         self._hash.update(_MADE_AT.pack(b"M", unix_ms))
 

@@ -144,7 +144,7 @@ class Acceptor:
         size = sum(len(entry.payload) for entry in accepted) + SLOT_BYTES * (len(accepted) + len(faulty))
         return Promise(self.promised, accepted, self.decided_through, faulty) if size <= PROMISE_BYTES_MAX else None
 
-    def believe(self, ballot: Ballot, through: int, ready: Ready) -> bool:
+    def mark_decided(self, ballot: Ballot, through: int, ready: Ready) -> bool:
         """Mark slots as decided because the leader of `ballot` reports that all slots through `through` are.
 
         This applies only to entries accepted under that same ballot, because an entry of an older ballot may not be the

@@ -1,6 +1,6 @@
 """One attempt to become the leader. It has three phases:
 
-- ASKING: The candidate asks whether a quorum would promise its ballot (pre-vote). No ballot is used up yet.
+- PRE_VOTING: The candidate asks whether a quorum would promise its ballot (pre-vote). No ballot is used up yet.
 - PREPARING: The candidate has durably promised its own ballot and collects promises.
 - RECOVERING: A quorum has promised. The candidate fetches the slots that any of them knows to be decided before it
 proposes anything. If faulty slots leave the chosen value open, it waits for more promises.
@@ -16,7 +16,7 @@ from ostraka_server.values import Ballot, ReplicaId
 
 
 class Phase(Enum):
-    ASKING = auto()
+    PRE_VOTING = auto()
     PREPARING = auto()
     RECOVERING = auto()
 
@@ -27,7 +27,7 @@ class Campaign:
 
     ballot: Ballot
     quorum: int
-    phase: Phase = Phase.ASKING
+    phase: Phase = Phase.PRE_VOTING
     grants: set[ReplicaId] = field(default_factory=set)
     promises: dict[ReplicaId, Promise] = field(default_factory=dict)
 

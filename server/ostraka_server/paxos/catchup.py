@@ -14,10 +14,10 @@ from ostraka_server.values import ReplicaId
 class CatchUp:
     """Decides from which replica to fetch decided entries, and when."""
 
-    def __init__(self, patience_s: float, answer_timeout_s: float) -> None:
+    def __init__(self, delay_s: float, answer_timeout_s: float) -> None:
         self.deadline = inf
         """The next time at which `due` may return a replica."""
-        self._patience_s = patience_s
+        self._delay_s = delay_s
         self._answer_timeout_s = answer_timeout_s
         self._source: ReplicaId | None = None
         self._through = 0
@@ -30,7 +30,7 @@ class CatchUp:
         if urgent and self._asked is None:
             self.deadline = now
         elif self.deadline == inf:
-            self.deadline = now + self._patience_s
+            self.deadline = now + self._delay_s
 
     def reached(self, decided_through: int) -> None:
         """Record that the local decided prefix now ends at `decided_through`."""

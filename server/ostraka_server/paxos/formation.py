@@ -47,7 +47,7 @@ class FormationError(Exception):
     """This node must stop. The message gives the reason and the remedy."""
 
 
-class Stranger(Exception):
+class PeerRejected(Exception):
     """The announcing node is rejected. This node continues normally."""
 
 
@@ -78,14 +78,14 @@ class Formation:
         others = self._expected - {self._own.identity.node}
         return sorted(n for n in others if n not in self._heard or self._heard[n].stage < need)
 
-    def hear(self, theirs: Announcement) -> bool:
+    def receive(self, theirs: Announcement) -> bool:
         """Process another node's announcement, and return whether `announcement` has changed.
 
-        Raises Stranger if the sender is not a member, and FormationError if this node is not.
+        Raises PeerRejected if the sender is not a member, and FormationError if this node is not.
         """
         node = theirs.identity.node
         if node not in self._expected or node == self._own.identity.node:
-            raise Stranger(f"node {node!r} is not among the other members {sorted(self._expected)}")
+            raise PeerRejected(f"node {node!r} is not among the other members {sorted(self._expected)}")
         if self._own.stage is Stage.FORMATTED:
             self._check_own_place(theirs)
         else:
@@ -108,21 +108,21 @@ class Formation:
         """Check that the node has a distinct replica in every group, because the membership is recorded permanently."""
         groups = [group for group, _ in self._own.identity.replicas]
         if [group for group, _ in theirs.replicas] != groups:
-            raise Stranger(f"node {theirs.node!r} does not have exactly one replica in each of the groups {groups}")
+            raise PeerRejected(f"node {theirs.node!r} does not have exactly one replica in each of the groups {groups}")
         others = [each.identity for node, each in self._heard.items() if node != theirs.node]
         taken = {replica for each in (self._own.identity, *others) for replica in each.replicas}
         if any(replica in taken or replica[1] == 0 for replica in theirs.replicas):
-            raise Stranger(f"node {theirs.node!r} announced a replica id that is 0 or belongs to another node")
+            raise PeerRejected(f"node {theirs.node!r} announced a replica id that is 0 or belongs to another node")
 
     def _check_members(self, theirs: Announcement) -> None:
         if theirs.identity not in self._own.members:
-            raise Stranger(
+            raise PeerRejected(
                 f"the data directory of node {theirs.identity.node!r} is not the one recorded for that member: "
                 "it was replaced, or belongs to another cluster"
             )
         if theirs.members and theirs.members != self._own.members:
             if self.started:
-                raise Stranger(
+                raise PeerRejected(
                     f"node {theirs.identity.node!r} lists different members than the cluster was formed with"
                 )
             raise FormationError(

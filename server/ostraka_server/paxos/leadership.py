@@ -3,7 +3,7 @@
 Rule 1: Each slot has one payload (P3). Slots are assigned once, in order, starting above the decided prefix.
 Rule 2: An entry is chosen once a quorum of distinct replicas has made it durable under this ballot.
 Rule 3: Nothing is served until the barrier, the first new entry of this ballot, is decided.
-Rule 4: Entries that a follower has not accepted within a heartbeat are retransmitted in batches (`Piece`) of
+Rule 4: Entries that a follower has not accepted within a heartbeat are retransmitted in batches of
 `resend_bytes`, one batch at a time. The next batch is sent as soon as the previous one is accepted.
 Rule 5: A slow follower is not flooded. If it takes longer than a heartbeat to accept a batch, the next batch waits for
 the next heartbeat. An unacknowledged batch is repeated with backoff.
@@ -23,9 +23,9 @@ from ostraka_server.paxos.reads import ReadRounds
 from ostraka_server.paxos.ready import Ready
 from ostraka_server.values import NO_OP, Ballot, Entry, ReplicaId
 
-COMPETE_EVERY = 10
+SPARE_RESET_ENTRIES = 10
 """After this number of entries, the next heartbeat clears `spare`, so that the fastest followers are found again."""
-BEATS_KEPT = 64
+HEARTBEATS_KEPT = 64
 """The number of recent heartbeats whose send time the leader remembers."""
 
 
@@ -39,7 +39,7 @@ class Pending:
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
+class Retransmission:
     """A batch of entries retransmitted to a follower. `times` counts consecutive sends without a response."""
 
     slots: frozenset[int]
@@ -86,18 +86,18 @@ class Leadership:
         self.transfer: LeadershipTransfer | None = None
         self.spare: Collection[ReplicaId] = ()
         """The followers that were not needed to choose the latest entry."""
-        self._compete_from = self.next_slot
+        self._spare_reset_slot = self.next_slot
         self._others = others
         self._quorum = quorum
         self._config = config
         self._acceptor = acceptor
-        self._beats: deque[tuple[int, float]] = deque(maxlen=BEATS_KEPT)
+        self._heartbeat_times: deque[tuple[int, float]] = deque(maxlen=HEARTBEATS_KEPT)
         self._acks: dict[ReplicaId, tuple[HeartbeatAck, float]] = {}
         """The latest acknowledgement from each follower, and its arrival time."""
         self._successor: ReplicaId | None = None
         self._successors_tried: set[ReplicaId] = set()
         self._unsent: list[Entry] = []
-        self._sent_again: dict[ReplicaId, Piece] = {}
+        self._retransmissions: dict[ReplicaId, Retransmission] = {}
 
     def begin(self, adopted: Iterable[tuple[int, bytes]], now: float, ready: Ready) -> None:
         """Propose again every entry that may have been chosen earlier, followed by the barrier."""
@@ -105,8 +105,8 @@ class Leadership:
             proposed = self.propose(payload, now, ready)
             assert proposed == slot, "slots are handed out in order"
         self.barrier = self.propose(NO_OP, now, ready)
-        self._compete_from = self.next_slot
-        self.beat(now, ready)
+        self._spare_reset_slot = self.next_slot
+        self.send_heartbeats(now, ready)
 
     @property
     def decided_through(self) -> int:
@@ -147,7 +147,7 @@ class Leadership:
         if self.reads.wants_round and self.serving:
             self._begin_round(ready)
         if self._successor is not None:
-            ready.at_once.append(Send(self._successor, TakeOver(self.ballot)))
+            ready.before_sync.append(Send(self._successor, TakeOver(self.ballot)))
             self._successor = None
 
     def _send_proposals(self, ready: Ready) -> None:
@@ -166,11 +166,11 @@ class Leadership:
             if pending is not None:
                 pending.accepted_by.add(replica)
         self._decide_chosen(ready)
-        piece = self._sent_again.get(replica)
-        if piece is not None and piece.slots.issubset(slots):
-            del self._sent_again[replica]
-            if piece.times == 1 and now - piece.sent_at <= self._config.heartbeat_s:
-                self._send_piece(replica, now, ready)
+        batch = self._retransmissions.get(replica)
+        if batch is not None and batch.slots.issubset(slots):
+            del self._retransmissions[replica]
+            if batch.times == 1 and now - batch.sent_at <= self._config.heartbeat_s:
+                self._retransmit_batch(replica, now, ready)
 
     def _decide_chosen(self, ready: Ready) -> None:
         """Decide the gapless prefix of chosen entries, and remove it from the window."""
@@ -179,15 +179,15 @@ class Leadership:
             del self.pending[through + 1]
             self.pending_bytes -= len(pending.entry.payload)
             through += 1
-            if through >= self._compete_from:
+            if through >= self._spare_reset_slot:
                 self.spare = self.heard.keys() - pending.accepted_by
         if through > before:
-            known = self._acceptor.believe(self.ballot, through, ready)
+            known = self._acceptor.mark_decided(self.ballot, through, ready)
             assert known, "a leader knows what it proposed"
 
     # Time
 
-    def hears_quorum(self, now: float) -> bool:
+    def has_active_quorum(self, now: float) -> bool:
         """Whether a quorum, the leader included, was heard within an election timeout."""
         since = now - self._config.election_timeout_s
         return 1 + sum(heard >= since for heard in self.heard.values()) >= self._quorum
@@ -197,21 +197,21 @@ class Leadership:
         if self.transfer is not None and now >= self.transfer.deadline:
             self.transfer = None
         if now >= self.heartbeat_at:
-            self._send_again(now, ready)
-            self.beat(now, ready)
+            self._retransmit(now, ready)
+            self.send_heartbeats(now, ready)
 
     @property
     def is_idle(self) -> bool:
         """Whether the leader has nothing to do except send heartbeats."""
         has_work = self.pending or self._unsent or self.transfer or self._successor is not None
-        return self.serving and self.reads.are_over and not has_work
+        return self.serving and self.reads.is_empty and not has_work
 
     def idle_heartbeats(self, now: float, again_at: float) -> Sequence[Send]:
         """Return the heartbeats that are due if the leader is idle, and schedule the next ones for `again_at`."""
-        if now < self.heartbeat_at or not self.is_idle or not self.hears_quorum(now):
+        if now < self.heartbeat_at or not self.is_idle or not self.has_active_quorum(now):
             return ()
-        beat = self._heartbeat(now, again_at)
-        return [Send(other, beat) for other in self._others]
+        heartbeat = self._heartbeat(now, again_at)
+        return [Send(other, heartbeat) for other in self._others]
 
     def receive_idle_ack(self, sender: ReplicaId, ack: HeartbeatAck, now: float) -> bool:
         """Process an idle leader's heartbeat acknowledgement. Return False if `acknowledged` must handle it instead."""
@@ -220,47 +220,47 @@ class Leadership:
         self.heard[sender], self._acks[sender] = now, (ack, now)
         return True
 
-    def beat(self, now: float, ready: Ready) -> None:
+    def send_heartbeats(self, now: float, ready: Ready) -> None:
         """Send a heartbeat to every follower."""
         self._broadcast(self._heartbeat(now, now + self._config.heartbeat_s), ready)
 
     def _heartbeat(self, now: float, again_at: float) -> Heartbeat:
         self.heartbeat_at = again_at
-        if self.next_slot >= self._compete_from + COMPETE_EVERY:
-            self.spare, self._compete_from = (), self.next_slot
-        self._beats.append((self._next_nonce(), now))
+        if self.next_slot >= self._spare_reset_slot + SPARE_RESET_ENTRIES:
+            self.spare, self._spare_reset_slot = (), self.next_slot
+        self._heartbeat_times.append((self._next_nonce(), now))
         return Heartbeat(self.ballot, self.nonce, self.decided_through)
 
-    def is_prompt(self, follower: ReplicaId, now: float) -> bool:
+    def is_responsive(self, follower: ReplicaId, now: float) -> bool:
         """Return whether the follower has responded recently, with a latency below half an election timeout."""
         if follower not in self._acks:
             return False
         (ack, at), timeout_s = self._acks[follower], self._config.election_timeout_s
-        sent_at = next((sent_at for nonce, sent_at in self._beats if nonce >= ack.nonce), at)
+        sent_at = next((sent_at for nonce, sent_at in self._heartbeat_times if nonce >= ack.nonce), at)
         return now - at < timeout_s and at - sent_at < timeout_s / 2
 
     # Retransmission
 
-    def _send_again(self, now: float, ready: Ready) -> None:
+    def _retransmit(self, now: float, ready: Ready) -> None:
         """Retransmit to responsive followers on each heartbeat, unless a batch in flight may still be accepted."""
         config = self._config
         for other in self._others:
-            piece = self._sent_again.get(other)
+            batch = self._retransmissions.get(other)
             if self.heard[other] < now - 2 * config.heartbeat_s:
-                self._sent_again.pop(other, None)
-            elif piece is None:
-                self._send_piece(other, now, ready)
-            elif now >= piece.sent_at + min(piece.times * config.heartbeat_s, config.election_timeout_s):
-                self._send_piece(other, now, ready, piece.times + 1)
+                self._retransmissions.pop(other, None)
+            elif batch is None:
+                self._retransmit_batch(other, now, ready)
+            elif now >= batch.sent_at + min(batch.times * config.heartbeat_s, config.election_timeout_s):
+                self._retransmit_batch(other, now, ready, batch.times + 1)
 
-    def _send_piece(self, to: ReplicaId, now: float, ready: Ready, times: int = 1) -> None:
+    def _retransmit_batch(self, to: ReplicaId, now: float, ready: Ready, times: int = 1) -> None:
         """Retransmit one batch of the entries that `to` has not accepted within a heartbeat."""
         entries = self._unanswered(to, now - self._config.heartbeat_s)
         if entries:
-            self._sent_again[to] = Piece(frozenset(entry.slot for entry in entries), now, times)
-            ready.at_once.append(Send(to, Accept(self.ballot, entries, self.decided_through)))
+            self._retransmissions[to] = Retransmission(frozenset(entry.slot for entry in entries), now, times)
+            ready.before_sync.append(Send(to, Accept(self.ballot, entries, self.decided_through)))
         else:
-            self._sent_again.pop(to, None)
+            self._retransmissions.pop(to, None)
 
     def _unanswered(self, replica: ReplicaId, since: float) -> tuple[Entry, ...]:
         """Return the first batch of entries that were sent before `since` and that this replica has not accepted."""
@@ -299,7 +299,7 @@ class Leadership:
     def acknowledged(self, replica: ReplicaId, ack: HeartbeatAck, now: float, ready: Ready) -> None:
         """Process a follower's acknowledgement of a heartbeat of this ballot."""
         self.heard[replica], self._acks[replica] = now, (ack, now)
-        self.reads.answered(replica, ack.nonce)
+        self.reads.record_ack(replica, ack.nonce)
         self._confirm_reads(ready)
         transfer = self.transfer
         if transfer is not None and transfer.target == replica and not self.pending:
@@ -312,10 +312,10 @@ class Leadership:
         if not self.serving or self.transfer is not None or target not in self._others:
             return False
         self.transfer = LeadershipTransfer(target, now + self._config.election_timeout_s)
-        self.beat(now, ready)
+        self.send_heartbeats(now, ready)
         return True
 
-    def give_way(self) -> None:
+    def yield_leadership(self) -> None:
         """Ask a follower to start an election without waiting for it to catch up.
 
         This is for a leader that is too slow for a regular transfer. It picks the most advanced, and then the fastest,
@@ -333,7 +333,7 @@ class Leadership:
         """Ask the target to start an election if it has caught up. Otherwise send it the decided prefix soon."""
         if ack.decided_through == self.decided_through and not transfer.asked:
             transfer.asked = True
-            ready.at_once.append(Send(transfer.target, TakeOver(self.ballot)))
+            ready.before_sync.append(Send(transfer.target, TakeOver(self.ballot)))
         elif ack.decided_through < self.decided_through and ack.nonce == self.nonce:  # rule 6
             self.heartbeat_at = now
 
@@ -345,4 +345,4 @@ class Leadership:
         return self.nonce
 
     def _broadcast(self, message: Message, ready: Ready) -> None:
-        ready.at_once.extend([Send(other, message) for other in self._others])
+        ready.before_sync.extend([Send(other, message) for other in self._others])

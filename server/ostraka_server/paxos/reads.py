@@ -38,14 +38,14 @@ class ReadRounds:
         self._others_needed = others_needed  # The acknowledgements that form a quorum with the leader.
         self._waiting: list[int] = []
         self._round: Round | None = None
-        self._answered: dict[ReplicaId, int] = {}
+        self._acknowledged: dict[ReplicaId, int] = {}
 
     def add(self, read: int) -> None:
         """Queue a read for the next round."""
         self._waiting.append(read)
 
     @property
-    def are_over(self) -> bool:
+    def is_empty(self) -> bool:
         """Whether no read is queued or in flight."""
         return self._round is None and not self._waiting
 
@@ -57,20 +57,20 @@ class ReadRounds:
     def begin(self, nonce: int, read_index: int) -> None:
         """Begin a round for every waiting read. The caller sends `nonce` to all others after this."""
         assert self.wants_round
-        assert nonce > max(self._answered.values(), default=0), "a nonce used before"
+        assert nonce > max(self._acknowledged.values(), default=0), "a nonce used before"
         self._round = Round(nonce, read_index, tuple(self._waiting))
         self._waiting.clear()
 
-    def answered(self, replica: ReplicaId, nonce: int) -> None:
+    def record_ack(self, replica: ReplicaId, nonce: int) -> None:
         """Record that `replica` acknowledged `nonce` under the leader's ballot."""
-        self._answered[replica] = max(nonce, self._answered.get(replica, 0))
+        self._acknowledged[replica] = max(nonce, self._acknowledged.get(replica, 0))
 
     def confirmed(self) -> Round | None:
         """Finish and return the current round if a quorum has acknowledged it, or else return None."""
         current = self._round
         if current is None:
             return None
-        answers = sum(nonce >= current.nonce for nonce in self._answered.values())
+        answers = sum(nonce >= current.nonce for nonce in self._acknowledged.values())
         if answers < self._others_needed:
             return None
         self._round = None

@@ -24,14 +24,14 @@ class ServeDecided:
 class Ready:
     """The output of one replica for one iteration of the driver.
 
-    1. `at_once` may be sent first, because none of its messages asserts that anything is durable.
+    1. `before_sync` may be sent first, because none of its messages asserts that anything is durable.
     2. `promise`, `entries` and `learned` are appended to the log, and one sync makes them durable.
     3. After that sync, `after_sync` is sent and `decided` is applied. The entries from `take_durable` need not wait for
     the sync. Neither do the reads in `confirmed`, which are served once their read index is applied.
     4. Messages to the replica itself are only ever in `after_sync`, so its own vote counts once it is durable.
     """
 
-    at_once: list[Send]
+    before_sync: list[Send]
     promise: Ballot | None
     entries: list[Entry]
     """The accepted entries. Each is a vote of this replica."""
@@ -48,7 +48,7 @@ class Ready:
 
     def __init__(self) -> None:
         """Create an empty Ready. This runs in every iteration, and the generated `__init__` takes twice as long."""
-        self.at_once = []
+        self.before_sync = []
         self.promise = None
         self.entries = []
         self.learned = []
@@ -73,6 +73,6 @@ class Ready:
 
     def __bool__(self) -> bool:
         return bool(
-            self.at_once or self.promise or self.entries or self.learned or self.after_sync
+            self.before_sync or self.promise or self.entries or self.learned or self.after_sync
             or self.decided or self.serve or self.confirmed or self.failed_reads
         )  # fmt: skip

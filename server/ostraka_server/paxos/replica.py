@@ -146,26 +146,26 @@ class Replica:
         lead = self.leadership
         if lead is None:
             if now >= self._election_at:
-                self._ask(now)
-        elif lead.hears_quorum(now):
+                self._start_pre_vote(now)
+        elif lead.has_active_quorum(now):
             lead.tick(now, self._ready)
         else:
             self._step_down(now)
         if (source := self._catchup.due(now)) is not None:
-            self._at_once(source, Fetch(self.ballot, self.decided_through + 1))
+            self._before_sync(source, Fetch(self.ballot, self.decided_through + 1))
 
     def idle_heartbeats(self, now: float, again_at: float) -> Sequence[Send]:
         """See `Leadership.idle_heartbeats`. These heartbeats are returned directly and are not added to the `Ready`."""
         return self.leadership.idle_heartbeats(now, again_at) if self.leadership else ()
 
-    def receive_idle_heartbeat(self, sender: ReplicaId, beat: Heartbeat, now: float) -> HeartbeatAck | None:
+    def receive_idle_heartbeat(self, sender: ReplicaId, message: Heartbeat, now: float) -> HeartbeatAck | None:
         """Acknowledge a heartbeat that has no new information. Return None if `step` must handle it instead."""
         known = (self._leader, self.ballot, self._acceptor.promised_durably, self.decided_through)
-        if self._campaign is not None or known != (sender, beat.ballot, beat.ballot, beat.decided_through):
+        if self._campaign is not None or known != (sender, message.ballot, message.ballot, message.decided_through):
             return None
         self._leader_heard_at = now
         self._election_at = now + self._election_timeout_s
-        return HeartbeatAck(beat.ballot, beat.nonce, beat.decided_through)
+        return HeartbeatAck(message.ballot, message.nonce, message.decided_through)
 
     def receive_idle_ack(self, sender: ReplicaId, ack: HeartbeatAck, now: float) -> bool:
         """Process an acknowledgement that only shows liveness. Return False if `step` must handle it instead."""
@@ -174,7 +174,7 @@ class Replica:
     def receive_decided(self, leader: ReplicaId, ballot: Ballot, through: int, now: float) -> None:
         """Process a leader's report of its decided prefix that arrived outside a heartbeat."""
         if (leader, ballot) == (self._leader, self.ballot):
-            self._believe(leader, ballot, through, now)
+            self._mark_decided(leader, ballot, through, now)
 
     def propose(self, payload: bytes, now: float) -> int | None:
         """Propose a payload and return its slot, or return None if `has_room` is false."""
@@ -195,12 +195,12 @@ class Replica:
     def announce_decided(self, now: float) -> None:
         """If this replica is the leader, send the decided prefix to the followers immediately."""
         if self.leadership is not None:
-            self.leadership.beat(now, self._ready)
+            self.leadership.send_heartbeats(now, self._ready)
 
     def campaign_now(self, now: float) -> None:
         """Start a pre-vote now if no leader is known, so that a new group need not wait for a timeout."""
-        if self._leader is None and (self._campaign is None or self._campaign.phase is Phase.ASKING):
-            self._ask(now)
+        if self._leader is None and (self._campaign is None or self._campaign.phase is Phase.PRE_VOTING):
+            self._start_pre_vote(now)
 
     def resign(self, now: float) -> None:
         """Step down and stay out of elections until `may_lead` is set again, because the state machine is lost."""
@@ -229,9 +229,9 @@ class Replica:
         """Return whether `ready` has accumulated any output."""
         return bool(self._ready)
 
-    def take_at_once(self) -> list[Send]:
+    def take_before_sync(self) -> list[Send]:
         """Remove and return the messages that may be sent before a sync. All other output stays for `ready`."""
-        sends, self._ready.at_once = self._ready.at_once, []
+        sends, self._ready.before_sync = self._ready.before_sync, []
         return sends
 
     def ready(self) -> Ready:
@@ -241,8 +241,8 @@ class Replica:
         ready, self._ready = self._ready, Ready()
         return ready
 
-    def _at_once(self, to: ReplicaId, message: Message) -> None:
-        self._ready.at_once.append(Send(to, message))
+    def _before_sync(self, to: ReplicaId, message: Message) -> None:
+        self._ready.before_sync.append(Send(to, message))
 
     def _after_sync(self, to: ReplicaId, message: Message) -> None:
         self._ready.after_sync.append(Send(to, message))
@@ -253,29 +253,29 @@ class Replica:
     # Follower: accepting, acknowledging, learning decisions, and fetching or serving entries
 
     def _on_accept(self, sender: ReplicaId, message: Accept, now: float) -> None:
-        if self._refuse(sender, message.ballot):
+        if self._reject(sender, message.ballot):
             return
-        self._hear_leader(sender, message.ballot, now)
+        self._on_leader_contact(sender, message.ballot, now)
         if self._acceptor.contradicts(message.ballot, message.entries):
             return self._ignore("entries that no leader proposes")
         accepted = self._acceptor.accept(message.ballot, message.entries, self._ready)
         if accepted:
             self._after_sync(sender, Accepted(message.ballot, tuple(accepted)))
-        self._believe(sender, message.ballot, message.decided_through, now)
+        self._mark_decided(sender, message.ballot, message.decided_through, now)
 
     def _on_heartbeat(self, sender: ReplicaId, message: Heartbeat, now: float) -> None:
-        if self._refuse(sender, message.ballot):
+        if self._reject(sender, message.ballot):
             return
-        self._hear_leader(sender, message.ballot, now)
-        self._believe(sender, message.ballot, message.decided_through, now)
+        self._on_leader_contact(sender, message.ballot, now)
+        self._mark_decided(sender, message.ballot, message.decided_through, now)
         ack = HeartbeatAck(message.ballot, message.nonce, self.decided_through)
         if self._acceptor.promised_durably == message.ballot:
             # The ack asserts only the promise, so it need not wait for entries to be synced.
-            self._at_once(sender, ack)
+            self._before_sync(sender, ack)
         else:
             self._after_sync(sender, ack)
 
-    def _hear_leader(self, leader: ReplicaId, ballot: Ballot, now: float) -> None:
+    def _on_leader_contact(self, leader: ReplicaId, ballot: Ballot, now: float) -> None:
         assert leader != self.id, "a leader does not follow itself"
         self._follow(ballot, now)
         self._campaign = None
@@ -283,8 +283,8 @@ class Replica:
         self._leader_heard_at = now
         self._election_at = now + self._election_timeout_s
 
-    def _believe(self, leader: ReplicaId, ballot: Ballot, through: int, now: float) -> None:
-        if not self._acceptor.believe(ballot, through, self._ready):
+    def _mark_decided(self, leader: ReplicaId, ballot: Ballot, through: int, now: float) -> None:
+        if not self._acceptor.mark_decided(ballot, through, self._ready):
             self._catchup.behind(leader, through, now)
         self._catchup.reached(self.decided_through)
 
@@ -325,7 +325,7 @@ class Replica:
 
     # Elections: pre-vote, prepare, collecting promises, and recovering entries that may have been chosen
 
-    def _ask(self, now: float) -> None:
+    def _start_pre_vote(self, now: float) -> None:
         """Start a pre-vote, which asks whether a quorum would promise a higher ballot."""
         self._leader = None
         self._restart_election_timer(now)
@@ -334,7 +334,7 @@ class Replica:
         ballot = Ballot(self.epoch, self._highest_round + 1, self.id)
         self._campaign = Campaign(ballot, self.quorum)
         for other in self.others:
-            self._at_once(other, PrePrepare(ballot, self.decided_through))
+            self._before_sync(other, PrePrepare(ballot, self.decided_through))
         if self._campaign.granted(self.id):
             self._prepare(now)
 
@@ -342,14 +342,14 @@ class Replica:
         hears_leader = self.leads or now - self._leader_heard_at < self.config.election_timeout_s
         lag = self.decided_through - message.decided_through
         granted = message.ballot > self.ballot and not hears_leader and lag <= self.config.election_lag_entries
-        self._at_once(sender, PrePromise(message.ballot, granted, self.ballot, self.decided_through))
+        self._before_sync(sender, PrePromise(message.ballot, granted, self.ballot, self.decided_through))
 
     def _on_pre_promise(self, sender: ReplicaId, message: PrePromise, now: float) -> None:
         campaign = self._campaign
         self._note_round(message.promised)
         if message.decided_through > self.decided_through and not self.leads:
             self._catchup.behind(sender, message.decided_through, now)
-        if campaign is None or campaign.phase is not Phase.ASKING or message.ballot != campaign.ballot:
+        if campaign is None or campaign.phase is not Phase.PRE_VOTING or message.ballot != campaign.ballot:
             return self._ignore("late pre-promise")
         if message.granted and campaign.granted(sender):
             self._prepare(now)
@@ -367,7 +367,7 @@ class Replica:
             self._after_sync(member, Prepare(ballot, self.decided_through + 1))
 
     def _on_prepare(self, sender: ReplicaId, message: Prepare, now: float) -> None:
-        if self._refuse(sender, message.ballot):
+        if self._reject(sender, message.ballot):
             return
         self._follow(message.ballot, now)
         if (promise := self._acceptor.report(message.first)) is None:
@@ -376,7 +376,7 @@ class Replica:
 
     def _on_promise(self, sender: ReplicaId, message: Promise, now: float) -> None:
         campaign = self._campaign
-        if campaign is None or campaign.phase is Phase.ASKING or message.ballot != campaign.ballot:
+        if campaign is None or campaign.phase is Phase.PRE_VOTING or message.ballot != campaign.ballot:
             return self._ignore("late promise")
         # Accepted entries are close above the decided prefix. After a restart that lost the end of the prefix, they may
         # reach further, but without gaps.
@@ -444,18 +444,18 @@ class Replica:
 
     # Yielding to higher ballots
 
-    def _refuse(self, sender: ReplicaId, ballot: Ballot) -> bool:
+    def _reject(self, sender: ReplicaId, ballot: Ballot) -> bool:
         if ballot.replica != sender:
             self._ignore("ballot of another replica")
-        return ballot.replica != sender or self._refuse_lower(sender, ballot)
+        return ballot.replica != sender or self._reject_lower(sender, ballot)
 
-    def _refuse_lower(self, sender: ReplicaId, ballot: Ballot) -> bool:
+    def _reject_lower(self, sender: ReplicaId, ballot: Ballot) -> bool:
         if ballot >= self.ballot:
             return False
         if sender == self.id:
             self._ignore("own ballot overtaken before it was durable")
         else:
-            self._at_once(sender, Nack(ballot, self.ballot))
+            self._before_sync(sender, Nack(ballot, self.ballot))
         return True
 
     def _on_nack(self, sender: ReplicaId, message: Nack, now: float) -> None:

@@ -20,7 +20,7 @@ from ostraka_server.calls.call import Call
 from ostraka_server.config import Address
 from ostraka_server.gateway.shard_client import Cancel, OnReply
 from ostraka_server.logging_setup import Told, fields
-from ostraka_server.paxos.formation import Stranger
+from ostraka_server.paxos.formation import PeerRejected
 from ostraka_server.peers.frames import FrameReader, MalformedFrame, encode
 from ostraka_server.peers.rpc import RpcClient, RpcServer, Serve
 from ostraka_server.peers.sockets import Listener, Sockets, TcpSockets
@@ -50,7 +50,7 @@ class Handler(Protocol):
         """Return this node's current Hello."""
 
     def on_hello(self, hello: Hello) -> str:
-        """Accept a peer's Hello and return the peer's name. Raises Stranger to reject it."""
+        """Accept a peer's Hello and return the peer's name. Raises PeerRejected to reject it."""
 
     def takes_part(self, node: str) -> bool:
         """Return whether replica messages may be sent to the node."""
@@ -59,7 +59,7 @@ class Handler(Protocol):
         """Return the durable position of this node's log, as it is reported to `node`."""
 
     def on_messages(self, node: str, messages: Sequence[bytes], sequence: int) -> None:
-        """Receive replica messages from an accepted peer, with the durable position of its log. Raises Stranger."""
+        """Receive replica messages from an accepted peer, with the durable position of its log. Raises PeerRejected."""
 
 
 class _Connection(asyncio.Protocol, ABC):
@@ -81,7 +81,7 @@ class _Connection(asyncio.Protocol, ABC):
             for frame in self._reader.feed(data):
                 peers.frames_received += 1
                 self._receive(frame)
-        except (MalformedFrame, Stranger) as error:
+        except (MalformedFrame, PeerRejected) as error:
             peers.refused += 1
             assert self._transport is not None
             peer = self._transport.get_extra_info("peername")
@@ -96,7 +96,7 @@ class _Connection(asyncio.Protocol, ABC):
 
     @abstractmethod
     def _receive(self, frame: Frame) -> None:
-        """Handle one frame. Raises MalformedFrame or Stranger."""
+        """Handle one frame. Raises MalformedFrame or PeerRejected."""
 
     @property
     def unsent_bytes(self) -> int:
@@ -117,10 +117,10 @@ class _Connection(asyncio.Protocol, ABC):
             self._transport.abort()
 
     def check_name(self, node: str) -> None:
-        """Raise Stranger if the peer has a certificate that is not for `node`."""
+        """Raise PeerRejected if the peer has a certificate that is not for `node`."""
         certificate = None if self._transport is None else self._transport.get_extra_info("peercert")
         if certificate is not None and node not in (names := names_in(certificate)):
-            raise Stranger(
+            raise PeerRejected(
                 f"the peer's certificate is for {', '.join(sorted(names)) or 'no name'}, not for {node}: "
                 "install a certificate that includes the node's name"
             )
@@ -286,7 +286,7 @@ class Peers:
             try:
                 await self._use_connection(node)
                 delay = RECONNECT_FIRST_S
-            except (Stranger, OSError) as error:
+            except (PeerRejected, OSError) as error:
                 # A peer that is starting or restarting refuses connections briefly. That is not worth a warning.
                 if delay == RECONNECT_MAX_S or not isinstance(error, ConnectionRefusedError):
                     self._log_failure(node, error)
@@ -296,7 +296,7 @@ class Peers:
     async def _use_connection(self, node: str) -> None:
         """Connect, and return when the connection is lost.
 
-        Raises OSError or Stranger if no connection is made, or if the peer closes it immediately.
+        Raises OSError or PeerRejected if no connection is made, or if the peer closes it immediately.
         """
         lost = asyncio.Event()
         link = await self._sockets.connect(lambda: _Outgoing(self, node, self._clock, lost.set), self._addresses[node])

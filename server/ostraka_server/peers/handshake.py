@@ -27,7 +27,7 @@ from ostraka_server.disk.log import AcceptorLog, LogError
 from ostraka_server.gateway.routing import SHARDS
 from ostraka_server.levels import HIGHEST, UnknownLevel
 from ostraka_server.logging_setup import fields
-from ostraka_server.paxos.formation import Announcement, Formation, FormationError, Identity, Stage, Stranger
+from ostraka_server.paxos.formation import Announcement, Formation, FormationError, Identity, PeerRejected, Stage
 from ostraka_server.peers.member_levels import MemberLevels
 from ostraka_server.shard.group import Group
 from ostraka_server.wire import replica_pb2 as wire
@@ -109,7 +109,7 @@ class Handshake:
         self._log, self._deliver = log, deliver
         for group in groups:
             self.levels.notice(group.machine.level)
-        with suppress(Stranger):
+        with suppress(PeerRejected):
             self._check_own_log()
 
     async def run(self) -> None:
@@ -151,25 +151,25 @@ class Handshake:
         )
 
     def on_hello(self, hello: wire.Hello) -> str:
-        """Accept a peer's Hello, or raise Stranger. If the Hello shows that this node is at fault, the node stops."""
+        """Accept a peer's Hello, or raise PeerRejected. If it shows that this node is at fault, the node stops."""
         if hello.format != WIRE_FORMAT:
-            raise Stranger(
+            raise PeerRejected(
                 f"the peer uses wire format {hello.format}, but this release uses {WIRE_FORMAT}: "
                 "run compatible releases on all nodes"
             )
         if hello.cluster_name != self._config.cluster:
-            raise Stranger(
+            raise PeerRejected(
                 f"the peer belongs to cluster {hello.cluster_name!r}, not to {self._config.cluster!r}: "
                 "check the cluster name and the member addresses on both nodes"
             )
         if hello.receiver not in ("", self._config.node):
-            raise Stranger(
+            raise PeerRejected(
                 f"the peer expected node {hello.receiver!r} at this address, but this is node {self._config.node!r}: "
                 "correct the member addresses in the peer's configuration"
             )
         node = hello.self.node
         try:
-            has_advanced = self._formation.hear(_announcement(hello))
+            has_advanced = self._formation.receive(_announcement(hello))
         except FormationError as error:
             self._fail(error)
         self.known[node] = hello
@@ -178,7 +178,7 @@ class Handshake:
         except UnknownLevel as error:
             self._fail(error)
         seen = (each.sequence for each in hello.seen if each.node == self._config.node)
-        self._rollback_guard.told(node, max(seen, default=0))
+        self._rollback_guard.record_own_sequence(node, max(seen, default=0))
         self._check_own_log()
         if has_advanced or not self.formed.is_set():
             try:
@@ -195,17 +195,17 @@ class Handshake:
         """Return the durable position of this node's log to report to `node`, or 0 before the log is open."""
         if self._log is None:
             return 0
-        return self._rollback_guard.to_tell(node, self._log.recovered_sequence, self._log.sequence)
+        return self._rollback_guard.sequence_to_report(node, self._log.recovered_sequence, self._log.sequence)
 
     def on_messages(self, node: str, messages: Sequence[bytes], sequence: int) -> None:
         """Deliver replica messages, or drop them if this node does not serve yet.
 
-        Raises Stranger if the sender's log has been rolled back, or if it does not support the cluster's feature level.
+        Raises PeerRejected if the sender's log was rolled back, or if it does not support the cluster's feature level.
         """
         self.levels.check(node)
         try:
-            self._rollback_guard.saw(node, sequence)
-        except Stranger:
+            self._rollback_guard.record_peer_sequence(node, sequence)
+        except PeerRejected:
             self._say_hello()  # The Hello shows the peer that its log has been rolled back.
             raise
         self._deliver(node, messages)
@@ -219,7 +219,7 @@ class Handshake:
 
     def _fail(self, error: Exception) -> NoReturn:
         self._on_refused(error)
-        raise Stranger("this node is stopping because of a fatal error: see its final error message") from error
+        raise PeerRejected("this node is stopping because of a fatal error: see its final error message") from error
 
 
 def _to_wire(identity: Identity) -> wire.Identity:
@@ -235,7 +235,7 @@ def _announcement(hello: wire.Hello) -> Announcement:
     try:
         stage = Stage(hello.stage)
     except ValueError as error:
-        raise Stranger(
+        raise PeerRejected(
             f"the peer reports a cluster formation stage ({hello.stage}) that this release does not support: "
             "form the cluster with the same release on all nodes"
         ) from error

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from ostraka.clock import Clock
 from ostraka_server.levels import HIGHEST, Level, UnknownLevel
-from ostraka_server.paxos.formation import Stranger
+from ostraka_server.paxos.formation import PeerRejected
 from ostraka_server.wire.replica_pb2 import Hello
 
 
@@ -40,7 +40,7 @@ class MemberLevels:
     def hear(self, node: str, hello: Hello) -> None:
         """Record the levels in a peer's Hello. A Hello without levels comes from the release of the first level.
 
-        Raises Stranger if that node does not support the cluster's level, and UnknownLevel if this node does not.
+        Raises PeerRejected if that node does not support the cluster's level, and UnknownLevel if this node does not.
         """
         level = hello.feature_level or Level.FIRST
         if node not in self.known or self.known[node].level != level:
@@ -57,9 +57,9 @@ class MemberLevels:
         self.outdated = frozenset(node for node, known in self.known.items() if known.level < self.cluster)
 
     def check(self, node: str) -> None:
-        """Raise Stranger if the node does not support the cluster's level."""
+        """Raise PeerRejected if the node does not support the cluster's level."""
         if node in self.outdated:
-            raise Stranger(
+            raise PeerRejected(
                 f"{node} knows feature levels up to {self.known[node].level} and the cluster has {self.cluster}: "
                 "install a release on that node that supports the cluster's level"
             )

@@ -251,7 +251,7 @@ class Group:
     def step_consensus(self, now: float) -> Sequence[Send]:
         """Process messages and timers while the disk is busy, and return the messages that need no sync."""
         self._process_inbox(now)
-        return self.replica.take_at_once()
+        return self.replica.take_before_sync()
 
     def step_scans(self) -> bool:
         """Advance the range reads that take several steps. Return whether any of them is unfinished."""

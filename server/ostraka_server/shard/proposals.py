@@ -34,7 +34,7 @@ ENTRY_BYTES_MAX = 1 << 20
 
 ENTRY_COMMANDS_MAX = 4096
 
-ENDED_BYTES_MAX = 8 << 20
+REPLACED_BYTES_MAX = 8 << 20
 """The total size of the old values that one entry replaces or deletes. They stay in memory as history until they are
 flushed, and a machine can wait for a flush only between two entries. A single batch that exceeds this limit is
 rejected, and the SDK then sends its writes separately."""
@@ -55,10 +55,10 @@ class PendingWrites:
     """The writes of one replica that have no outcome yet: first queued, then proposed for a slot."""
 
     def __init__(
-        self, clock: Clock, ended: Callable[[Call], Iterable[int]], entry_bytes_max: int = ENTRY_BYTES_MAX
+        self, clock: Clock, replaced: Callable[[Call], Iterable[int]], entry_bytes_max: int = ENTRY_BYTES_MAX
     ) -> None:
-        """`ended` yields the size of each value that a write would currently replace or delete."""
-        self._ended = ended
+        """`replaced` yields the size of each value that a write would currently replace or delete."""
+        self._replaced_sizes = replaced
         self._entry_bytes_max = entry_bytes_max
         self._queued = DeadlineQueue[None](clock)
         self._due = inf
@@ -90,36 +90,38 @@ class PendingWrites:
         A range delete gets an entry of its own, so that the machine can wait for a flush before and after it.
         """
         calls: list[Call] = []
-        size = ended = 0
+        size = replaced = 0
         for call in list(self._queued):
             if call not in self._queued:  # Rejecting an earlier write may have cancelled this one.
                 continue
             size += len(call.command) + _COMMAND_FRAME_BYTES
             size += self._entry_bytes_max if call.spec.deletes_ranges(call.request) else 0
-            ended += self._ended_bytes(call)
-            if calls and (size > self._entry_bytes_max or ended > ENDED_BYTES_MAX or len(calls) >= ENTRY_COMMANDS_MAX):
+            replaced += self._replaced_bytes(call)
+            if calls and (
+                size > self._entry_bytes_max or replaced > REPLACED_BYTES_MAX or len(calls) >= ENTRY_COMMANDS_MAX
+            ):
                 break
-            if ended > ENDED_BYTES_MAX and call.spec.size is not None:
+            if replaced > REPLACED_BYTES_MAX and call.spec.size is not None:
                 call.respond(
                     errors.too_large(
-                        f"this batch of writes replaces or deletes more than {ENDED_BYTES_MAX} bytes of old values "
-                        "(ENDED_BYTES_MAX): send the writes in smaller batches"
+                        f"this batch of writes replaces or deletes more than {REPLACED_BYTES_MAX} bytes of old values "
+                        "(REPLACED_BYTES_MAX): send the writes in smaller batches"
                     )
                 )
-                size = ended = 0
+                size = replaced = 0
             else:
                 self._in_flight.add(call, None)
                 calls.append(call)
         return calls
 
-    def _ended_bytes(self, call: Call) -> int:
+    def _replaced_bytes(self, call: Call) -> int:
         """Sum the old values only up to the limit, because reading all of them could take seconds."""
-        ended = 0
-        for size in self._ended(call):
-            ended += size
-            if ended > ENDED_BYTES_MAX:
+        replaced = 0
+        for size in self._replaced_sizes(call):
+            replaced += size
+            if replaced > REPLACED_BYTES_MAX:
                 break
-        return ended
+        return replaced
 
     def proposed(self, slot: int, payload: bytes, calls: Sequence[Call]) -> None:
         """Record that the entry with the writes from `next_batch` was proposed for `slot`."""
@@ -161,7 +163,7 @@ class Proposer:
         self, replica: Replica, applier: Applier, clock: Clock, wall: WallClock, wake: Callable[[], None]
     ) -> None:
         self.writes = PendingWrites(
-            clock, lambda call: ended_by(call, applier.machine), min(ENTRY_BYTES_MAX, replica.config.window_bytes)
+            clock, lambda call: replaced_sizes(call, applier.machine), min(ENTRY_BYTES_MAX, replica.config.window_bytes)
         )
         self._replica = replica
         self._applier = applier
@@ -249,7 +251,7 @@ class Proposer:
         return slot
 
 
-def ended_by(call: Call, machine: Machine) -> Iterator[int]:
+def replaced_sizes(call: Call, machine: Machine) -> Iterator[int]:
     """Yield the size of each value that a write would replace or delete, not counting range deletes."""
     for key in call.spec.written_keys(call.request):
         try:

@@ -5,9 +5,9 @@ import random
 import pytest
 
 from ostraka.checking.transactions import Order, Phenomenon, cycles
+from ostraka.checking.transactions.components import cyclic_components
 from ostraka.checking.transactions.cycles import find_cycles
 from ostraka.checking.transactions.graph import ONWARD, REALTIME, RW, WR, WW, Graph
-from ostraka.checking.transactions.knots import knots
 
 EVERY = 63
 
@@ -24,12 +24,12 @@ def graph(nodes: int, *edges: tuple[int, int, int], transactions: int | None = N
 
 def test_a_chain_of_any_length_has_no_knot() -> None:
     chain = graph(50_000, *((node, WW, node + 1) for node in range(49_999)))
-    assert list(knots(chain, range(50_000), EVERY)) == []
+    assert list(cyclic_components(chain, range(50_000), EVERY)) == []
 
 
 def test_a_ring_of_any_length_is_one_knot() -> None:
     ring = graph(50_000, *((node, WW, (node + 1) % 50_000) for node in range(50_000)))
-    assert [len(knot) for knot in knots(ring, range(50_000), EVERY)] == [50_000]
+    assert [len(component) for component in cyclic_components(ring, range(50_000), EVERY)] == [50_000]
 
 
 @pytest.mark.parametrize("seed", range(50))
@@ -48,8 +48,8 @@ def test_knots_are_what_can_be_reached_both_ways(seed: int) -> None:
         return seen
 
     both_ways = {frozenset(b for b in nodes if b in reached(a) and a in reached(b)) for a in nodes}
-    expected = {knot for knot in both_ways if len(knot) > 1}
-    assert {frozenset(knot) for knot in knots(made, nodes, WW)} == expected
+    expected = {component for component in both_ways if len(component) > 1}
+    assert {frozenset(component) for component in cyclic_components(made, nodes, WW)} == expected
 
 
 def test_the_shortest_cycle_is_given() -> None:

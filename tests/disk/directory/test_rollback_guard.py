@@ -8,38 +8,40 @@ import pytest
 
 from ostraka_server.disk.directory.data_directory import DirectoryRefused
 from ostraka_server.disk.directory.rollback_guard import FILE, RollbackGuard, load, save
-from ostraka_server.paxos.formation import Stranger
+from ostraka_server.paxos.formation import PeerRejected
 
 
 def test_a_log_that_was_seen_further_is_refused_and_stays_so() -> None:
     guard = RollbackGuard("n1", {"n2": 5})
     for sequence in (5, 6, 6, 9):
-        guard.saw("n2", sequence)
+        guard.record_peer_sequence("n2", sequence)
     for _ in range(2):
-        with pytest.raises(Stranger, match="ends at sequence number 8, but had already reached 9"):
-            guard.saw("n2", 8)
-    guard.saw("n3", 1)
+        with pytest.raises(PeerRejected, match="ends at sequence number 8, but had already reached 9"):
+            guard.record_peer_sequence("n2", 8)
+    guard.record_peer_sequence("n3", 1)
     assert guard.seen == {"n2": 9, "n3": 1}
 
 
 def test_a_node_of_which_more_was_seen_refuses_its_own_directory() -> None:
     guard = RollbackGuard("n1", {})
     guard.check_own(0, 0, Path("data"))
-    guard.told("n2", 8)
-    guard.told("n3", 4)
+    guard.record_own_sequence("n2", 8)
+    guard.record_own_sequence("n3", 4)
     guard.check_own(8, 8, Path("data"))
-    told = r"data is an old copy: its log ends at sequence number 7, but node n2 has seen 8.*ostraka dump"
-    with pytest.raises(DirectoryRefused, match=told):
+    record_own_sequence = (
+        r"data is an old copy: its log ends at sequence number 7, but node n2 has seen 8.*ostraka dump"
+    )
+    with pytest.raises(DirectoryRefused, match=record_own_sequence):
         guard.check_own(7, 9, Path("data"))
 
 
 def test_a_node_hears_of_new_batches_only_once_it_has_told_what_it_saw_before() -> None:
     guard = RollbackGuard("n1", {})
-    guard.told("n2", 7)
-    assert [guard.to_tell(node, 7, 9) for node in ("n2", "n3")] == [9, 7]
-    guard.told("n2", 9)
+    guard.record_own_sequence("n2", 7)
+    assert [guard.sequence_to_report(node, 7, 9) for node in ("n2", "n3")] == [9, 7]
+    guard.record_own_sequence("n2", 9)
     guard.check_own(7, 9, Path("data"))
-    guard.told("n2", 10)
+    guard.record_own_sequence("n2", 10)
     with pytest.raises(DirectoryRefused, match="ends at sequence number 9"):
         guard.check_own(7, 9, Path("data"))
 

@@ -132,7 +132,7 @@ def test_a_failed_sync_loses_what_reads_still_show_and_the_next_one_does_not_sav
 def test_a_write_may_go_astray_and_only_that_one(by: int, landed: int | None) -> None:
     directory = MemoryDirectory()
     file = directory.create("a", 4 * SECTOR)
-    directory.stray(2, by)
+    directory.misdirect_write(2, by)
     file.write(2 * SECTOR, b"first")
     file.write(0, b"second")
     file.write(3 * SECTOR, b"third")

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from ostraka_server.disk.store import FileFactory, Owner, Store, begin_with, complete, take
+from ostraka_server.disk.store import FileFactory, Owner, Store, complete, copy_for_child, take
 from ostraka_server.disk.store.factory import PAGE_BYTES
 from ostraka_server.values import Delta, MachineState, PastRow, Row
 from tests.upgrade.releases import wheel
@@ -99,7 +99,7 @@ def test_stores_and_snapshots_pass_in_both_directions(level: int, tmp_path: Path
 
     Store.open(child, OLD._replace(group=2)).close()
     image = child.begin()
-    begin_with(old, OLD.group, image, OLD._replace(group=2))
+    copy_for_child(old, OLD.group, image, OLD._replace(group=2))
     child.replace(image)
 
     assert [page_bytes(each) for each in (new, old, receiver, child)] == [PAGE_BYTES, 4096, 4096, 4096]

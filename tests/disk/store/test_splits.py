@@ -12,7 +12,7 @@ from ostraka_server.disk.store import (
     MemoryFactory,
     Owner,
     Store,
-    begin_with,
+    copy_for_child,
     records_in,
 )
 from ostraka_server.disk.store.verification import verify
@@ -106,7 +106,7 @@ def test_a_store_whose_foreign_rows_are_gone_is_sound_and_takes_writes(tmp_path:
 def settled(factory, source):
     """The store of the new shard, made of its parent's."""
     image = factory.receive()
-    begin_with(source, PARENT.group, image, CHILD)
+    copy_for_child(source, PARENT.group, image, CHILD)
     factory.replace(image)
     return Store.open(factory, CHILD)
 
@@ -136,7 +136,7 @@ def test_a_copy_is_of_the_shard_that_it_is_said_to_be_of(factories):
     other = Store.open(source, PARENT._replace(group=9))
     image = factories("child").receive()
     with pytest.raises(ForeignStore):
-        begin_with(source, PARENT.group, image, CHILD)
+        copy_for_child(source, PARENT.group, image, CHILD)
     other.close()
 
 
@@ -144,7 +144,7 @@ def test_a_copy_is_durable_once_it_is_there():
     source = MemoryFactory()
     filled(source)
     image = MemoryFactory().receive()
-    begin_with(source, PARENT.group, image, CHILD)
+    copy_for_child(source, PARENT.group, image, CHILD)
     assert image.durable == image.read(0, image.size) != b""
 
 
@@ -164,7 +164,7 @@ def test_records_are_read_from_an_image_without_changing_it(factories):
     parent = filled(source)
     write(parent, 6, [], {b"domain": b"x"})
     image = factories("child").receive()
-    begin_with(source, PARENT.group, image, CHILD)
+    copy_for_child(source, PARENT.group, image, CHILD)
     before = image.read(0, image.size)
     assert records_in(image) == {b"domain": b"x"}
     assert image.read(0, image.size) == before

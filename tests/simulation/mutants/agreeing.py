@@ -85,7 +85,7 @@ def _recovery(name: str, sound: Function, bug: Function) -> AbstractContextManag
 def decided_for_older_ballot() -> Patches:
     """A leader's `decided_through` is believed for entries of any ballot."""
 
-    def believe(self: Acceptor, ballot: Ballot, through: int, ready: Ready) -> bool:
+    def mark_decided(self: Acceptor, ballot: Ballot, through: int, ready: Ready) -> bool:
         while self.decided_through < through:
             entry = self.accepted.get(self.decided_through + 1)
             if entry is None:
@@ -93,7 +93,7 @@ def decided_for_older_ballot() -> Patches:
             self._decide(entry, ready)
         return True
 
-    return [method(Acceptor, "believe", believe)]
+    return [method(Acceptor, "mark_decided", mark_decided)]
 
 
 def hole_not_filled() -> Patches:

@@ -21,7 +21,7 @@ def sent_before_sync(*kinds: type[Message]) -> Patches:
 
     def after_sync(self: Replica, to: int, message: Message) -> None:
         if isinstance(message, kinds) and to != self.id:
-            self._at_once(to, message)
+            self._before_sync(to, message)
         else:
             original(self, to, message)
 

@@ -54,17 +54,17 @@ def reads_without_asking() -> Patches:
 
 def old_directories_welcome() -> Patches:
     """How far a log was seen is known, and nobody cares."""
-    saw, check_own = RollbackGuard.saw, RollbackGuard.check_own
+    record, check_own = RollbackGuard.record_peer_sequence, RollbackGuard.check_own
 
     def see(self: RollbackGuard, node: str, sequence: int) -> None:
         known = self._seen.get(node, 0)
-        saw(self, node, sequence if known < WAKES_AT else max(sequence, known))
+        record(self, node, sequence if known < WAKES_AT else max(sequence, known))
 
     def welcome(self: RollbackGuard, recovered: int, sequence: int, directory: Path) -> None:
         if sequence < WAKES_AT:
             check_own(self, recovered, sequence, directory)
 
-    return [patch.object(RollbackGuard, "saw", see), patch.object(RollbackGuard, "check_own", welcome)]
+    return [patch.object(RollbackGuard, "record_peer_sequence", see), patch.object(RollbackGuard, "check_own", welcome)]
 
 
 def wiped_disks_welcome() -> Patches:

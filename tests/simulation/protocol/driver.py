@@ -198,7 +198,7 @@ class Life:
             self._trace.count("election")
 
     def _begin(self, ready: Ready) -> None:
-        for send in ready.at_once:
+        for send in ready.before_sync:
             check_at_once(self.me, send)
             self._send(send)
         if self.doomed is Boundary.BEFORE_APPEND:

@@ -177,7 +177,7 @@ def _logged(node: Host, group: int) -> dict[int, bytes]:
     """What a node's log has of the slots that it has applied; it must have all of them behind its base."""
     log, through = node.up.replicas.log, node.up.replicas.groups[group].machine.applied_slot
     base = log.base(group)
-    assert log.lacks(group, through) == base, f"{node.name} lacks slots of group {group}"
+    assert log.last_missing_slot(group, through) == base, f"{node.name} lacks slots of group {group}"
     return {entry.slot: entry.payload for entry in log.above(group, base) if entry.slot <= through}
 
 

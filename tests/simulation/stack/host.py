@@ -95,7 +95,8 @@ class Host:
             return False
         replicas = self.up.replicas
         return all(
-            not group.lost and replicas.log.lacks(number, group.replica.decided_through) == replicas.log.base(number)
+            not group.lost
+            and replicas.log.last_missing_slot(number, group.replica.decided_through) == replicas.log.base(number)
             for number, group in replicas.groups.items()
         )
 

@@ -40,7 +40,9 @@ async def starts(cluster: Cluster, node: Host, damaged: list[tuple[str, int]]) -
     await cluster.until_level()
     log = node.up.replicas.log
     for number, group in node.up.replicas.groups.items():
-        assert log.lacks(number, group.replica.decided_through) == log.base(number), "all of it can be read again"
+        assert log.last_missing_slot(number, group.replica.decided_through) == log.base(number), (
+            "all of it can be read again"
+        )
     return True
 
 

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from .anomaly import Order, Phenomenon
+from .components import components, cyclic_components
 from .graph import DATA, ONWARD, PROCESS, REALTIME, RW, WR, WW, Graph
-from .knots import components, knots
 
 STATES_MAX = 300_000
 """The maximum number of search states visited for one pattern in one component, which bounds the running time. If the
@@ -59,33 +59,33 @@ def find_cycles(graph: Graph, order: Order) -> list[Cycle]:
     """
     orders = list(Order)
     everything = range(len(graph.out))
-    knotted = [node for knot in knots(graph, everything, _followed(order)) for node in knot]
+    in_cycles = [node for component in cyclic_components(graph, everything, _edge_kinds(order)) for node in component]
     best: dict[Phenomenon, Cycle] = {}
     for wanted in orders[: orders.index(order) + 1]:
         found: dict[Phenomenon, Cycle] = {}
-        for knot in knots(graph, knotted, _followed(wanted)):
-            cycle = _worst(graph, knot, wanted)
+        for component in cyclic_components(graph, in_cycles, _edge_kinds(wanted)):
+            cycle = _most_severe_cycle(graph, component, wanted)
             if len(cycle.edges) < len(found.setdefault(cycle.phenomenon, cycle).edges):
                 found[cycle.phenomenon] = cycle
         best |= {phenomenon: cycle for phenomenon, cycle in found.items() if phenomenon not in best}
     return list(best.values())
 
 
-def _followed(order: Order) -> int:
+def _edge_kinds(order: Order) -> int:
     """Return the bit mask of the edge kinds that can occur in a cycle that contradicts `order`."""
     return DATA | ONWARD | _EXTRA[order]
 
 
-def _worst(graph: Graph, knot: list[int], order: Order) -> Cycle:
-    """Return the shortest cycle of the most severe pattern that occurs in the component `knot`."""
+def _most_severe_cycle(graph: Graph, component: list[int], order: Order) -> Cycle:
+    """Return the shortest cycle of the most severe pattern that occurs in the strongly connected `component`."""
     for pattern in _PATTERNS:
-        edges = _Search(graph, knot, pattern, pattern.back | _EXTRA[order]).shortest()
+        edges = _Search(graph, component, pattern, pattern.back | _EXTRA[order]).shortest()
         if edges:
-            return _named(edges)
+            return _classify(edges)
     raise AssertionError("found no cycle in a strongly connected component")
 
 
-def _named(edges: tuple[Edge, ...]) -> Cycle:
+def _classify(edges: tuple[Edge, ...]) -> Cycle:
     """Classify a cycle by the kinds of its edges."""
     kinds = [edge.kind for edge in edges]
     order = Order.REALTIME if REALTIME in kinds else Order.PROCESS if PROCESS in kinds else Order.DATA
@@ -110,12 +110,12 @@ class _State(NamedTuple):
 class _Search:
     """Searches one strongly connected component for cycles of one pattern."""
 
-    def __init__(self, graph: Graph, knot: list[int], pattern: _Pattern, back: int) -> None:
+    def __init__(self, graph: Graph, component: list[int], pattern: _Pattern, back: int) -> None:
         self._graph = graph
         self._pattern = pattern
         self._back = back
         self._rank = {
-            node: rank for rank, component in enumerate(components(graph, knot, back | ONWARD)) for node in component
+            node: rank for rank, nodes in enumerate(components(graph, component, back | ONWARD)) for node in nodes
         }
         """The rank of each node in the component. No edge that may lead back leads to a higher rank."""
         self._left = STATES_MAX
@@ -123,13 +123,13 @@ class _Search:
     def shortest(self) -> tuple[Edge, ...]:
         """Return the cycle with the fewest transactions, or an empty tuple if there is none."""
         best: tuple[Edge, ...] = ()
-        for first in self._firsts():
+        for first in self._first_edges():
             if len(best) == 2 or self._left <= 0:
                 break
             best = self._through(first, longest=len(best) - 1 if best else len(self._rank)) or best
         return best
 
-    def _firsts(self) -> Iterator[Edge]:
+    def _first_edges(self) -> Iterator[Edge]:
         """Yield the edges that can start a cycle: those whose source may be reachable from their target."""
         begins = self._pattern.begins
         for source in sorted(self._rank):

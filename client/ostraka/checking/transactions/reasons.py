@@ -21,10 +21,10 @@ class Reasons:
     def __init__(self, versions: Versions, cycles: Iterable[Cycle]) -> None:
         self._versions = versions
         sources = {edge.source for cycle in cycles for edge in cycle.edges}
-        self._said: defaultdict[int, list[Dependency]] = defaultdict(list)
+        self._dependencies: defaultdict[int, list[Dependency]] = defaultdict(list)
         for dependency in dependencies(versions) if sources else ():
             if dependency.source in sources:
-                self._said[dependency.source].append(dependency)
+                self._dependencies[dependency.source].append(dependency)
 
     def of(self, cycle: Cycle) -> Iterator[str]:
         """Yield one line for each edge of `cycle`. Its transactions are named T1, T2 and so on, in cycle order."""
@@ -39,14 +39,16 @@ class Reasons:
             return f"{source} returned at {first.returned}, {target} was called at {second.call}"
         if edge.kind == PROCESS:
             return f"process {first.process} began {target} after {source} had returned"
-        said = next(each for each in self._said[edge.source] if self._leads(each, edge))
-        version = self._version(said.key, said.position)
+        dependency = next(each for each in self._dependencies[edge.source] if self._leads(each, edge))
+        version = self._version(dependency.key, dependency.position)
         if edge.kind == WR:
-            return f"{target} read {version} of {said.key!r}, which {source} wrote"
+            return f"{target} read {version} of {dependency.key!r}, which {source} wrote"
         did = "read" if edge.kind == RW else "wrote"
-        if said.target == UNREAD:
-            return f"{source} {did} {version} of {said.key!r}; {target} wrote a later version, which was never read"
-        return f"{source} {did} {version} of {said.key!r}; {target} wrote the next version"
+        if dependency.target == UNREAD:
+            return (
+                f"{source} {did} {version} of {dependency.key!r}; {target} wrote a later version, which was never read"
+            )
+        return f"{source} {did} {version} of {dependency.key!r}; {target} wrote the next version"
 
     def _leads(self, dependency: Dependency, edge: Edge) -> bool:
         if dependency.kind != edge.kind:

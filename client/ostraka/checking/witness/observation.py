@@ -41,7 +41,7 @@ class OpenObservation(OpenCall[Observation[Request, Answer]]):
         Raises:
             RuntimeError: An outcome was already reported.
         """
-        self._tell(replace(self._record, returned=self._now(), outcome=Outcome.OK, answer=answer, at=at))
+        self._report(replace(self._record, returned=self._now(), outcome=Outcome.OK, answer=answer, at=at))
 
 
 class Observations(Generic[Request, Answer]):

@@ -55,7 +55,7 @@ class NodeDirectory:
         try:
             if identity_file.exists():
                 return cls(path, cluster, node, _load(identity_file, cluster, node), lock)
-            _refuse_leftovers(path)
+            _reject_leftovers(path)
             replicas = tuple((group, 1 + random.getrandbits(REPLICA_ID_BITS)) for group in groups)
             directory = cls(path, cluster, node, Announcement(Identity(node, replicas), Stage.FORMATTED), lock)
             directory.record(directory.announcement)
@@ -68,7 +68,7 @@ class NodeDirectory:
         """Durably record a step of cluster formation."""
         content = {"format": FORMAT, "cluster": self._cluster, "node": self._node, **_to_json(announcement)}
         content["checksum"] = _checksum(content)
-        write_whole(self.path / "identity.json", json.dumps(content, indent=2))
+        write_atomically(self.path / "identity.json", json.dumps(content, indent=2))
         self.announcement = announcement
 
     def close(self) -> None:
@@ -76,7 +76,7 @@ class NodeDirectory:
         os.close(self._lock)
 
 
-def write_whole(path: Path, text: str) -> None:
+def write_atomically(path: Path, text: str) -> None:
     """Replace the file at `path` atomically and durably. This function blocks."""
     temporary = path.with_name(f"{path.name}.new")
     with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w", encoding="utf-8") as file:
@@ -113,7 +113,7 @@ def _lock(path: Path) -> int:
     return lock
 
 
-def _refuse_leftovers(path: Path) -> None:
+def _reject_leftovers(path: Path) -> None:
     """Raise DirectoryRefused unless a directory without identity.json is safe to initialize."""
     others = sorted(set(_entries(path)) - {"LOCK", "identity.json.new"})
     if "log" in others and _is_empty_volume(path / "log"):

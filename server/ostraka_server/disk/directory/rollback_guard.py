@@ -13,8 +13,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from ostraka_server.disk.directory.data_directory import DirectoryRefused, write_whole
-from ostraka_server.paxos.formation import Stranger
+from ostraka_server.disk.directory.data_directory import DirectoryRefused, write_atomically
+from ostraka_server.paxos.formation import PeerRejected
 from ostraka_server.wire.replica_pb2 import Hello, Seen
 
 FILE = "sightings.json"
@@ -36,24 +36,24 @@ class RollbackGuard:
         """The highest sequence number seen from each peer. It includes this node once a rollback was detected."""
         return self._seen
 
-    def saw(self, node: str, sequence: int) -> None:
-        """Record that the log of `node` is durable through `sequence`. Raises Stranger if it has moved backwards."""
+    def record_peer_sequence(self, node: str, sequence: int) -> None:
+        """Record that the log of `node` is durable through `sequence`. Raises PeerRejected if it has moved back."""
         known = self._seen.get(node, 0)
         if sequence < known:
-            raise Stranger(
+            raise PeerRejected(
                 f"its log ends at sequence number {sequence}, but had already reached {known}: "
                 "its data directory was replaced by an old copy"
             )
         self._seen[node] = sequence
 
-    def told(self, by: str, sequence: int) -> None:
+    def record_own_sequence(self, by: str, sequence: int) -> None:
         """Record from a Hello that the peer `by` has seen this node's log at `sequence`, which is 0 if it never has."""
         if by not in self._heard:
             self._heard.add(by)
             self._before_start = max(self._before_start, (sequence, by))
         self._own = max(self._own, (sequence, by))
 
-    def to_tell(self, node: str, recovered: int, sequence: int) -> int:
+    def sequence_to_report(self, node: str, recovered: int, sequence: int) -> int:
         """Return the number to report to `node`, for a log that was opened at `recovered` and is now at `sequence`."""
         return sequence if node in self._heard else recovered
 
@@ -89,4 +89,4 @@ def load(directory: Path) -> dict[str, int]:
 def save(directory: Path, seen: Mapping[str, int]) -> None:
     """Save the sequence numbers atomically. If the write fails, the previous file remains. This function blocks."""
     with suppress(OSError):
-        write_whole(directory / FILE, json.dumps(dict(seen), sort_keys=True))
+        write_atomically(directory / FILE, json.dumps(dict(seen), sort_keys=True))

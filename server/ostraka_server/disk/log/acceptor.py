@@ -35,8 +35,8 @@ from ostraka_server.disk.log.recovery import Recovered, recover
 from ostraka_server.disk.log.segment import LogConfig, create_segment
 from ostraka_server.values import Ballot, Entry
 
-RESCUE_SHARE = 8
-"""A truncation copies at most 1/RESCUE_SHARE of a segment's size in order to free old segments."""
+RELOCATION_DIVISOR = 8
+"""A truncation copies at most 1/RELOCATION_DIVISOR of a segment's size in order to free old segments."""
 
 _NO_STATE = GroupState()
 
@@ -84,7 +84,7 @@ class AcceptorLog:
         self._records: list[Pending] = []
         self._has_promise = False
         self._has_decided = False
-        self._dead: str | None = None
+        self._failure: str | None = None
         self.recovered_sequence = found.last.sequence
         """The value of `sequence` when the log was opened."""
         self.recovered: Mapping[int, RecoveredGroup] = {
@@ -149,7 +149,7 @@ class AcceptorLog:
 
         Raises LogRefused if the group is new and the log already has MAX_GROUPS groups.
         """
-        self._check_alive()
+        self._check_not_failed()
         state = self._state(group)
         assert ballot >= state.promised, f"group {group} promised {state.promised}, now {ballot}"
         self._raise_promise(group, state, ballot)
@@ -160,7 +160,7 @@ class AcceptorLog:
         Raises ValueError if the payload exceeds `LogConfig.max_payload_bytes`. Raises LogRefused if the log would
         exceed MAX_GROUPS groups, or if the slot is faulty and decided and `payload` differs from the lost payload.
         """
-        self._check_alive()
+        self._check_not_failed()
         if len(payload) > self._config.max_payload_bytes:
             raise ValueError(f"payload must be at most {self._config.max_payload_bytes} bytes; got {len(payload)}")
         self._check_repair(group, slot, payload)
@@ -174,7 +174,7 @@ class AcceptorLog:
 
         This never causes a sync of its own. It is written by the next flush that has other work, or by `close`.
         """
-        self._check_alive()
+        self._check_not_failed()
         state = self._state(group)
         if through > state.decided_through:
             self._set(group, GroupState(state.promised, through, state.base))
@@ -185,9 +185,9 @@ class AcceptorLog:
 
         More than 256 entries, or more bytes than fit in a segment, need several such rounds. Raises LogFailed.
         """
-        self._check_alive()
+        self._check_not_failed()
         if self.pending:
-            with self._alive_or_dead("writing"):
+            with self._fail_on_error("writing"):
                 self._append_all()
 
     def read(self, group: int, first: int, through: int, max_bytes: int) -> list[Entry]:
@@ -196,7 +196,7 @@ class AcceptorLog:
         The payloads total at most `max_bytes`, except that the first entry is returned regardless of its size. `first`
         must be above the base. Raises EntryDamaged if an entry cannot be read back.
         """
-        self._check_alive()
+        self._check_not_failed()
         assert first > self.base(group), f"group {group}, slot {first}: truncated through {self.base(group)}"
         return self._reader.read(group, first, through, max_bytes)
 
@@ -222,9 +222,9 @@ class AcceptorLog:
         """
         return self._reader.unreadable(group)
 
-    def lacks(self, group: int, through: int) -> int:
+    def last_missing_slot(self, group: int, through: int) -> int:
         """Return the highest slot up to `through` that has no readable entry, or the base if all have one."""
-        return self._reader.lacks(group, self.base(group) + 1, through)
+        return self._reader.last_missing_slot(group, self.base(group) + 1, through)
 
     def truncate(self, group: int, base: int) -> None:
         """Durably discard the group's entries through `base`. Their effects must already be durable elsewhere.
@@ -234,14 +234,14 @@ class AcceptorLog:
 
         Raises LogFailed, or EntryDamaged if an entry that must be copied is unreadable.
         """
-        self._check_alive()
+        self._check_not_failed()
         state = self._state(group)
         if base <= state.base:
             return
-        with self._alive_or_dead("truncating"):
+        with self._fail_on_error("truncating"):
             self._set(group, state._replace(base=base, decided_through=max(base, state.decided_through)))
             self._reader.drop(group, base)
-            self._records = [*self._rescued(), *self._records]  # The last record of a slot wins.
+            self._records = [*self._entries_to_relocate(), *self._records]  # The last record of a slot wins.
             self._append_all()
             self._reader.drop(group, base)  # Also drop the slots that were pending until now.
             oldest = min(self._reader.segments(), default=self._last.segment)
@@ -254,13 +254,13 @@ class AcceptorLog:
         Raises LogFailed if writing fails. The files are closed in that case too.
         """
         try:
-            if self._dead is None:
-                with self._alive_or_dead("closing"):
+            if self._failure is None:
+                with self._fail_on_error("closing"):
                     if self.pending or self._has_decided:
                         self._append_all()
                     self._segment.confirm(self._last, [1 - self._last.sequence % 2])
         finally:
-            self._dead = self._dead or "the log is closed"
+            self._failure = self._failure or "the log is closed"
             self._segment.file.close()
             self._reader.close()
 
@@ -272,10 +272,10 @@ class AcceptorLog:
                 "that was decided here. The replicas disagree: stop all nodes and preserve their data directories"
             )
 
-    def _rescued(self) -> list[Pending]:
+    def _entries_to_relocate(self) -> list[Pending]:
         """Return the live entries of the oldest segments, if they are few enough to be worth copying."""
         rescued: list[Pending] = []
-        room = self._config.segment_bytes // RESCUE_SHARE
+        room = self._config.segment_bytes // RELOCATION_DIVISOR
         for segment, needed in sorted(self._reader.segments().items()):
             room -= needed
             if segment == self._last.segment or room < 0 or self._reader.has_faulty(segment):
@@ -359,19 +359,19 @@ class AcceptorLog:
         self._packed[group] = pack_state(group, state)
         self._states[group] = state
 
-    def _check_alive(self) -> None:
-        if self._dead is not None:
-            raise LogFailed(self._dead)
+    def _check_not_failed(self) -> None:
+        if self._failure is not None:
+            raise LogFailed(self._failure)
 
     @contextmanager
-    def _alive_or_dead(self, doing: str) -> Iterator[None]:
+    def _fail_on_error(self, doing: str) -> Iterator[None]:
         """Mark the log as failed if any exception interrupts the block, because the files' content is then unknown."""
         try:
             yield
         except BaseException as error:
-            self._dead = f"{doing} the acceptor log failed: {error!r}"
+            self._failure = f"{doing} the acceptor log failed: {error!r}"
             if isinstance(error, OSError):
-                raise LogFailed(self._dead) from error
+                raise LogFailed(self._failure) from error
             raise
 
 

@@ -122,7 +122,7 @@ class MemoryDirectory:
         """The CRC-32 of all data written, in order."""
         self.room = 1 << 60
         """The free space in bytes. Creating a larger file fails as it would on a full disk."""
-        self._strays: tuple[int, int] | None = None
+        self._misdirection: tuple[int, int] | None = None
 
     def list(self) -> list[str]:
         return sorted(self._seen)
@@ -176,20 +176,20 @@ class MemoryDirectory:
         """
         self._failure = (self.steps + step, error)
 
-    def stray(self, write: int, by: int) -> None:
+    def misdirect_write(self, write: int, by: int) -> None:
         """Silently misdirect a future write by `by` bytes. `write` selects it, and 1 is the next one.
 
         The write stays within its file. If `by` is LOST, the write is dropped.
         """
-        self._strays = (write, by)
+        self._misdirection = (write, by)
 
-    def stray_no_more(self) -> None:
+    def cancel_misdirection(self) -> None:
         """Cancel a misdirected write that has not happened yet."""
-        self._strays = None
+        self._misdirection = None
 
     def heal(self) -> None:
         """Cancel all scheduled faults."""
-        self._failure = self._strays = None
+        self._failure = self._misdirection = None
 
     def copy(self) -> MemoryDirectory:
         """Return a new directory with the content that would remain if all unsynced changes were lost now."""
@@ -208,10 +208,10 @@ class MemoryDirectory:
         return names
 
     def _stray(self) -> int:
-        if self._strays is None:
+        if self._misdirection is None:
             return 0
-        write, by = self._strays
-        self._strays = None if write == 1 else (write - 1, by)
+        write, by = self._misdirection
+        self._misdirection = None if write == 1 else (write - 1, by)
         return by if write == 1 else 0
 
     def _change(self, what: str, change: Callable[[_Names], object]) -> None:

@@ -88,7 +88,7 @@ class Reader:
             if found not in faulty:
                 yield self._entry(group, found, location)
 
-    def lacks(self, group: int, first: int, through: int) -> int:
+    def last_missing_slot(self, group: int, first: int, through: int) -> int:
         """Return the highest slot in [first, through] that has no readable entry, or first - 1 if all have one."""
         index, faulty = self._indexes.get(group, _NOTHING), self._faulty.get(group, {})
         for slot in range(through, first - 1, -1):

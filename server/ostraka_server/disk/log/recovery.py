@@ -33,7 +33,7 @@ from ostraka_server.disk.log.segment import Segment
 
 
 @dataclass(slots=True)
-class _Found:
+class _OpenSegment:
     """An open segment with its decoded metadata. `marks` holds its readable marks, keyed by copy number."""
 
     file: File
@@ -69,7 +69,7 @@ def recover(directory: Directory, owner: bytes, numbers: list[int], blank_ahead:
     raises OSError.
     """
     with ExitStack() as opened:
-        newest = _look_at(directory, numbers[-1], owner, opened)
+        newest = _open_segment(directory, numbers[-1], owner, opened)
         if not newest.marks:
             raise LogCorrupt([Damage("mark", numbers[-1], at) for at in MARKS_AT])
         end = _read(newest, None)
@@ -77,14 +77,14 @@ def recover(directory: Directory, owner: bytes, numbers: list[int], blank_ahead:
         missing = sorted(set(range(oldest, numbers[-1])) - set(numbers))
         if missing:
             raise LogCorrupt([Damage("segment", number, 0) for number in missing])
-        found = [_look_at(directory, number, owner, opened) for number in range(oldest, numbers[-1])]
+        found = [_open_segment(directory, number, owner, opened) for number in range(oldest, numbers[-1])]
         contents = [_read(older, later.first) for older, later in pairwise([*found, newest])]
         contents.append(end)
         unnamed = [damage for content in contents for damage in content.unnamed]
         if unnamed:
             raise LogCorrupt(unnamed)
         read = zip([*found, newest], contents, strict=True)
-        restored = sum(_put_footers_back(each.file, content) for each, content in read)
+        restored = sum(_restore_footers(each.file, content) for each, content in read)
     if restored:
         return recover(directory, owner, numbers, blank_ahead)
     directory.sync()  # The name of the newest segment may not be durable yet either.
@@ -92,7 +92,7 @@ def recover(directory: Directory, owner: bytes, numbers: list[int], blank_ahead:
     return Recovered(segment, end.last, _reader(directory, contents))
 
 
-def _look_at(directory: Directory, number: int, owner: bytes, opened: ExitStack) -> _Found:
+def _open_segment(directory: Directory, number: int, owner: bytes, opened: ExitStack) -> _OpenSegment:
     file = directory.open(segment_name(number))
     opened.callback(file.close)
     try:
@@ -111,10 +111,10 @@ def _look_at(directory: Directory, number: int, owner: bytes, opened: ExitStack)
     for copy, at in enumerate(MARKS_AT):
         with suppress(Unreadable):
             marks[copy] = unpack_manifest(file.read(at, MANIFEST_SPACE), 0)
-    return _Found(file, identity, first, marks)
+    return _OpenSegment(file, identity, first, marks)
 
 
-def _read(segment: _Found, following: Manifest | None) -> _Content:
+def _read(segment: _OpenSegment, following: Manifest | None) -> _Content:
     """Return the content of `segment`. `following` is the initial manifest of the next segment, if there is one."""
     size = segment.identity.size
     image = Image(segment.file.read(0, size), size, blank_sector(segment.first.chain))
@@ -133,7 +133,7 @@ def _read(segment: _Found, following: Manifest | None) -> _Content:
     return content
 
 
-def _put_footers_back(file: File, content: _Content) -> int:
+def _restore_footers(file: File, content: _Content) -> int:
     """Restore damaged footers from the marks, which will soon be overwritten. Return the number restored."""
     damaged = {damage.offset for damage in content.named if damage.kind == "footer"}
     footers = [batch for batch in content.batches if batch.footer_at in damaged]
@@ -144,7 +144,7 @@ def _put_footers_back(file: File, content: _Content) -> int:
     return len(footers)
 
 
-def _settle(file: File, found: _Found, content: _Content, blank_ahead: int) -> Segment:
+def _settle(file: File, found: _OpenSegment, content: _Content, blank_ahead: int) -> Segment:
     """Make the recovered state durable. The last batch may be unsynced, and a mark may describe a torn batch.
 
     The last batch is rewritten, because a sync that failed before the restart may have left it only in the page cache,

@@ -3,7 +3,7 @@
 from ostraka_server.disk.store.errors import DamagedStore, ForeignStore, StoreError, UnknownStore
 from ostraka_server.disk.store.factory import ConnectionFactory, Connections, FileFactory, MemoryFactory
 from ostraka_server.disk.store.schema import Owner, check_sqlite
-from ostraka_server.disk.store.snapshot import Image, Snapshot, begin_with, complete, records_in, take
+from ostraka_server.disk.store.snapshot import Image, Snapshot, complete, copy_for_child, records_in, take
 from ostraka_server.disk.store.store import Store
 
 __all__ = [
@@ -19,9 +19,9 @@ __all__ = [
     "Store",
     "StoreError",
     "UnknownStore",
-    "begin_with",
     "check_sqlite",
     "complete",
+    "copy_for_child",
     "records_in",
     "take",
 ]

@@ -53,7 +53,7 @@ def named(name: str, error: sqlite3.Error | UnicodeDecodeError) -> StoreError:
 
 
 @contextmanager
-def naming(name: str) -> Iterator[None]:
+def translating_errors(name: str) -> Iterator[None]:
     """Translate the SQLite errors that the block raises, using `named`."""
     try:
         yield

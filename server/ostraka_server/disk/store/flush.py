@@ -8,7 +8,7 @@ from typing import Any
 
 from ostraka_server.disk.store.checksums import COLUMNS, Total, record_crc, sealed
 from ostraka_server.disk.store.schema import remove
-from ostraka_server.disk.store.statements import credible, insert, parts, transaction
+from ostraka_server.disk.store.statements import checked_total, insert, parts, transaction
 from ostraka_server.values import Row
 
 
@@ -80,7 +80,7 @@ def _total_of(connection: sqlite3.Connection, table: str, keys: Sequence[bytes],
         marks = ", ".join("?" * len(part))
         query = f"SELECT count(*), coalesce(sum(crc), 0) FROM {table} WHERE {_NAMED[table]} IN ({marks})"
         found = connection.execute(query, tuple(part)).fetchone()
-        total = total.plus(credible(found, name))
+        total = total.plus(checked_total(found, name))
     return total
 
 

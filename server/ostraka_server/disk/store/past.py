@@ -49,7 +49,7 @@ def append(connection: sqlite3.Connection, rows: Sequence[PastFields], before: T
     """
     if not rows:
         return before
-    earlier, gone = _taken(connection, rows, name)
+    earlier, gone = _take_runs_to_merge(connection, rows, name)
     total = before.less(gone)
     (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
     for run in [[*earlier, *rows]] if earlier else _cut(rows):
@@ -71,7 +71,9 @@ def _cut(rows: Sequence[PastFields]) -> Iterator[Sequence[PastFields]]:
         first = end
 
 
-def _taken(connection: sqlite3.Connection, rows: Sequence[PastFields], name: str) -> tuple[list[PastFields], Total]:
+def _take_runs_to_merge(
+    connection: sqlite3.Connection, rows: Sequence[PastFields], name: str
+) -> tuple[list[PastFields], Total]:
     """Delete the most recent runs that should be merged with `rows`, and return their rows and their total."""
     taken: list[PastFields] = []
     gone = Total()

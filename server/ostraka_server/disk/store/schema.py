@@ -17,7 +17,7 @@ from zlib import crc32
 
 from ostraka_server.disk.store.checksums import Total
 from ostraka_server.disk.store.errors import DamagedStore, ForeignStore, StoreError, UnknownStore
-from ostraka_server.disk.store.statements import credible
+from ostraka_server.disk.store.statements import checked_total
 from ostraka_server.levels import REMEDY, SUPPORTED, Level
 from ostraka_server.values import MachineState
 
@@ -239,7 +239,7 @@ def remove(
     `rows` is the SQL expression that counts them. Call this inside a transaction. Raises DamagedStore, sqlite3.Error.
     """
     found = connection.execute(f"SELECT {rows}, coalesce(sum(crc), 0) FROM {table} WHERE {which}", bounds)
-    gone = credible(found.fetchone(), name)
+    gone = checked_total(found.fetchone(), name)
     if gone.rows:
         connection.execute(f"DELETE FROM {table} WHERE {which}", bounds)
         state, totals = read_state(connection, name)

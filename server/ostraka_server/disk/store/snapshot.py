@@ -87,7 +87,7 @@ def take(source: ImageSource) -> Snapshot:
         raise DamagedStore(source.name, damage.detail) from damage
 
 
-def begin_with(source: ImageSource, group: int, image: Image, owner: Owner) -> None:
+def copy_for_child(source: ImageSource, group: int, image: Image, owner: Owner) -> None:
     """Durably copy the last checkpoint of `group` into the empty `image` of another group, which `owner` names.
 
     The source must not be written during the copy. The rows are not verified here, but when they are read. Raises

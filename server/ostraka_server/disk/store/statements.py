@@ -35,7 +35,7 @@ def insert(connection: sqlite3.Connection, head: str, cells: Sequence[tuple[Any,
     connection.execute(f"{head} VALUES {', '.join([one] * len(cells))} {tail}", tuple(chain.from_iterable(cells)))
 
 
-def credible(found: tuple[Any, Any], name: str) -> Total:
+def checked_total(found: tuple[Any, Any], name: str) -> Total:
     """Convert the row count and CRC sum that SQLite returned to a Total. Raises DamagedStore if they are impossible."""
     rows, crcs = found
     if not (isinstance(rows, int) and isinstance(crcs, int) and 0 <= crcs <= rows * 0xFFFFFFFF):

@@ -18,7 +18,7 @@ from ostraka_server.disk.store.checksums import (
     checked,
     checked_record,
 )
-from ostraka_server.disk.store.errors import UNDERLYING, named, naming
+from ostraka_server.disk.store.errors import UNDERLYING, named, translating_errors
 from ostraka_server.disk.store.factory import ConnectionFactory, Connections
 from ostraka_server.disk.store.flush import delete_outside, write_records, write_rows
 from ostraka_server.disk.store.schema import (
@@ -67,11 +67,11 @@ class Store:
 
         Raises UnknownStore for an unsupported format, ForeignStore for another owner, and StoreError.
         """
-        with naming(factory.name):
+        with translating_errors(factory.name):
             connections = factory.connect()
         store = cls(factory, connections)
         try:
-            with naming(factory.name):
+            with translating_errors(factory.name):
                 prepare(connections.writer, factory.name, owner)
                 store._count_rows(read_state(connections.writer, factory.name)[1])
                 store.level = level_of(connections.writer)
@@ -85,18 +85,18 @@ class Store:
 
     def state(self) -> MachineState | None:
         """Return the machine's state as of the last write, or None if nothing has been written."""
-        with naming(self._name), reading(self._reader):
+        with translating_errors(self._name), reading(self._reader):
             state = read_state(self._reader, self._name)[0]
             return None if state is None else state._replace(level=level_of(self._reader))
 
     def installed_slot(self) -> int:
         """Return the slot of the snapshot from which the store was created, or 0 if it started empty."""
-        with naming(self._name):
+        with translating_errors(self._name):
             return installed_slot(self._reader)
 
     def records(self) -> Mapping[bytes, bytes]:
         """Return all records, by name."""
-        with naming(self._name):
+        with translating_errors(self._name):
             rows = self._reader.execute(f"SELECT {RECORD} FROM record ORDER BY name").fetchall()
         return dict(checked_record(row, self._name) for row in rows)
 
@@ -110,7 +110,7 @@ class Store:
         row = self.get(key)
         if row is not None and row[3] <= revision:
             return row
-        with naming(self._name):
+        with translating_errors(self._name):
             return past.find(self._reader, key, revision, self._name)
 
     @contextmanager
@@ -122,7 +122,10 @@ class Store:
         An `end` of None means that the range is unbounded. If `values` is false, the rows have empty values.
         """
         where, bounds = _between(start, end)
-        with naming(self._name), self._current(where, bounds, values=values, descending=descending) as batches:
+        with (
+            translating_errors(self._name),
+            self._current(where, bounds, values=values, descending=descending) as batches,
+        ):
             yield batches
 
     @contextmanager
@@ -134,7 +137,7 @@ class Store:
         bounds["revision"] = revision
         at = f"{where} AND mod_revision <= :revision"
         with (
-            naming(self._name),
+            translating_errors(self._name),
             reading(self._reader),
             self._current(at, bounds, values=values, descending=descending) as current,
             past.scan(self._reader, start, end, revision, self._name, descending=descending) as ended,
@@ -162,7 +165,7 @@ class Store:
         """Like `count`, but count the keys that existed at `revision`."""
         where, bounds = _between(start, end)
         query = f"SELECT count(*) FROM kv WHERE {where} AND mod_revision <= :revision"
-        with naming(self._name), reading(self._reader):
+        with translating_errors(self._name), reading(self._reader):
             current, slot = self._count(query, {**bounds, "revision": revision})
             return current + past.count(self._reader, start, end, revision, self._name), slot
 
@@ -172,7 +175,7 @@ class Store:
         The write is not synced, because the log can replay it after a power loss.
         """
         after = delta.state
-        with naming(self._name), transaction(self._writer) as connection:
+        with translating_errors(self._name), transaction(self._writer) as connection:
             state, before = read_state(connection, self._name)
             if state is not None and state.applied_slot >= after.applied_slot:
                 return
@@ -192,7 +195,7 @@ class Store:
         """Remove up to `blocks_max` blocks of rows that ended by `compact_revision`, and return whether more remain.
 
         The last checkpoint must already contain that compaction."""
-        with naming(self._name):
+        with translating_errors(self._name):
             more = past.reclaim(self._writer, compact_revision, blocks_max, self._name)
             self._count_rows(read_state(self._writer, self._name)[1])
         self._committed()
@@ -200,7 +203,7 @@ class Store:
 
     def delete_outside(self, start: bytes, end: bytes, rows_max: int) -> bool:
         """Remove up to `rows_max` rows whose keys are outside [start, end), and return whether more may remain."""
-        with naming(self._name):
+        with translating_errors(self._name):
             more = delete_outside(self._writer, start, end, rows_max, self._name)
             self._count_rows(read_state(self._writer, self._name)[1])
         self._committed()
@@ -211,7 +214,7 @@ class Store:
 
         Return whether another step should follow. On a full disk the step has no effect and False is returned, while
         `has_slack` stays set."""
-        with naming(self._name):
+        with translating_errors(self._name):
             try:
                 trimming.trim(self._writer, self._factory, pages_max)
             except sqlite3.OperationalError as error:
@@ -225,20 +228,20 @@ class Store:
         self.rows, self.past_rows = totals.kv.rows, totals.past.rows
 
     def _committed(self) -> None:
-        with naming(self._name):
+        with translating_errors(self._name):
             self._factory.committed(self._writer)
             self.has_slack = trimming.has_slack(self._writer, self._factory)
 
     @property
     def used_bytes(self) -> int:
         """The size of the last checkpoint in bytes, excluding the free pages of its file."""
-        with naming(self._name):
+        with translating_errors(self._name):
             sizes = [self._reader.execute(f"PRAGMA {name}").fetchone()[0] for name in _SIZES]
         return int((sizes[0] - sizes[1]) * sizes[2])
 
     def checkpoint(self) -> int | None:
         """Make all writes durable and return the durable applied slot, or None if a reader prevented this."""
-        with naming(self._name):
+        with translating_errors(self._name):
             state, _ = read_state(self._writer, self._name)
             durable = self._factory.save(self._writer)
         return (0 if state is None else state.applied_slot) if durable else None
@@ -275,7 +278,7 @@ class Store:
         return row[0], state.applied_slot
 
     def _one(self, query: str, parameters: Mapping[str, Any]) -> tuple[Any, ...] | None:
-        try:  # `naming` is avoided here, because it would double the cost of a point read.
+        try:  # `translating_errors` is avoided here, because it would double the cost of a point read.
             row: tuple[Any, ...] | None = self._reader.execute(query, parameters).fetchone()
         except UNDERLYING as error:
             raise named(self._name, error) from error

@@ -166,7 +166,7 @@ class Lessor:
             lease = self.leases.get(each)
             left.append(0 if lease is None else self.leases.renew(lease, request.ttl_ms, add=request.add))
             if lease is not None:
-                if request.shards and not self._key_range.is_whole:
+                if request.shards and not self._key_range.has_all_keys:
                     self.leases.add_shards(lease, request.shards)
                 digest.lease(lease.id, lease.deadline_ms)
         return NumbersResult(revision, (*left, *self._other_shards(request.leases))), revision

@@ -157,14 +157,14 @@ class RangeScan:
         """
         while not budget.is_spent:
             if not self._is_complete:
-                self._look(rows, budget)
+                self._read_rows(rows, budget)
             elif self._rest is not None and not self._request.without_count:
                 self._count(rows, budget)
             else:
                 return self._result()
         return None
 
-    def _look(self, rows: Rows, budget: ScanBudget) -> None:
+    def _read_rows(self, rows: Rows, budget: ScanBudget) -> None:
         """Read rows until the page is complete or the budget is spent."""
         assert self._rest is not None
         (start, end), request, page = self._rest, self._request, self._page
@@ -219,7 +219,7 @@ def _page(request: RangeRequest, bytes_max: int) -> _Page:
     if request.sort_target == BY_KEY:
         return _FirstRows(request.limit, bytes_max)
     backwards = request.sort_order == DESCENDING
-    return _BestRows(ORDERS[request.sort_target], request.limit, bytes_max, descending=backwards)
+    return _TopRows(ORDERS[request.sort_target], request.limit, bytes_max, descending=backwards)
 
 
 class _FirstRows:
@@ -242,7 +242,7 @@ class _FirstRows:
         return iter(self._rows)
 
 
-class _BestRows:
+class _TopRows:
     """A page of the first rows in an order other than the scan order."""
 
     def __init__(self, order: Order, limit: int, bytes_max: int, *, descending: bool) -> None:

@@ -79,7 +79,7 @@ class DiskInjectors:
             self._scene.doubts(host)
             self._scene.fired(Fault.STRAY_WRITE)
             by = random.choice((LOST, SECTOR, -SECTOR, 64 * SECTOR))
-            host.disk.log.stray(random.randint(1, 6), by)
+            host.disk.log.misdirect_write(random.randint(1, 6), by)
 
     def _io_error(self, random: Random) -> None:
         host = self._scene.target(random)

@@ -134,7 +134,7 @@ class Scene:
 
     def ended(self, host: Host) -> None:
         """Its process has ended: it is started again, on a disk that it does not refuse."""
-        host.disk.log.stray_no_more()  # what starts next is held to what the disk has kept
+        host.disk.log.cancel_misdirection()  # what starts next is held to what the disk has kept
         if refuses(host.ended_by):
             self.cluster.trace.count("refused by name")
             self._replace(host)

@@ -8,7 +8,7 @@ from typing import Final
 from .graph import Graph
 
 
-def knots(graph: Graph, nodes: Iterable[int], kinds: int) -> Iterator[list[int]]:
+def cyclic_components(graph: Graph, nodes: Iterable[int], kinds: int) -> Iterator[list[int]]:
     """Yield the components that contain a cycle, which are those with at least two nodes."""
     return (component for component in components(graph, nodes, kinds) if len(component) > 1)
 
