@@ -197,7 +197,7 @@ class LeaseKeeper:
     async def _renew_and_requeue(self, due: list[HeldLease], now: float) -> None:
         """Renew copies that are due, and then schedule each one again or report its loss."""
         if not await self._renew(due, now):
-            await self._caller.pause(now + RETRY_PAUSE_S)
+            await self._caller.pause(min(now + RETRY_PAUSE_S, *(held.valid_until for held in due)))
         now = self._clock.now()
         for held in due:
             if not self._is_kept(held):
@@ -268,7 +268,7 @@ class LeaseKeeper:
         command, key = Command(), max(held.key for held in due)
         command.renew.key = key
         command.renew.leases.extend([held.id for held in due])
-        timeout = max(RETRY_PAUSE_S, min(held.valid_until for held in due) - now)
+        timeout = min(held.valid_until for held in due) - now  # A longer attempt would delay the report of a loss.
         sent_at = self._clock.now()
         try:
             reply = await self._caller.call(command.SerializeToString(), key, write=True, timeout=timeout)
