@@ -62,7 +62,7 @@ async def test_an_error_that_replaces_a_connection_failure_is_still_a_connection
         cluster.leader = "n1"  # Only the first attempt then reveals the cause.
         async with client_of(cluster, clock, *ENDPOINTS) as client:
             route_attempts(client, "a1:1", "a2:1", "a3:1", "a1:1")
-            with pytest.raises(kind, match=r"as told; tried 4 times .* \(a1:1\)") as raised:
+            with pytest.raises(kind, match=r"tried 4 times .* \(a1:1\)") as raised:
                 await client._caller.call(b"", b"k", write=True, timeout=3)
         for error in (raised.value, raised.value.again(), pickle.loads(pickle.dumps(raised.value))):  # noqa: S301
             assert isinstance(error, kind) and isinstance(error, errors.ConnectionLost)
@@ -72,7 +72,7 @@ async def test_an_error_that_replaces_a_connection_failure_is_still_a_connection
 async def test_a_timeout_at_a_running_node_is_not_blamed_on_the_nodes_that_are_down(clock):
     async with client_of(without_quorum(clock), clock, *ENDPOINTS) as client:
         route_attempts(client, "a3:1", "a2:1", "a1:1")
-        with pytest.raises(errors.DeadlineExceeded, match=r"as told.*a2:1 \(connection refused\)") as raised:
+        with pytest.raises(errors.DeadlineExceeded, match=r"could not reach .*a2:1 \(connection refused\)") as raised:
             await client._caller.call(b"", b"k", write=True, timeout=0.4)
     assert isinstance(raised.value, errors.ConnectionLost)
 
