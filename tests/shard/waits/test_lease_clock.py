@@ -33,4 +33,10 @@ def test_it_is_due_each_tick_while_there_are_leases_and_when_one_runs_out(
     assert time.due_at(runs_out_ms) == inf, "it does not run"
     time.start(Ballot(1, 1, 1), 1_000, now=5.0)
     time.stamp(6.0)
-    assert time.due_at(runs_out_ms) == due_at
+    assert time.due_at(runs_out_ms) == pytest.approx(due_at)
+
+
+def test_a_lease_has_expired_at_the_time_that_is_due_despite_rounding() -> None:
+    clock = LeaseClock(tick_s=10.0)
+    clock.start(Ballot(1, 1, 1), 1_000, now=5.1)
+    assert [expiry for expiry in range(1_001, 3_000) if clock.ms(clock.due_at(expiry)) != expiry] == []

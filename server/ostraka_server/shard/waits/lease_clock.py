@@ -14,6 +14,9 @@ from math import inf
 
 from ostraka_server.values import Ballot
 
+ROUNDING_S = 1e-6
+"""Added to an expiry time, so that floating-point error cannot leave the group time 1 ms short of it."""
+
 
 class LeaseClock:
     """The group time of one replica. It runs only while that replica is the leader."""
@@ -52,5 +55,5 @@ class LeaseClock:
         """Return when, on the node's clock, the next entry is due if the next lease expires at this group time."""
         if self.ballot is None or next_expiry_ms is None:
             return inf
-        expires_at = self._started_at + (next_expiry_ms - self._started_ms) / 1000
+        expires_at = self._started_at + (next_expiry_ms - self._started_ms) / 1000 + ROUNDING_S
         return min(self._stamped_at + self._tick_s, max(expires_at, self._stamped_at))
