@@ -17,7 +17,7 @@ from .register import UNREAD, Effect
 
 
 def settle(operations: Sequence[Operation]) -> list[Effect]:
-    """Convert one key's operations into the effects that the search must place or may place.
+    """Convert one key's operations into the effects that a linearization must include or may include.
 
     Failed operations, gets without a result, and unknown writes that no operation can have observed are dropped. If an
     unknown write's value was read and no other put writes that value, the write took effect before the first such read
@@ -91,7 +91,7 @@ class _ObservedStates:
 
 
 def _by_revision(effect: Effect) -> tuple[float, bool]:
-    """Sort key that puts each change before the gets that read it, and effects without a revision last."""
+    """Return a sort key that puts each change before the gets that read it, and effects without a revision last."""
     return math.inf if effect.revision is None else effect.revision, effect.operation.kind is Kind.GET
 
 

@@ -37,8 +37,7 @@ ABSENT = Register(None, 0, False)
 
 
 class Effect(NamedTuple):
-    """An operation to be placed at one instant in [call, before]: a successful one, or a write that may have
-    applied."""
+    """An operation to be linearized in [call, before]: a successful one, or a write that may have been applied."""
 
     operation: Operation
     call: float

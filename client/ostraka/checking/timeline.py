@@ -1,4 +1,4 @@
-"""The calls and returns of unplaced operations in time order, as a doubly linked list stored in arrays.
+"""The calls and returns of operations that are not linearized yet, as a doubly linked list in time order.
 
 Removing and restoring an operation take constant time.
 """

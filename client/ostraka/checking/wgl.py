@@ -16,7 +16,7 @@ from .timeline import Timeline
 
 
 class Timed(Protocol):
-    """An operation to be placed in the interval [call, before]. `before` is infinite if the operation is optional."""
+    """An operation to be linearized in [call, before]. `before` is infinite if the operation is optional."""
 
     @property
     def call(self) -> float: ...
@@ -50,7 +50,7 @@ class Search(Generic[Op, State]):
     """The result of a search. `order` explains every result unless `exhausted_budget` or `culprit` is set."""
 
     steps: int
-    """The number of configurations tried."""
+    """The number of search configurations (partial orders with their resulting states) that were tried."""
     exhausted_budget: bool
     """Whether the search exhausted its budget without reaching a verdict."""
     culprit: Op | None
@@ -113,7 +113,7 @@ class _Searcher(Generic[Op, State]):
         return Search(len(seen), False, None, order, state)
 
     def _choices(self, state: State) -> Iterator[tuple[int, State]]:
-        """Yield each operation that can be placed next with the resulting state, earliest deadline first."""
+        """Yield each operation that can be linearized next with the resulting state, earliest deadline first."""
         step, operations = self._model.step, self._operations
         window, first_to_return = self._timeline.window()
         possible = []
@@ -156,16 +156,16 @@ class _Searcher(Generic[Op, State]):
             self._taken ^= 1 << (operation - self._returned)
 
     def _placed_set(self) -> tuple[int, int, int]:
-        """Return the set of placed operations in compact form.
+        """Return the set of linearized operations in compact form.
 
-        It consists of the first unplaced operation, a bit mask of the operations from there on, and a bit mask of the
-        optional operations.
+        It consists of the first operation that is not linearized, a bit mask of the operations from there on, and a bit
+        mask of the optional operations.
         """
         first = self._timeline.first()
         return first, self._placed >> first, self._taken
 
     def _note_dead_end(self, state: State) -> None:
-        """Remember this path if it got furthest in time, or equally far with more operations."""
+        """Remember the current partial order if it got furthest in time, or equally far with more operations."""
         _, culprit = self._timeline.window()
         reached = (self._operations[culprit].before, culprit, len(self._path))
         if reached > self._furthest:

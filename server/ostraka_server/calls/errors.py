@@ -25,7 +25,7 @@ _REJECTIONS = {
     Reason.CLAIMED: Condition.CLAIMED,
     Reason.NOT_LEADER: Condition.COORDINATOR_CHANGED,
 }
-"""The condition for each reason that the state machine gives. Those reasons are stored in sessions and digests."""
+"""Maps the state machine's error reasons, which are stored in sessions and state digests, to each `Condition`."""
 
 
 def rejected(result: Rejected) -> Reply:
@@ -63,7 +63,7 @@ def future_revision(message: str) -> Reply:
 
 
 def no_such_shard(shard: int) -> Reply:
-    """The layout has no such shard."""
+    """The shard layout has no shard with this number."""
     return Condition.NO_SUCH_SHARD.reply(f"there is no shard {shard}")
 
 
@@ -173,7 +173,7 @@ def outcome_unknown(shard: int) -> Reply:
 
 
 def claimed(message: str) -> Reply:
-    """The request conflicts with the claims of a cross-shard transaction.
+    """The request conflicts with the claims (intents) of a cross-shard transaction.
 
     Ordinary calls wait for the claims to be released. Only other cross-shard transactions receive this error.
     """
@@ -189,14 +189,17 @@ def still_claimed() -> Reply:
 
 
 def batch_would_wait() -> Reply:
-    """A shared command would keep all of its callers waiting. Only nodes receive this error."""
+    """A command that batches the puts of several callers would keep all of them waiting.
+
+    Only nodes receive this error.
+    """
     return Condition.BATCH_WOULD_WAIT.reply(
         "the batched puts would have to wait for a leader or for a cross-shard transaction: send each put separately"
     )
 
 
 def batch_blocked() -> Reply:
-    """A client's batch has waited too long for a claim. The SDK then sends each call separately."""
+    """A client's batch has waited too long for a cross-shard transaction. The SDK then sends each call separately."""
     return Condition.BATCH_BLOCKED.reply(
         "an unfinished cross-shard transaction holds some of the keys in this batch: send each request separately"
     )
@@ -229,7 +232,7 @@ def responses_unread(bytes_max: int) -> Reply:
 
 
 def stream_expired(grace_ms: int) -> Reply:
-    """The client keeps using a stream that it was asked to retire. This ends the stream, like `responses_unread`."""
+    """The client keeps using a stream that it was asked to replace. This ends the stream, like `responses_unread`."""
     message = (
         f"the stream was still open connection_age_grace_ms ({grace_ms} ms) after the node asked the client to "
         "retire it: open a new stream"

@@ -21,7 +21,7 @@ from ostraka_server.shard.transfer import within
 from ostraka_server.values import Row
 
 CHECK_INTERVAL_S = 1.0
-"""The longest time between two checks for an unpublished change. It is also the timeout of the write."""
+"""The longest time between two checks for an unpublished layout change, and the timeout of publishing it."""
 
 
 class LayoutPublisher:
@@ -63,7 +63,7 @@ class LayoutPublisher:
         return next((each.next for each in shards if each.group == group and each.next not in taken), 0)
 
     def _write(self, layout: Layout, previous: Row | None) -> None:
-        """Write the layout only if `previous` is still current, because another leader may have reserved numbers."""
+        """Write the layout only if `previous` is current, because another leader may have reserved shard numbers."""
         command = Command()
         if self._system.machine.level < Level.SHARDS:  # Every release supports a plain put.
             command.put.key, command.put.value = LAYOUT_KEY, layout.encode()

@@ -20,20 +20,20 @@ from ostraka_server.shard.group import Group
 from ostraka_server.shard.transfer import transfer
 
 CHECK_INTERVAL_S = 1.0
-"""The time between two checks. Each check transfers at most one leadership."""
+"""The time between two checks of the leader balance. Each check transfers at most one leadership."""
 
 COOLDOWN_S = 60.0
 """A node transfers the same shard at most once in this time. It also declines shards for this long after an operator
 has transferred one away from it."""
 
 DRAINED_S = 3600.0
-"""How long a node declines shards if an operator has transferred away its last one. This ends when it leads again."""
+"""How long a node declines leaderships after an operator has transferred away its last one, unless it leads again."""
 
 DECLINED_S = 10.0
-"""The time before a node that has declined a shard, or has failed to take over, is offered another."""
+"""The time before a node that has declined a shard's leadership, or has failed to take over, is offered another."""
 
 LATE_CHECKS = 2
-"""A node is too slow to lead if this many consecutive checks start more than half an election timeout late."""
+"""A node is too slow to lead if this many consecutive periodic checks start more than half an election timeout late."""
 
 log = logging.getLogger("ostraka.node")
 
@@ -105,7 +105,7 @@ class LeaderBalancer:
         self._declined_at[node] = self._clock.now()
 
     async def _reason_to_decline(self, node: str) -> str | None:
-        """Request the node's status, and return why it must not receive a shard now, or None."""
+        """Request the node's status, and return why it must not lead another shard now, or None."""
         try:
             status = await STATUS.call(self._transport, self._addresses[node], StatusRequest(), CHECK_INTERVAL_S)
         except TransportError as failed:

@@ -157,7 +157,7 @@ class Splitter:
         return at
 
     async def _flush(self, hosted: HostedGroup) -> None:
-        """Wait until all entries that have been applied so far are flushed, or the store is lost."""
+        """Wait until all entries that have been applied so far are flushed, or the store has become unusable."""
         slot = hosted.group.machine.applied_slot
         hosted.flusher.hurry()
         while (
@@ -166,7 +166,7 @@ class Splitter:
             await self._clock.sleep(POLL_S)
 
     async def _median(self, hosted: HostedGroup) -> bytes | None:
-        """Return the approximate median key, or None if the shard has fewer than two keys or its store is lost."""
+        """Return the approximate median key, or None if the shard has fewer than two keys or no usable store."""
         await self._flush(hosted)
         try:
             return await _find_median(hosted.group)
@@ -176,7 +176,7 @@ class Splitter:
 
 
 async def _find_median(group: Group) -> bytes | None:
-    """Search in strides, between which the group's state machine may be replaced. Raises DamagedStore."""
+    """Find the median key in steps, between which the group's state machine may be replaced. Raises DamagedStore."""
     start, end = group.machine.key_range.start, group.machine.key_range.end or None
     marks = [start]
     while not group.lost and (mark := group.machine.rows.milestone(marks[-1], end=end, keys=STRIDE)) is not None:

@@ -21,16 +21,16 @@ from ostraka_server.peers.member_levels import Known, MemberLevels
 from ostraka_server.shard.group import Group
 
 CHECK_INTERVAL_S = 1.0
-"""How often a leader checks whether it can raise its group."""
+"""How often a leader checks whether it can raise its group's feature level."""
 
 POLL_S = 0.05
-"""How often `finish` checks whether all groups have been raised."""
+"""How often `finish` checks whether all groups have reached the new feature level."""
 
 log = logging.getLogger("ostraka.upgrade")
 
 
 class Upgrade:
-    """Raises the groups that this node leads, and reports what the upgrade is waiting for."""
+    """Raises the feature level of the groups that this node leads, and reports what the upgrade is waiting for."""
 
     def __init__(
         self, config: Config, groups: Mapping[int, Group], levels: MemberLevels, peers: Peers, clock: Clock
@@ -52,11 +52,14 @@ class Upgrade:
             await self._clock.sleep(CHECK_INTERVAL_S)
 
     def follow(self, group: Group) -> None:
-        """Also check `group` whenever its leader changes."""
+        """Also check whether the feature level of `group` can be raised whenever its leader changes."""
         group.listeners.append(partial(self._raise_if_due, group))
 
     async def finish(self, deadline: float) -> bool:
-        """Request `goal` for all groups, and return whether they reached it in time. `missing` must be empty."""
+        """Request the highest feature level (`goal`) for all groups, and return whether they reached it in time.
+
+        Call this only if no node prevents the upgrade, that is, if `missing` is empty.
+        """
         goal = self.goal
         self._levels.asked = max(goal, self._levels.asked)
         self._peers.say_hello()  # The Hello carries the request to the leaders.
@@ -73,12 +76,12 @@ class Upgrade:
 
     @property
     def missing(self) -> Sequence[str]:
-        """The nodes that prevent the upgrade to `goal`, each with the reason."""
+        """The nodes that prevent the upgrade to the highest feature level (`goal`), each with the reason."""
         obstacles = ((node, self._obstacle(node, known)) for node, known in zip(self._nodes, self._known, strict=True))
         return [f"{node} {obstacle}" for node, obstacle in obstacles if obstacle]
 
     def waits_for(self, group: Group) -> Sequence[str]:
-        """Return what the group is waiting for before it is raised to `goal`, or nothing if it has that level."""
+        """Return what the group needs to reach the highest feature level (`goal`), or nothing if it has that level."""
         if group.machine.level >= self.goal:
             return ()
         if missing := self.missing:
@@ -88,12 +91,12 @@ class Upgrade:
 
     @property
     def _known(self) -> Sequence[Known]:
-        """The level that each node supports, or level 0 if the node has not sent a Hello yet."""
+        """The feature level that each node supports, or 0 if the node has not reported one yet."""
         return [self._levels.known.get(node, Known(0, 0.0)) for node in self._nodes]
 
     @property
     def _due_at(self) -> float:
-        """The time at which the groups are raised automatically, provided that all nodes support the same level."""
+        """The time at which the upgrade is finished automatically, provided that all nodes support the same level."""
         return max(known.since for known in self._known) + self._finish_after_s
 
     def _obstacle(self, node: str, known: Known) -> str:
@@ -102,7 +105,7 @@ class Upgrade:
         return "" if node == self._own or self._peers.hears(node) else "is not connected"
 
     def _raise_if_due(self, group: Group) -> None:
-        """Raise the group if this node leads it and rules 1 and 2 allow it."""
+        """Raise the group's feature level if this node leads it and rules 1 and 2 of this module allow it."""
         level = min(known.level for known in self._known)
         if level <= group.machine.level or not group.replica.serving:
             return

@@ -23,7 +23,7 @@ SLOW_SHARD_S: Final = 0.1
 """How long a batch of gets waits for its other shards after the first shard has replied."""
 
 SLOW_SHARD_SHARE: Final = 0.25
-"""The same limit as a fraction of the call's remaining time. The client needs the rest for its retry."""
+"""The limit `SLOW_SHARD_S` as a fraction of the call's remaining time. The client needs the rest for its retry."""
 
 
 async def merge_gets(scatter: Scatter) -> Reply:

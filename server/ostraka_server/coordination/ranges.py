@@ -35,10 +35,10 @@ _REVISION_FILTERS: Final = ("min_mod_revision", "max_mod_revision", "min_create_
 
 
 async def merge_range(scatter: Scatter) -> Reply:
-    """Read one page of a range that spans shards, or that names a position.
+    """Read one page of a range that spans shards, or that names a position (one revision per shard).
 
-    A read in key order first fixes the revision of every part, and then reads only as many parts as fill the page. A
-    read in any other order needs the first rows of all parts.
+    A read in key order first fixes the revision of every shard's part, and then reads only as many parts as fill the
+    page. A read in any other order needs the first rows of all parts.
     """
     request = scatter.call.parsed.range
     shards, reply = scatter.shards, Reply()
@@ -79,7 +79,7 @@ def keep_sort_values(part: RangeRequest) -> None:
 def merge_summaries(
     request: RangeRequest, parts: Sequence[RangeRequest], responses: Sequence[RangeResponse], whole: RangeResponse
 ) -> None:
-    """Fill in the header, staleness, total count and position of the merged response."""
+    """Fill in the header, staleness, total count and position (the revision of each shard) of the merged response."""
     whole.header.CopyFrom(responses[0].header)
     whole.staleness_ms = max(each.staleness_ms for each in responses)
     whole.read_revision = max(each.read_revision for each in responses)
@@ -94,7 +94,7 @@ def merge_rows(
 ) -> None:
     """Merge the rows in the requested order, up to the limits.
 
-    The merge stops at the last row of a truncated part, because the rows after it are unknown.
+    The merge stops at the last row of a shard whose response was truncated, because the rows after it are unknown.
     """
     if request.count_only:
         return
@@ -114,7 +114,7 @@ def merge_rows(
 
 
 async def _read_all(scatter: Scatter, parts: Sequence[RangeRequest]) -> Sequence[RangeResponse]:
-    """Read the parts concurrently, each at a single revision."""
+    """Read the shards' parts of a range concurrently, each at a single revision."""
     responses = await scatter.gather(parts)
     if any(response.HasField("position") for response in responses):  # That part spans several shards by now.
         raise ShardSplit
@@ -122,7 +122,7 @@ async def _read_all(scatter: Scatter, parts: Sequence[RangeRequest]) -> Sequence
 
 
 async def _fix_revisions(scatter: Scatter, parts: Sequence[RangeRequest], page: RangeResponse) -> None:
-    """Count the keys of each part, and pin the part to the revision at which they were counted."""
+    """Count the keys in each shard's part of a range, and pin the part to the revision at which they were counted."""
     counts = [RangeRequest() for _ in parts]
     for count, part in zip(counts, parts, strict=True):
         count.CopyFrom(part)
@@ -135,7 +135,7 @@ async def _fix_revisions(scatter: Scatter, parts: Sequence[RangeRequest], page: 
 
 
 async def _read_page(scatter: Scatter, parts: Sequence[RangeRequest], page: RangeResponse) -> None:
-    """Read the parts one after another, in key order, until the page is full."""
+    """Read the shards' parts of a range one after another, in key order, until the page is full."""
     request, size = scatter.call.parsed.range, 0
     for part in reversed(parts) if request.sort_order == DESCENDING else parts:
         is_full = len(page.kvs) == request.limit > 0 or size > scatter.bytes_max // 2
@@ -157,11 +157,12 @@ async def _read_page(scatter: Scatter, parts: Sequence[RangeRequest], page: Rang
 
 
 def _revision_for_next_page(request: RangeRequest, parts: Sequence[RangeRequest], page: RangeResponse) -> int:
-    """Return the `read_revision` to report, for clients that continue with it instead of the position.
+    """Return the `read_revision` to report, for clients that continue with it instead of the per-shard position.
 
-    It is the highest revision of the parts that remain, or of all parts after the last page. If those revisions differ,
-    the highest one is beyond the shared history, so the next request is rejected. A lower one could lie within the
-    shared history, and would silently return keys as they were before a split.
+    It is the highest revision of the shards that remain to be read, or of all shards after the last page. If those
+    revisions differ, the highest one is beyond the history that the shards share from before their split, so the next
+    request is rejected. A lower one could lie within the shared history, and would silently return keys as they were
+    before a split.
     """
     if page.more and request.sort_order == DESCENDING:
         parts = [part for part in parts if part.key < page.kvs[-1].key] or parts
@@ -211,7 +212,7 @@ def _reads_shared_history(request: RangeRequest, shared_revision: int) -> bool:
 
 
 def _position_boundaries(request: RangeRequest) -> Sequence[bytes]:
-    """Return the keys inside the request's range at which a new part of its position starts."""
+    """Return the keys inside the request's range at which its position (one revision per shard) changes shard."""
     start, end = key_bounds(request.key, request.range_end)
     return [part.start for part in request.position.parts if start < part.start and (end is None or part.start < end)]
 

@@ -25,7 +25,7 @@ from ostraka_server.gateway.routing import Shard
 from ostraka_server.gateway.shard_client import ShardClient
 
 OVERLOAD_RETRY_S: Final = 0.5
-"""How long a part is retried if a node rejects it as overloaded.
+"""How long one shard's part of a cross-shard call is retried if a node rejects it as overloaded.
 
 The other parts of the same call may be what fills that node, and they finish soon. The limit is short because calls
 that wait for each other's capacity would otherwise never release it.
@@ -97,7 +97,7 @@ class CallTasks:
 
 
 class PartFailed(Exception):
-    """A shard returned an error for its part, and that error is the reply to the whole call."""
+    """A shard returned an error for its part of a cross-shard call, and that error is the reply to the whole call."""
 
     def __init__(self, reply: Reply) -> None:
         self.reply = reply
@@ -120,11 +120,11 @@ class Scatter:
     clock: Clock
 
     async def send(self, request: Any, *, may_wait: bool = True) -> Reply:
-        """Send one part, which is a request of the call's kind, and return its reply.
+        """Send one shard's part of the call, which is a request of the same kind, and return its reply.
 
         The part has the call's deadline, and is withdrawn if the caller is cancelled. It is routed by its keys, so it
         follows splits and leader changes. If `may_wait` is false, the part fails instead of waiting for a leader or for
-        a claim.
+        a cross-shard transaction.
         """
         call, command = self.call, Command(**{self.call.spec.name: request})
         retry_until = min(call.deadline, self.clock.now() + OVERLOAD_RETRY_S)
@@ -136,7 +136,10 @@ class Scatter:
             await self.clock.sleep(pause_s)
 
     async def gather(self, requests: Iterable[Any]) -> list[Any]:
-        """Send the parts concurrently and return their responses in order. Raises PartFailed for the first error."""
+        """Send the shards' parts of the call concurrently, and return their responses in order.
+
+        Raises PartFailed for the first error.
+        """
         replies = await fan_out(map(self.send, requests))
         for reply in replies:
             if reply.HasField("error"):
@@ -145,7 +148,7 @@ class Scatter:
 
 
 Merge = Callable[[Scatter], Awaitable[Reply]]
-"""Sends the parts of one kind of command and combines their replies. It may raise PartFailed or ShardSplit."""
+"""Sends one kind of command to several shards and combines their replies. It may raise PartFailed or ShardSplit."""
 
 Merges = Mapping[CommandSpec[Any], Merge]
 

@@ -24,7 +24,10 @@ from ostraka_server.shard.group import Group
 from ostraka_server.values import ReplicaId
 
 DEFERRED_S = 0.05
-"""The delay that one write suffers if the fastest follower stalls."""
+"""How long an entry waits for its quorum before it is also sent to the followers that were not needed so far.
+
+One write suffers this delay if the fastest follower stalls.
+"""
 
 DEFERRED_BYTES_MAX = 256 << 10
 """The payload bytes that are deferred for one follower of a group. Merging larger messages saves nothing."""
@@ -40,7 +43,7 @@ class Deferral:
         self._has_timer = False
 
     def put(self, group: Group, to: ReplicaId, message: ReplicaMessage) -> None:
-        """Put a message into the outbox, or defer it if it is an Accept for a spare follower."""
+        """Put a message into the outbox, or defer it if it is an Accept that the quorum does not need."""
         if (earlier := self._deferred.pop((group, to), None)) is not None:
             if isinstance(message, Accept) and _continues(earlier, message):
                 message = Accept(message.ballot, earlier.entries + message.entries, message.decided_through)
@@ -79,7 +82,7 @@ class Deferral:
 
 
 def _needed_at(group: Group) -> float:
-    """Return the time from which the group needs the votes of its spare followers (rule 4)."""
+    """Return the time from which the group needs the votes of the followers whose Accepts are deferred."""
     lead = group.replica.leadership
     return -inf if lead is None else next((each.sent_at + DEFERRED_S for each in lead.pending.values()), inf)
 

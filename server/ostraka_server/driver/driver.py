@@ -40,7 +40,7 @@ that supports splits also supports batched heartbeats."""
 T = TypeVar("T")
 
 Steps = Sequence[tuple[Group, Ready]]
-"""The groups that have output in one iteration, each with its output."""
+"""The groups that have output in one iteration of the driver, each with its output."""
 
 
 class Log(Protocol):
@@ -87,7 +87,7 @@ class Driver:
         self._post_to = Deferral(self._outbox, clock).put
         self._is_disk_busy = False
         self.apply_budget = ApplyBudget(clock.now)
-        """Shared by all groups, and renewed in each iteration."""
+        """The time budget for applying entries. All groups share it, and each iteration of the driver renews it."""
         self.iteration_seconds = seconds()
         self.rejected_messages = 0
         self.sync_seconds = seconds()
@@ -117,7 +117,7 @@ class Driver:
             subscriber(group)
 
     def wake(self, group: Group) -> None:
-        """Include a group in the next iteration."""
+        """Include a group in the driver's next iteration."""
         self._schedule.wake(group)
 
     def truncate(self, group: int, base: int) -> None:
@@ -134,7 +134,7 @@ class Driver:
         await self._truncations_done.wait()
 
     def send(self, group: Group, to: ReplicaId, message: codec.AuxiliaryMessage) -> None:
-        """Send a message that is not part of consensus, without waiting for an iteration.
+        """Send a message that is not part of consensus, without waiting for an iteration of the driver.
 
         The ReadIndex messages of all groups in one iteration of the event loop share one frame per node.
         """
@@ -149,7 +149,7 @@ class Driver:
     # The loop
 
     async def run(self) -> None:
-        """Run an iteration whenever there is work."""
+        """Run an iteration (persist, sync, send and apply) whenever a group has work."""
         schedule = self._schedule
         while True:
             while not schedule.has_work:
@@ -158,7 +158,7 @@ class Driver:
                 await next_turn()  # Without a sync, nothing has yielded to the event loop.
 
     async def iterate(self) -> bool:
-        """Run one iteration for all groups that have work. Return whether it synced the log."""
+        """Persist, sync, send and apply once for all groups that have work. Return whether the log was synced."""
         began = self._clock.now()
         self._send_idle_heartbeats(began)
         groups = self._schedule.start_iteration(began)
@@ -180,7 +180,7 @@ class Driver:
         return must_sync
 
     def _persist(self, steps: Steps) -> bool:
-        """Append promises and entries to the log. Return whether they must be synced before the iteration continues."""
+        """Append promises and entries to the log. Return whether they must be synced before the driver continues."""
         must_sync = False
         entries = payload_bytes = 0
         for group, ready in steps:
@@ -221,7 +221,7 @@ class Driver:
         self._outbox.send()
 
     def _apply(self, groups: Sequence[Group], steps: Steps) -> None:
-        """Apply decided entries within the budget, and reply to the calls that waited for them."""
+        """Apply decided entries within the time budget, and reply to the calls that waited for them."""
         self.apply_budget.renew()
         for group, ready in steps:
             group.finish(ready)
@@ -295,7 +295,7 @@ class Driver:
         self._is_disk_busy = False
 
     def _step_consensus(self, now: float) -> None:
-        """Process messages and timers, and send what needs no sync. All other output waits for the next iteration."""
+        """Process messages and timers, and send what needs no sync. Other output waits until the disk is free."""
         for group in self._schedule.wake_due_for_consensus(now):
             self._post(group, group.step_consensus(now))
             self._schedule.update_consensus(group)
@@ -331,7 +331,7 @@ class Driver:
             self._schedule.wake(group)
 
     def _count_vote(self, group: Group, sender: ReplicaId, vote: Accepted) -> None:
-        """Count a vote immediately. Only the vote that decides an entry causes an iteration."""
+        """Count a follower's vote (an Accepted message) immediately. Wake the driver only if it decides an entry."""
         group.replica.step(sender, vote, self._clock.now())
         if group.replica.has_output():
             self._schedule.wake(group)

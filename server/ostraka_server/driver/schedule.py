@@ -10,7 +10,7 @@ from ostraka_server.shard.group import Group
 
 
 class Schedule:
-    """The groups that the driver must visit. An iteration costs nothing for the others.
+    """The groups that the driver must visit. Other groups cost no CPU time in its iterations.
 
     A group is *awake* if it has new input. It also has two deadlines: one for all its timers, and one for the timers of
     consensus alone, which are the only ones that run while the driver waits for the disk.
@@ -22,7 +22,7 @@ class Schedule:
         self._deadlines: dict[Group, float] = {}
         self._consensus_deadlines: dict[Group, float] = {}
         self.has_work = False
-        """Whether another iteration is needed."""
+        """Whether the driver must run another iteration."""
         self._is_interrupted = False
         self._sleeper: asyncio.Future[None] | None = None
         self._timer: Timer | None = None
@@ -30,12 +30,12 @@ class Schedule:
 
     @property
     def awake(self) -> list[Group]:
-        """The groups that have input for the next iteration."""
+        """The groups that have input for the driver's next iteration."""
         return list(self._awake)
 
     @property
     def next_deadline(self) -> float:
-        """The earliest time at which a group needs an iteration."""
+        """The earliest time at which a group needs an iteration of the driver."""
         return min(self._deadlines.values(), default=inf)
 
     @property
@@ -44,11 +44,11 @@ class Schedule:
         return min(self._consensus_deadlines.values(), default=inf)
 
     def is_awake(self, group: Group) -> bool:
-        """Return whether the group has input for the next iteration."""
+        """Return whether the group has input for the driver's next iteration."""
         return group in self._awake
 
     def wake(self, group: Group) -> None:
-        """Include a group in the next iteration."""
+        """Include a group in the driver's next iteration."""
         self._awake[group] = None
         self.request_iteration()
 
@@ -76,12 +76,12 @@ class Schedule:
         return [group for group, at in self._deadlines.items() if at <= now and group not in self._awake]
 
     def start_iteration(self, now: float) -> list[Group]:
-        """Return the groups that are awake or have reached their deadline, and mark their input as handled."""
+        """Return the groups that have new input or have reached their deadline, and mark their input as handled."""
         awake, self._awake, self.has_work = self._awake, {}, False
         return [group for group, at in self._deadlines.items() if at <= now or group in awake]
 
     def wake_due_for_consensus(self, now: float) -> list[Group]:
-        """Wake the groups that have reached their consensus deadline, and return all groups that are awake."""
+        """Wake the groups that have reached their consensus deadline, and return all groups that have work."""
         for group, at in self._consensus_deadlines.items():
             if at <= now:
                 self._awake[group] = None

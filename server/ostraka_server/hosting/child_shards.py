@@ -22,8 +22,10 @@ POLL_S = 0.1
 
 CAMPAIGN_INTERVAL_S = 0.025
 CAMPAIGNS_MAX = 40
-"""The parent's leader repeats its campaign in the child, because the followers may not have applied the split yet.
-After this many attempts, the normal election timeout applies.
+"""The number of elections that the parent shard's leader starts in a new child shard.
+
+It needs several, because the followers may not have applied the split yet. After this many attempts, the normal
+election timeout applies.
 """
 
 log = logging.getLogger("ostraka.group")
@@ -33,7 +35,7 @@ class ChildShards:
     """Starts the child shards of one node."""
 
     def __init__(self, host: Callable[[ChildShard], Awaitable[HostedGroup]], clock: Clock) -> None:
-        """`host` returns the replica of a child shard, and opens it first if necessary (rule 1)."""
+        """`host` returns the replica of a child shard, and opens it first if necessary (rule 1 in `DESIGN.md`)."""
         self._host = host
         self._clock = clock
         self.uncopied: set[HostedGroup] = set()
@@ -41,7 +43,7 @@ class ChildShards:
         are flushed, so both eventually stop applying. This node should not lead while there are any."""
 
     async def start(self, parent: HostedGroup) -> None:
-        """Start the child of a replica that is paused at a split, and copy the parent's store for it."""
+        """Start the child shard of a replica that is paused at a split, and copy the parent's store for it."""
         split = parent.group.machine.key_range.children[-1]
         async with parent.flusher.frozen_at_split() as has_state:
             can_copy = has_state and parent.group.applier.stored_split == split  # False after a snapshot.
@@ -61,7 +63,7 @@ class ChildShards:
         parent.flusher.hurry()  # After this flush, the child's rows can be removed (rule 6).
 
     async def elect(self, parent: HostedGroup, split: ChildShard) -> None:
-        """If this node leads the parent, make it the child's leader without waiting for an election timeout."""
+        """If this node leads the parent shard, make it lead the child without waiting for an election timeout."""
         if parent.group.leads:
             child = (await self._host(split)).group
             for _ in range(CAMPAIGNS_MAX):
@@ -78,7 +80,7 @@ class ChildShards:
                 await self._clock.sleep(POLL_S)
 
     async def _copy_store(self, parent: HostedGroup, child: HostedGroup) -> None:
-        """Copy the parent's store, retrying until that succeeds. Raises DamagedStore."""
+        """Copy the parent shard's store, retrying until that succeeds. Raises DamagedStore."""
         while True:
             try:
                 return await child.copy_store(parent)

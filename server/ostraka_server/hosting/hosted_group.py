@@ -205,12 +205,12 @@ class HostedGroup:
     # Starting as a child shard
 
     def borrow_store(self, parent: HostedGroup) -> None:
-        """Start serving from the parent's store, which must stay frozen until `copy_store` has finished."""
+        """Start serving from the parent shard's store, which must stay frozen until `copy_store` has finished."""
         self.group.install(self._machine_over(parent.store), self._node.clock.now())
         self.group.applier.borrows_store = True
 
     async def copy_store(self, parent: HostedGroup) -> None:
-        """Copy the parent's store and switch to the copy. Raises StoreError or OSError."""
+        """Copy the parent shard's store and switch to the copy. Raises StoreError or OSError."""
         if not self._node.space.has_room(size := parent._factory.size):
             raise StoreError(f"copying the parent's store of {size} bytes would use the disk reserve: free disk space")
         number, image = parent.group.id, self._factory.begin()
@@ -241,40 +241,40 @@ class HostedGroup:
     # Called by the group
 
     def wake(self) -> None:
-        """See `GroupHost.wake`."""
+        """Include the group in the driver's next iteration."""
         self._node.driver.wake(self.group)
 
     def send(self, to: ReplicaId, message: SnapshotMessage | ReadIndexMessage) -> None:
-        """See `GroupHost.send`."""
+        """Send a message to another replica of the group without waiting for an iteration of the driver."""
         self._node.driver.send(self.group, to, message)
 
     def reroute(self, call: Call) -> None:
-        """See `GroupHost.reroute`."""
+        """Route a call again that had no effect in this group."""
         self._node.services.reroute(self.group, call)
 
     def on_store_lost(self) -> None:
-        """See `GroupHost.on_store_lost`."""
+        """Request a snapshot, because the store is damaged."""
         self.sink.request_snapshot()
 
     def on_split(self) -> None:
-        """See `GroupHost.on_split`."""
+        """Start the child shard that the last applied entry has split off."""
         self._node.services.on_split(self)
 
     # Called by the driver
 
     def on_applied(self) -> None:
-        """See `Hosted.on_applied`."""
+        """Schedule a flush if the group has applied new entries."""
         self.flusher.on_applied()
 
     def receive_snapshot_message(self, sender: ReplicaId, message: SnapshotMessage) -> None:
-        """See `Hosted.receive_snapshot_message`."""
+        """Handle another replica's request for a snapshot, or a part of a snapshot that it sent."""
         if isinstance(message, OfferSnapshot | Chunk):
             self.sink.receive(sender, message)
         else:
             self.source.receive(sender, message)
 
     def offer_snapshot(self, to: ReplicaId, ballot: Ballot) -> None:
-        """See `Hosted.offer_snapshot`."""
+        """Offer a snapshot to a replica that has requested truncated entries."""
         self.source.offer(to, ballot)
 
     # Opening

@@ -87,7 +87,7 @@ class Replicas:
         )
         self.hosted: dict[int, HostedGroup] = {}
         self.digest_checks: dict[int, DigestCheck] = {}
-        """Like `hosted`, keyed by group number."""
+        """The comparison of state digests for each group, by group number."""
         self.local = LocalReplicas(RoutingTable(), self.groups, lambda: self.reserve.refusal)
         self._children = ChildShards(self._host, clock)
         self._hosting = asyncio.Lock()

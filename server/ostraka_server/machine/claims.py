@@ -1,4 +1,7 @@
-"""Claims (intents), which a cross-shard transaction holds from staging a part until resolving it.
+"""Claims (intents), which protect the keys of a cross-shard transaction between the two phases of its commit.
+
+A *part* is one shard's share of the transaction. It holds its claims from when it is staged (prepared) until it is
+resolved (applied or discarded).
 
 Rule 1. No other request may write, or read the current state of, anything that a part writes. No other request may
 write anything that a part reads.
@@ -20,7 +23,7 @@ _AFTER_KEYS = b"l"
 
 
 class Claim(NamedTuple):
-    """A claim on the range [start, end) of keys, leases or locks.
+    """A cross-shard transaction's claim (intent) on the range [start, end) of keys, leases or locks.
 
     The first byte of each bound selects the namespace.
     """
@@ -56,22 +59,22 @@ def _single(space: bytes, name: bytes, *, writes: bool) -> Claim:
 
 
 def of_key(key: bytes, *, writes: bool) -> Claim:
-    """Return the claim on one key."""
+    """Return a transaction's claim (intent) on one key."""
     return _single(_KEY, key, writes=writes)
 
 
 def of_lock(name: bytes, *, writes: bool) -> Claim:
-    """Return the claim that protects the holder of a lock."""
+    """Return the claim (intent) that keeps the holder of a lock from changing during a transaction."""
     return _single(_LOCK, name, writes=writes)
 
 
 def of_lease(lease: int, *, writes: bool) -> Claim:
-    """Return the claim that protects the existence of a lease."""
+    """Return the claim (intent) that keeps a lease from ending during a transaction."""
     return _single(_LEASE, lease.to_bytes(8), writes=writes)
 
 
 def claims_in(spans: Iterable[Span]) -> Iterator[Claim]:
-    """Yield the claims that protect the isolated accesses among `spans`."""
+    """Yield a claim (intent) for each of `spans` that must be isolated from cross-shard transactions."""
     for namespace, start, end, _, writes, isolated in spans:
         if not isolated:
             continue
@@ -82,7 +85,7 @@ def claims_in(spans: Iterable[Span]) -> Iterator[Claim]:
 
 
 class Claims:
-    """All claims in one shard, indexed for conflict checks."""
+    """The claims (intents) of all cross-shard transactions in one shard, indexed for conflict checks."""
 
     def __init__(self) -> None:
         self._singles: SortedDict[bytes, dict[bytes, Claim]] = SortedDict()

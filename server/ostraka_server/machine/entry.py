@@ -21,8 +21,8 @@ class UnknownEntry(UnknownLevel):
 class DecodedEntry(NamedTuple):
     """A decoded entry.
 
-    It has the feature level, the proposal time by the leader's wall clock and in group time, the serialized commands in
-    order, an optional split, and the ballot under which it was proposed.
+    It has the feature level, the proposal time by the leader's wall clock and in group time (the clock for leases), the
+    serialized commands in order, an optional split, and the ballot under which it was proposed.
     """
 
     level: int

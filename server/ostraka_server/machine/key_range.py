@@ -35,7 +35,7 @@ class ChildShard(NamedTuple):
 
 
 def children_in(records: Mapping[bytes, bytes], group: int) -> tuple[ChildShard, ...]:
-    """Return the child shards of `group` from its records. Raises MalformedRecord."""
+    """Return the shards that were split from `group`, according to its metadata records. Raises MalformedRecord."""
     record = decoded(Record, records.get(_NAME, b""))
     return _children(record) if record.group in (0, group) else ()  # Otherwise the records are its parent's.
 
@@ -98,7 +98,7 @@ class KeyRange:
 
     @property
     def sibling(self) -> int:
-        """The other shard that resulted from that split."""
+        """The other shard that resulted from the latest split that involved this shard."""
         return self.children[-1].group if self.children else self.parent
 
     def has(self, key: bytes) -> bool:

@@ -62,7 +62,7 @@ class Machine:
         """The shard's key range. Callers must not modify it."""
         self._history, self._times, self._sessions = History(), RevisionTimes(), Sessions()
         self.staging = Staging(self.key_range)
-        """The staged parts of cross-shard transactions. Callers must not modify them."""
+        """The staged (prepared) parts of cross-shard transactions. Callers must not modify them."""
         self.lessor = Lessor(self._layers, self.key_range, self.staging.claims)
         """The leases and locks. Callers must not modify them."""
         self._participant = Participant(group, self._layers, self.lessor, self.staging, self.rows_at)
@@ -125,7 +125,10 @@ class Machine:
 
     @property
     def digest(self) -> bytes:
-        """16 bytes over the effects of every slot so far: equal on all replicas with the same `applied_slot`."""
+        """A 16-byte hash of the effects of all applied slots.
+
+        Replicas with the same `applied_slot` must agree on it.
+        """
         return self._digest
 
     @property
@@ -203,7 +206,7 @@ class Machine:
         return result
 
     def _perform(self, spec: CommandSpec[Any], request: Any, digest: StateDigest) -> Result:
-        """Check a request and execute it. The order of the checks is part of the entry format."""
+        """Check a request and execute it. The order of the checks must be the same in every release."""
         if self._level < spec.level or (spec is table.TXN and self._level < Level.LEASES and needs_leases(request)):
             return _UNKNOWN  # Reject it like an older release, which does not know these fields.
         if not self.key_range.has_all_keys and (rejected := self.key_range.check(spec, request)) is not None:
@@ -216,12 +219,15 @@ class Machine:
         return _UNKNOWN if handler is None else spec.check(request) or handler(request, digest)
 
     def claims_of(self, spec: CommandSpec[Any], request: Any) -> Sequence[Claim]:
-        """Return what a request would claim in the current state. It must wait for claims that conflict with these."""
+        """Return the claims (intents) on the keys, locks and leases that a request would access in the current state.
+
+        The request must wait for cross-shard transactions that hold conflicting claims.
+        """
         ended = self.lessor.lease_ended_by(spec, request)
         return [*claims_in(spec.spans(request)), *(() if ended is None else ended.claims())]
 
     def _perform_fenced(self, request: FencedRequest, digest: StateDigest) -> Result:
-        """Execute the write if all of its fences hold."""
+        """Execute the write if each lock that it names is held with the given fencing token."""
         if (rejected := self.lessor.check_fences(request)) is not None:
             return rejected
         return self._perform(*table.request_in(request), digest)

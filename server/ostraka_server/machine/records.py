@@ -40,7 +40,7 @@ class Records:
             part.load(stored)
 
     def changed(self) -> dict[bytes, bytes | None]:
-        """Collect the changed records of all components for a delta. Each change is returned once."""
+        """Collect the changed records of all components for a flush. Each change is returned once."""
         return {name: data for part in self._parts for name, data in part.changed().items()}
 
 
@@ -52,7 +52,7 @@ def named(records: Mapping[bytes, bytes], prefix: bytes) -> Iterator[tuple[bytes
 
 
 def decoded(message: type[M], data: bytes) -> M:
-    """Parse a record. Raises MalformedRecord."""
+    """Parse a metadata record of the checkpoint. Raises MalformedRecord."""
     try:
         return message.FromString(data)
     except DecodeError as error:

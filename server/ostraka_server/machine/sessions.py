@@ -31,7 +31,10 @@ SESSIONS_MAX = 10_000
 """The maximum number of sessions. Beyond it, the least recently used session is evicted."""
 
 SESSION_WINDOW = 16_384
-"""The maximum span of open sequence numbers. It exceeds the number of calls that an SDK has in flight."""
+"""The maximum span of a session's unfinished sequence numbers.
+
+It exceeds the number of calls that an SDK has in flight.
+"""
 
 SESSION_ANSWER_BYTES_MAX = 1 << 20
 """The maximum estimated memory of the rows and nested results saved for one client.
@@ -128,7 +131,11 @@ class Sessions:
             digest.unregistered(client)
 
     def enter(self, client: int, sequence: int, answered_below: int, digest: StateDigest) -> Session | Result:
-        """Apply rules 1 to 4. Return the write's result, or its session if the caller must execute it and `keep` it."""
+        """Check a write against its session, following rules 1 to 4 of this module.
+
+        Return the saved result or an error, or else the session if the caller must execute the write and `keep` its
+        result.
+        """
         session = self._table.get(client)
         if session is None:
             return _UNKNOWN
@@ -199,8 +206,8 @@ class Sessions:
 def is_final(command: Command, result: Result) -> bool:
     """Return whether the result is final, and so uses up the write's sequence number.
 
-    If it is not, the client may send the same write again: to the shard that has its keys, after the claims have been
-    released, or in another attempt of a cross-shard transaction.
+    If it is not, the client may send the same write again: to the shard that has its keys, after a conflicting
+    transaction has finished, or in another attempt of a cross-shard transaction.
     """
     if type(result) is Rejected:
         return result.reason not in _RETRYABLE and not command.HasField("commit")
@@ -210,7 +217,7 @@ def is_final(command: Command, result: Result) -> bool:
 def is_never_done(command: Command, error: Rejected) -> bool:
     """Return whether no attempt of this write had or will have an effect, because all get this saved error.
 
-    An expired session knows nothing about other attempts.
+    An EXPIRED error does not qualify, because an expired session has no record of other attempts.
     """
     return bool(command.client) and error.reason != common_pb2.EXPIRED and is_final(command, error)
 

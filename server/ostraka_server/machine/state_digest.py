@@ -94,7 +94,7 @@ class StateDigest:
         self._hash.update(_LOCK.pack(b"K", len(name), change, owner, token) + name)
 
     def token_base(self, base: int) -> None:
-        """Record the base of the shard's fencing tokens."""
+        """Hash the base of the shard's fencing tokens."""
         self._hash.update(_TOKEN_BASE.pack(b"B", base))
 
     def split(self, group: int, at: bytes) -> None:
@@ -102,7 +102,7 @@ class StateDigest:
         self._hash.update(_SPLIT.pack(b"/", group, len(at)) + at)
 
     def stage(self, change: bytes, name: bytes) -> None:
-        """Hash an event of a cross-shard transaction or of one of its parts."""
+        """Hash a step of a cross-shard transaction's two-phase commit."""
         self._hash.update(_STAGE.pack(b"X", change, len(name)) + name)
 
     def value(self) -> bytes:

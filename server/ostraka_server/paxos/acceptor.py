@@ -42,7 +42,7 @@ class Durable:
 
     promised: Ballot = NO_BALLOT
     decided_through: int = 0
-    """Every slot up to it is known decided, and its entry is in the log."""
+    """The last slot of the decided prefix. All slots up to it are known to be decided, and are in the log."""
     entries: tuple[Entry, ...] = ()
     """The entries accepted above `decided_through`, at most one per slot."""
     faulty: tuple[Faulty, ...] = ()
@@ -66,7 +66,7 @@ class Acceptor:
         assert all(slot > self.decided_through for slot in slots), "entries at or below decided_through"
 
     def promise(self, ballot: Ballot, ready: Ready) -> None:
-        """Promise `ballot`. Whatever is released after this Ready's sync may rely on it."""
+        """Promise `ballot`. Messages that are sent after `ready` has been synced may rely on the promise."""
         assert ballot >= self.promised, f"promise would fall from {self.promised} to {ballot}"
         if ballot > self.promised:
             self.promised = ballot
@@ -96,7 +96,7 @@ class Acceptor:
     def accept_own(self, entry: Entry, ready: Ready) -> None:
         """Accept an entry that this replica proposes.
 
-        The leader's window and its adopted entries bound their number.
+        No limit applies here, because the proposal window and the entries adopted at the election bound their number.
         """
         assert entry.ballot == self.promised and entry.slot > self.decided_through
         self._hold(entry)
@@ -135,7 +135,7 @@ class Acceptor:
         return tuple(self.accepted[slot] for slot in sorted(self.accepted) if slot >= first)
 
     def faulty_from(self, first: int) -> tuple[Faulty, ...]:
-        """The slots at or above `first` whose accepted entry is lost, in slot order."""
+        """The slots at or above `first` whose accepted entry is damaged on disk, in slot order."""
         return tuple(self.faulty[slot] for slot in sorted(self.faulty) if slot >= first)
 
     def report(self, first: int) -> Promise | None:

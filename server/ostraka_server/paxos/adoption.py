@@ -1,9 +1,11 @@
-"""Determines what a new leader must propose again. This is the core safety rule of Paxos, and it has no state.
+"""Determines the entries that a new leader must propose again.
 
-For each slot, a promise reports the last accepted entry or that there is none. For a faulty slot it reports only the
-ballot, which is neither of those. The leader may fill such a slot in three cases:
+This is the core safety rule of Paxos, and it has no state.
 
-1. A quorum reports definitely what it accepted. The other replicas then do not matter.
+For each slot, a promise reports the last accepted entry or that there is none. For a faulty slot, whose accepted entry
+is damaged on disk, it can report only the ballot. The leader may fill such a slot in three cases:
+
+1. A quorum of replicas has promised without reporting the slot as faulty. The other replicas then do not matter.
 2. A promise has an entry with the faulty slot's ballot or a higher one. The highest ballot and its payload are then
 known, because a slot has only one payload per ballot.
 3. Every member has promised. A chosen entry was accepted by a quorum and not every copy of it is lost, so if any entry

@@ -3,7 +3,7 @@
 - PRE_VOTING: The candidate asks whether a quorum would promise its ballot (pre-vote). No ballot is used up yet.
 - PREPARING: The candidate has durably promised its own ballot and collects promises.
 - RECOVERING: A quorum has promised. The candidate fetches the slots that any of them knows to be decided before it
-proposes anything. If faulty slots leave the chosen value open, it waits for more promises.
+proposes anything. If damaged log entries make it impossible to determine a chosen value, it waits for more promises.
 """
 
 from __future__ import annotations

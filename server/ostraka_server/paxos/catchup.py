@@ -52,7 +52,10 @@ class CatchUp:
         return self._source
 
     def answered(self, source: ReplicaId, now: float) -> bool:
-        """Return whether a Decided from `source` was requested. If so, the next fetch may be sent immediately."""
+        """Return whether a `Decided` message from `source` was requested.
+
+        If so, the next fetch may be sent immediately.
+        """
         if self._asked != source:
             return False
         self._asked = None

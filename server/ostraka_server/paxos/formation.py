@@ -40,19 +40,22 @@ class Announcement:
     identity: Identity
     stage: Stage
     members: tuple[Identity, ...] = ()
-    """All initial members, sorted by node, from RECORDED on."""
+    """All initial members, sorted by node, once the sender has reached the stage RECORDED."""
 
 
 class FormationError(Exception):
-    """This node must stop. The message gives the reason and the remedy."""
+    """This node cannot join the cluster and must stop. The message gives the reason and the remedy."""
 
 
 class PeerRejected(Exception):
-    """The announcing node is rejected. This node continues normally."""
+    """A peer is rejected, for example because it is not a member of the cluster. This node continues normally."""
 
 
 class Formation:
-    """Tracks a node's stage of formation. The caller makes each `announcement` durable before sending it."""
+    """Tracks a node's progress in forming the cluster.
+
+    The caller makes each `announcement` durable before sending it.
+    """
 
     def __init__(self, own: Announcement, expected: frozenset[str]) -> None:
         assert own.identity.node in expected
@@ -68,12 +71,12 @@ class Formation:
 
     @property
     def started(self) -> bool:
-        """Whether the first epoch has begun."""
+        """Whether the cluster is formed, so that consensus may begin."""
         return self._own.stage is Stage.STARTED
 
     @property
     def missing(self) -> list[str]:
-        """The nodes that the next stage waits for."""
+        """The nodes that the next stage of cluster formation waits for."""
         need = Stage.FORMATTED if self._own.stage is Stage.FORMATTED else Stage.RECORDED
         others = self._expected - {self._own.identity.node}
         return sorted(n for n in others if n not in self._heard or self._heard[n].stage < need)

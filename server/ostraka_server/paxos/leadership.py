@@ -24,7 +24,7 @@ from ostraka_server.paxos.ready import Ready
 from ostraka_server.values import NO_OP, Ballot, Entry, ReplicaId
 
 SPARE_RESET_ENTRIES = 10
-"""After this number of entries, the next heartbeat clears `spare`, so that the fastest followers are found again."""
+"""The number of entries after which `Leadership.spare` is cleared, so that the fastest followers are found again."""
 HEARTBEATS_KEPT = 64
 """The number of recent heartbeats whose send time the leader remembers."""
 
@@ -73,13 +73,13 @@ class Leadership:
     ) -> None:
         self.ballot = ballot
         self.barrier = 0
-        """The slot of the barrier entry, or 0 until it is proposed."""
+        """The slot of the barrier, which is the leader's first new entry, or 0 until it is proposed."""
         self.pending: dict[int, Pending] = {}
         """The undecided proposals by slot, in slot order."""
         self.pending_bytes = 0
         self.next_slot = acceptor.decided_through + 1
         self.nonce = 0
-        """The last nonce used."""
+        """The nonce of the most recent heartbeat."""
         self.heartbeat_at = now
         self.heard = dict.fromkeys(others, now)
         self.reads = ReadRounds(quorum - 1)
@@ -100,7 +100,7 @@ class Leadership:
         self._retransmissions: dict[ReplicaId, Retransmission] = {}
 
     def begin(self, adopted: Iterable[tuple[int, bytes]], now: float, ready: Ready) -> None:
-        """Propose again every entry that may have been chosen earlier, followed by the barrier."""
+        """Propose again every entry that may have been chosen earlier, followed by a no-op as the barrier."""
         for slot, payload in adopted:
             proposed = self.propose(payload, now, ready)
             assert proposed == slot, "slots are handed out in order"
@@ -110,19 +110,19 @@ class Leadership:
 
     @property
     def decided_through(self) -> int:
-        """Every slot up to it is known decided."""
+        """The last slot of the decided prefix: all slots up to it are known to be decided."""
         return self._acceptor.decided_through
 
     @property
     def serving(self) -> bool:
-        """Whether the barrier is decided, so that reads may be confirmed."""
+        """Whether the leader's first new entry (the barrier) is decided, so that reads may be confirmed."""
         return 0 < self.barrier <= self._acceptor.decided_through
 
     # Proposals
 
     @property
     def has_room(self) -> bool:
-        """Whether the leader accepts proposals: the barrier is decided, no transfer runs, and the window is open."""
+        """Whether the leader accepts proposals: it is `serving`, is not transferring, and its window is not full."""
         if not self.serving or self.transfer is not None:
             return False
         config = self._config
@@ -141,7 +141,7 @@ class Leadership:
         return entry.slot
 
     def flush(self, ready: Ready) -> None:
-        """End an iteration by sending its proposals in one Accept and starting a round for waiting reads."""
+        """Send the new proposals in one Accept, and start a round of heartbeats if reads are waiting for one."""
         if self._unsent:
             self._send_proposals(ready)
         if self.reads.wants_round and self.serving:
@@ -173,7 +173,7 @@ class Leadership:
                 self._retransmit_batch(replica, now, ready)
 
     def _decide_chosen(self, ready: Ready) -> None:
-        """Decide the gapless prefix of chosen entries, and remove it from the window."""
+        """Decide the gapless prefix of chosen entries, and remove it from the pending proposals."""
         through = before = self._acceptor.decided_through
         while (pending := self.pending.get(through + 1)) and len(pending.accepted_by) >= self._quorum:
             del self.pending[through + 1]
@@ -188,7 +188,7 @@ class Leadership:
     # Time
 
     def has_active_quorum(self, now: float) -> bool:
-        """Whether a quorum, the leader included, was heard within an election timeout."""
+        """Return whether a quorum, counting the leader, has responded within an election timeout."""
         since = now - self._config.election_timeout_s
         return 1 + sum(heard >= since for heard in self.heard.values()) >= self._quorum
 
@@ -278,7 +278,7 @@ class Leadership:
     # Reads
 
     def read_index_for(self, ballot: Ballot) -> int | None:
-        """Return the read index for a replica that has promised `ballot`, or None if a round must confirm it.
+        """Return the read index for a replica that has promised `ballot`, or None if heartbeats must confirm it.
 
         See rule 5 in `reads.py`.
         """
@@ -320,7 +320,7 @@ class Leadership:
 
         This is for a leader that is too slow for a regular transfer. It picks the most advanced, and then the fastest,
         of the followers that it has not tried yet. It keeps leading until that follower's ballot deposes it. The
-        message is sent with the next iteration or heartbeat.
+        message is sent with the driver's next iteration or with the next heartbeat.
         """
         if self._successors_tried >= self._acks.keys():
             self._successors_tried.clear()
@@ -330,7 +330,10 @@ class Leadership:
             self._successors_tried.add(self._successor)
 
     def _hand_over(self, transfer: LeadershipTransfer, ack: HeartbeatAck, now: float, ready: Ready) -> None:
-        """Ask the target to start an election if it has caught up. Otherwise send it the decided prefix soon."""
+        """Ask the target of a leadership transfer to start an election if it has caught up.
+
+        Otherwise, send it the decided prefix soon.
+        """
         if ack.decided_through == self.decided_through and not transfer.asked:
             transfer.asked = True
             ready.before_sync.append(Send(transfer.target, TakeOver(self.ballot)))

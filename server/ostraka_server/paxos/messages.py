@@ -41,7 +41,7 @@ class Prepare:
 class Promise:
     """Phase 1b. It reports the sender's decided prefix, which the candidate must fetch, and the entries above it.
 
-    For the slots in `faulty`, the sender accepted an entry that it can no longer read.
+    For the slots in `faulty`, the sender accepted an entry that it can no longer read from its disk.
     """
 
     ballot: Ballot

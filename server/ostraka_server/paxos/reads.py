@@ -1,4 +1,4 @@
-"""Linearizable reads by read index (`read_index` in the code).
+"""Confirms linearizable reads with the ReadIndex protocol.
 
 The leader notes its decided prefix. A round of heartbeats then confirms that no other leader can have passed it.
 
@@ -24,7 +24,7 @@ from ostraka_server.values import ReplicaId
 
 @dataclass(frozen=True, slots=True)
 class Round:
-    """Reads that wait for a quorum to acknowledge this nonce or a later one."""
+    """Reads that wait for a quorum to acknowledge a heartbeat with this nonce or a later one."""
 
     nonce: int
     read_index: int
@@ -32,7 +32,7 @@ class Round:
 
 
 class ReadRounds:
-    """Tracks a leader's reads that wait for a round, and the single round in flight."""
+    """Tracks a leader's reads that wait for a round of heartbeats, and the single round in flight."""
 
     def __init__(self, others_needed: int) -> None:
         self._others_needed = others_needed  # The acknowledgements that form a quorum with the leader.
@@ -41,7 +41,7 @@ class ReadRounds:
         self._acknowledged: dict[ReplicaId, int] = {}
 
     def add(self, read: int) -> None:
-        """Queue a read for the next round."""
+        """Queue a read for the next round of heartbeats."""
         self._waiting.append(read)
 
     @property
@@ -51,11 +51,11 @@ class ReadRounds:
 
     @property
     def wants_round(self) -> bool:
-        """Whether a round should begin now."""
+        """Whether a round of heartbeats should begin now."""
         return self._round is None and bool(self._waiting)
 
     def begin(self, nonce: int, read_index: int) -> None:
-        """Begin a round for every waiting read. The caller sends `nonce` to all others after this."""
+        """Begin one round of heartbeats for all waiting reads. The caller then sends `nonce` to all followers."""
         assert self.wants_round
         assert nonce > max(self._acknowledged.values(), default=0), "a nonce used before"
         self._round = Round(nonce, read_index, tuple(self._waiting))
@@ -66,7 +66,7 @@ class ReadRounds:
         self._acknowledged[replica] = max(nonce, self._acknowledged.get(replica, 0))
 
     def confirmed(self) -> Round | None:
-        """Finish and return the current round if a quorum has acknowledged it, or else return None."""
+        """Finish and return the current round of heartbeats if a quorum has acknowledged it, or else return None."""
         current = self._round
         if current is None:
             return None

@@ -47,7 +47,10 @@ class Ready:
     """The reads that this replica cannot confirm, because it is not the leader."""
 
     def __init__(self) -> None:
-        """Create an empty Ready. This runs in every iteration, and the generated `__init__` takes twice as long."""
+        """Create an empty Ready.
+
+        This runs in every iteration of the driver, and the generated `__init__` takes twice as long.
+        """
         self.before_sync = []
         self.promise = None
         self.entries = []
@@ -59,7 +62,7 @@ class Ready:
         self.failed_reads = []
 
     def must_sync(self) -> bool:
-        """Whether anything has to be durable before the rest may happen."""
+        """Whether the log must be synced before `after_sync` is sent and `decided` is applied."""
         return self.promise is not None or bool(self.entries) or bool(self.learned)
 
     def take_durable(self) -> Sequence[Entry]:

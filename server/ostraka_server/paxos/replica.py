@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from random import Random
 
 ROUND_MAX = 1 << 62
-"""Messages with a higher round are invalid and ignored. An election increments the round by only one."""
+"""The highest valid round of a ballot. Messages above it are ignored, because an election adds only one round."""
 
 
 class Replica:
@@ -92,7 +92,7 @@ class Replica:
 
     @property
     def serving(self) -> bool:
-        """Whether this replica is the leader and its barrier is decided, so that it may confirm reads."""
+        """Whether this replica leads and its first new entry (the barrier) is decided, so that it may confirm reads."""
         return self.leadership is not None and self.leadership.serving
 
     @property
@@ -112,7 +112,7 @@ class Replica:
 
     @property
     def decided_through(self) -> int:
-        """Every slot up to it is known decided."""
+        """The last slot of the decided prefix: all slots up to it are known to be decided."""
         return self._acceptor.decided_through
 
     @property
@@ -155,7 +155,7 @@ class Replica:
             self._before_sync(source, Fetch(self.ballot, self.decided_through + 1))
 
     def idle_heartbeats(self, now: float, again_at: float) -> Sequence[Send]:
-        """See `Leadership.idle_heartbeats`. These heartbeats are returned directly and are not added to the `Ready`."""
+        """Return the heartbeats that an idle leader has due, instead of adding them to the `Ready`."""
         return self.leadership.idle_heartbeats(now, again_at) if self.leadership else ()
 
     def receive_idle_heartbeat(self, sender: ReplicaId, message: Heartbeat, now: float) -> HeartbeatAck | None:
@@ -391,8 +391,8 @@ class Replica:
     def _recover(self, campaign: Campaign, now: float) -> None:
         """Become the leader if nothing is left to recover.
 
-        Decided slots that only another replica knows are fetched first. If faulty slots leave the chosen value open,
-        the candidate waits for more promises or for the election timeout.
+        Decided slots that only another replica knows are fetched first. If damaged log entries make it impossible to
+        determine a chosen value, the candidate waits for more promises or for the election timeout.
         """
         source, through = campaign.most_advanced()
         if self.decided_through < through:
@@ -422,7 +422,7 @@ class Replica:
         self._election_at = now + self._election_timeout_s
 
     def _note_round(self, ballot: Ballot) -> None:
-        """Track the highest valid round seen, which the next election must exceed."""
+        """Track the highest valid ballot round seen, which the next election must exceed."""
         if ballot.round <= ROUND_MAX:
             self._highest_round = max(self._highest_round, ballot.round)
 

@@ -36,7 +36,7 @@ class Backlog:
         return bool(self._entries)
 
     def extend(self, entries: Iterable[Entry]) -> None:
-        """Keep the entries that continue the sequence, up to `BACKLOG_BYTES_MAX`."""
+        """Keep the entries that directly follow those already kept, up to `BACKLOG_BYTES_MAX`."""
         for entry in entries:
             if entry.slot == self._last + 1 and (not self._entries or self._bytes < BACKLOG_BYTES_MAX):
                 self._entries.append(entry)
@@ -120,7 +120,7 @@ class Applier:
         self._backlog = Backlog(machine.applied_slot)
 
     def get(self, key: bytes) -> Row | None:
-        """Read a row from the local state. If the store is damaged, mark the state as lost and raise DamagedStore."""
+        """Read a row from the local state. If the store is damaged, stop using the machine and raise DamagedStore."""
         try:
             return self.machine.get(key)
         except DamagedStore as damage:
@@ -144,7 +144,7 @@ class Applier:
         return bool(self._backlog) or self.unread is not None
 
     def apply(self, entries: Iterable[Entry]) -> None:
-        """Apply newly decided entries as far as the budgets allow. The rest waits for `resume`."""
+        """Apply newly decided entries as far as the time and memory budgets allow. The rest waits for `resume`."""
         self._backlog.extend(entries)
         self._apply_backlog()
 
@@ -154,7 +154,7 @@ class Applier:
         self.resume()
 
     def resume(self) -> None:
-        """Apply waiting entries as far as the budgets allow."""
+        """Apply waiting entries as far as the node's time and memory budgets allow."""
         self._apply_backlog()
         self._on_progress()
         if self.unread is not None:  # Only an iteration reads the log, and an idle group would not get one.
@@ -175,7 +175,7 @@ class Applier:
         self.lost = True
 
     def report_damage(self, damage: DamagedStore) -> None:
-        """Mark the state as lost, because a read or a write has found the store to be damaged."""
+        """Stop using the state machine, because a read or a write has found the store to be damaged."""
         if not self.lost:
             self.stats.damaged_stores += 1
             log.error("store is damaged and will be rebuilt", extra=fields(group=self.group, why=str(damage)))

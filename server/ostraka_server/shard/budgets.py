@@ -13,7 +13,10 @@ from ostraka_server.machine.entry import decode_entry
 from ostraka_server.values import Entry
 
 APPLY_MS_MAX = 50
-"""The time that one iteration may spend applying entries. An entry that has started is always finished."""
+"""The time that one iteration of the driver may spend applying entries.
+
+An entry that has started is always finished.
+"""
 
 UNFLUSHED_BYTES_MAX = 64 << 20
 """When the unflushed changes of all groups reach this size, the groups that exceed their equal share of it stop
@@ -21,7 +24,7 @@ applying until they have been flushed. The total therefore stays below twice thi
 
 
 class ApplyBudget:
-    """Limits the time spent applying entries in one iteration, so that heartbeats and sockets are not starved.
+    """Limits the time spent applying entries in one driver iteration, so that heartbeats and I/O are not starved.
 
     The budget is per node, because one cross-shard range delete is a slow entry in every shard.
 
@@ -42,7 +45,7 @@ class ApplyBudget:
         self._spent_ms += (self.now() - since) * 1000
 
     def admits(self, entry: Entry, resume: Callable[[], None]) -> bool:
-        """Return whether an entry may be applied now. If not, `resume` is called in a later iteration."""
+        """Return whether an entry may be applied now. If not, `resume` is called in a later driver iteration."""
         if self._spent_ms < APPLY_MS_MAX:
             return True
         self._second_budget_end_ms = min(self._second_budget_end_ms, self._spent_ms + APPLY_MS_MAX)
@@ -52,7 +55,7 @@ class ApplyBudget:
         return False
 
     def renew(self) -> None:
-        """Start the budget of a new iteration, and resume the groups that had to stop."""
+        """Start the time budget for a new iteration of the driver, and resume the groups that had to stop."""
         self._spent_ms, self._second_budget_end_ms = 0.0, inf
         while self._stopped and self._spent_ms < APPLY_MS_MAX:
             resume = next(iter(self._stopped))

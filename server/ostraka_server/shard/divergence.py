@@ -22,16 +22,16 @@ from ostraka_server.logging_setup import fields
 from ostraka_server.shard.group import Group
 
 ROUNDS_MAX = 8
-"""The number of comparisons that are kept open for replicas that lag."""
+"""The number of state digest comparisons that are kept open for replicas that lag."""
 
 MAJORITY_WAIT_S = 5.0
-"""How long differing digests wait for the digests of the remaining replicas before rule 4 applies."""
+"""If state digests differ without a majority, how long to wait for those of other replicas before reporting it."""
 
 log = logging.getLogger("ostraka.group")
 
 
 class Mismatch(NamedTuple):
-    """A replica's digest differed from that of other replicas."""
+    """A replica's state digest differed from that of other replicas."""
 
     slot: int
     is_outvoted: bool
@@ -40,7 +40,7 @@ class Mismatch(NamedTuple):
 
 @dataclass(slots=True)
 class _Round:
-    """The digests at one slot, by node."""
+    """The state digests at one slot, by node."""
 
     digests: dict[str, bytes] = field(default_factory=dict)
     changed_at: float = 0.0
@@ -56,9 +56,9 @@ class DigestCheck:
         self._unjudged: dict[str, int] = {}
         """The slot of each node's most recent digest, until that digest has been compared with a majority."""
         self.mismatches: dict[str, Mismatch] = {}
-        """By node."""
+        """The replicas whose state digests differ from those of the others, by node."""
         self.verified_slot = 0
-        """The last slot at which this node's replica agreed with a majority."""
+        """The last slot at which this replica's state digest matched that of a majority."""
 
     @property
     def nodes(self) -> list[str]:
@@ -66,7 +66,7 @@ class DigestCheck:
         return sorted(self._group.members.values())
 
     def start_round(self) -> int | None:
-        """If this replica leads, request its own digest at the last proposed slot and return that slot."""
+        """If this replica leads, request its own state digest at the last proposed slot and return that slot."""
         leadership = self._group.replica.leadership
         if leadership is None or not leadership.serving:
             return None
@@ -75,7 +75,7 @@ class DigestCheck:
         return slot
 
     def request(self, slot: int) -> None:
-        """Record this replica's digest at `slot`, unless the replica has already passed that slot."""
+        """Record this replica's state digest at `slot`, unless the replica has already passed that slot."""
         applier = self._group.applier
         if not applier.lost and slot == applier.machine.applied_slot:
             applier.sampled_digests[slot] = applier.machine.digest
@@ -94,7 +94,7 @@ class DigestCheck:
                 yield slot, digest
 
     def add(self, node: str, slot: int, digest: bytes, now: float) -> None:
-        """Record the digest of a node's replica, and compare it with the others at its slot."""
+        """Record the state digest of a node's replica, and compare it with the others at its slot."""
         round_ = self._rounds.setdefault(slot, _Round())
         if round_.digests.get(node) != digest:
             round_.digests[node], round_.changed_at = digest, now
@@ -104,14 +104,17 @@ class DigestCheck:
         self.compare(now)  # Otherwise the node's next digest could replace this one before it has been judged.
 
     def compare(self, now: float) -> None:
-        """Update `mismatches`. Call this periodically too, because rule 4 depends on the time."""
+        """Update `mismatches`. Call this periodically too, because a mismatch without a majority is reported late."""
         for node, slot in tuple(self._unjudged.items()):
             round_ = self._rounds.get(slot)
             if round_ is None or self._judge(node, slot, round_, now):
                 del self._unjudged[node]
 
     def _judge(self, node: str, slot: int, round_: _Round, now: float) -> bool:
-        """Judge one digest. Return whether there was a majority to compare it with."""
+        """Compare one replica's state digest with the others.
+
+        Return whether there was a majority to compare it with.
+        """
         digests = round_.digests
         ((commonest, votes),) = Counter(digests.values()).most_common(1)
         if votes >= self._group.replica.quorum:

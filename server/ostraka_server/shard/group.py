@@ -30,7 +30,7 @@ INBOX_BYTES_MAX = 16 << 20
 """The size of the messages that may wait for one group while the disk hangs. Further messages are dropped."""
 
 INBOX_FULL = "too many messages wait"
-"""The reason under which such dropped messages are counted."""
+"""The `reason` label under which the metrics count the messages that were dropped from a full inbox."""
 
 MESSAGE_BYTES = 512
 """The memory that a waiting message takes in addition to its encoded size."""
@@ -43,7 +43,7 @@ class GroupHost(Protocol):
         """Include the group in the driver's next iteration."""
 
     def send(self, to: ReplicaId, message: ReadIndexMessage) -> None:
-        """Send a message to another replica of the group without waiting for an iteration."""
+        """Send a message to another replica of the group without waiting for an iteration of the driver."""
 
     def reroute(self, call: Call) -> None:
         """Take back a call that had no effect here, because the leader changed, the state was lost, or a split moved
@@ -120,7 +120,7 @@ class Group:
 
     @property
     def machine(self) -> Machine:
-        """The applied state. It must not be used while the state is `lost`."""
+        """The applied state. It must not be used while `lost` is true."""
         return self.applier.machine
 
     @property
@@ -199,7 +199,7 @@ class Group:
     # The driver's side
 
     def receive(self, sender: ReplicaId, message: Message, size: int = 0) -> None:
-        """Queue a consensus message of `size` encoded bytes for the next step.
+        """Queue a consensus message of `size` encoded bytes for the next call of `step`.
 
         If the inbox is full, messages from other replicas are dropped. Unlike the replica's own, they are sent again.
         """
@@ -210,7 +210,7 @@ class Group:
             self._inbox_bytes += MESSAGE_BYTES + size
 
     def receive_read_index(self, sender: ReplicaId, message: ReadIndexMessage) -> None:
-        """Handle a ReadIndex request or response. Usually this needs no iteration."""
+        """Handle a ReadIndex request or response. Usually this needs no iteration of the driver."""
         reads = self.read_index
         is_handled = reads.receive(sender, message, self._clock.now())
         self._serve_reads()

@@ -115,7 +115,10 @@ class PendingWrites:
         return calls
 
     def _replaced_bytes(self, call: Call) -> int:
-        """Sum the old values only up to the limit, because reading all of them could take seconds."""
+        """Return the size of the old values that a write replaces.
+
+        Counting stops at `REPLACED_BYTES_MAX`, because reading all of them could take seconds.
+        """
         replaced = 0
         for size in self._replaced_sizes(call):
             replaced += size
@@ -185,20 +188,23 @@ class Proposer:
         self._wake()
 
     def hurry(self) -> None:
-        """Propose lazy writes without further delay, because another request may be waiting for them."""
+        """Propose writes added with `lazily` without further delay, because another request may be waiting for them."""
         if -inf < self.writes.due < inf:
             self.writes.hurry()
             self._wake()
 
     def propose_writes(self, now: float, stamp: Callable[[float], int]) -> None:
-        """Propose the writes that are due, as far as the window allows. `stamp` returns the group time for an entry."""
+        """Propose the writes that are due, as far as the proposal window allows.
+
+        `stamp` returns the group time (the clock for leases) to store in an entry.
+        """
         while now >= self.writes.due and self._replica.has_room and (calls := self.writes.next_batch()):
             self._propose(now, [call.command for call in calls], stamp(now), calls=calls)
             self._applier.stats.proposals += 1
             self._applier.stats.entry_commands.observe(len(calls))
 
     def propose_own(self, now: float, group_ms: int, commands: Sequence[Command]) -> int:
-        """Propose commands for which no client waits, and return their slot. The window must have room."""
+        """Propose commands for which no client waits, and return their slot. The proposal window must have room."""
         return self._propose(now, [command.SerializeToString() for command in commands], group_ms)
 
     def raise_level(self, level: int) -> bool:

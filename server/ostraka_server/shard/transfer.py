@@ -16,13 +16,13 @@ class TransferFailure(Enum):
     """Why the target of a transfer does not lead. The values are explanations for operators."""
 
     BUSY = "the leader has just been elected, or another transfer is in progress"
-    """The transfer did not start."""
+    """The leadership transfer did not start."""
 
     NOT_CAUGHT_UP = "the node did not catch up with the leader in time; check that it is running and reachable"
     """The transfer was abandoned before the target was asked to take over."""
 
     UNCONFIRMED = "the node has not taken over in time, but it still may; see `ostraka shards`"
-    """The target was asked to take over, or may still be asked."""
+    """The target of the leadership transfer was asked to take over, or may still be asked."""
 
 
 async def transfer(group: Group, target: ReplicaId, clock: Clock, deadline: float) -> TransferFailure | None:

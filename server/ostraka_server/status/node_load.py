@@ -79,7 +79,7 @@ class NodeLoad:
         )
 
     def _lag(self) -> float:
-        """Return the largest number of decided but unapplied entries in any replica, in units of the Paxos window."""
+        """Return the largest number of decided but unapplied entries in any replica, divided by the window size."""
         groups = () if (serving := self._serving()) is None else serving.replicas.groups.values()
         usable = ((group.replica, group.machine) for group in groups if not group.lost)
         lags = ((each.decided_through - machine.applied_slot) / each.config.window_entries for each, machine in usable)

@@ -65,14 +65,16 @@ class NodeStatus:
 
     @property
     def ready(self) -> bool:
-        """Whether every group can serve here and the links to the other nodes work. /readyz lists what is missing."""
+        """Whether every group can serve here and the connections to other nodes work. /readyz lists the problems."""
         return bool(self.groups) and not shard_problems(self.groups) and not self._links.problems()
 
     def is_healthy(self) -> bool:
-        """Whether gRPC health may report the node as serving. Call this regularly once the groups are open.
+        """Return whether gRPC health checks may report the node as serving.
 
-        A starting node must be `ready`, so that a rolling restart can wait for either. After that, or after
-        `STARTUP_S`, only the links count, because one failed shard must not take every node out of rotation.
+        Call this regularly once the groups are open. A starting node is healthy only when it is `ready`, so that a
+        rolling restart can wait for gRPC health as well as for /readyz. Once it has been ready, or after `STARTUP_S`,
+        only its connections to the other nodes count, because one failed shard must not take every node out of
+        rotation.
         """
         if not self.groups:
             return False

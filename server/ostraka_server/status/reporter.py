@@ -1,4 +1,4 @@
-"""Exchanges periodic reports with the other nodes: the state of the links, and state digests.
+"""Exchanges periodic reports with the other nodes: the state of their connections, and state digests.
 
 A report is a field of a frame, not a replica message. It does not pass through the driver, so it wakes no group, and
 releases that do not know the field ignore it.
@@ -19,16 +19,16 @@ from ostraka_server.wire.replica_pb2 import Report
 REPORT_INTERVAL_S = 1.0
 
 STARTING_INTERVAL_S = 0.1
-"""Reports are sent this often until the node has joined, so that it becomes ready quickly."""
+"""Reports are sent this often until the node is connected to enough other nodes, so that it becomes ready quickly."""
 
 COMPARE_INTERVAL_S = 10.0
-"""How often a leader starts a comparison of its replicas."""
+"""How often a leader starts a comparison of its replicas' state digests."""
 
 log = logging.getLogger("ostraka.node")
 
 
 class Reporter:
-    """Sends and receives the reports of one node, from the time its groups are open."""
+    """Sends and receives one node's reports of connections and state digests, from the time its groups are open."""
 
     def __init__(self, peers: Peers, links: Links, checks: Mapping[int, DigestCheck], clock: Clock) -> None:
         """`checks` has an entry for each group, and grows when a shard is split."""
@@ -39,7 +39,7 @@ class Reporter:
         self._sent_links = Report()
         self._problems: list[str] = []
         self.listeners: list[Callable[[], None]] = []
-        """Called before each periodic report, and when the problems with the links have changed."""
+        """Called before each periodic report, and when this node's connectivity problems have changed."""
 
     async def run(self) -> None:
         """Send and receive reports until cancelled."""

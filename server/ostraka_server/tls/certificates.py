@@ -18,7 +18,7 @@ class Certificates:
     """The TLS contexts and settings of one node, which are reloaded when their files change."""
 
     def __init__(self, settings: Settings) -> None:
-        """Load the files. Raises CertificateError if one of them cannot be used."""
+        """Load the certificate and key files. Raises CertificateError if one of them cannot be used."""
         cert, key, ca = settings.cert, settings.key, settings.ca
         assert cert is not None and key is not None and ca is not None, "the configuration has been validated"
         self.as_client = Tls(ca, cert, key)

@@ -37,7 +37,7 @@ class _Pattern(NamedTuple):
     begins: int
     back: int
     rw_apart: bool = False
-    """Whether consecutive rw edges are forbidden."""
+    """Whether consecutive read-write (anti-dependency) edges are forbidden."""
 
 
 _PATTERNS = (
@@ -104,7 +104,7 @@ class _State(NamedTuple):
 
     node: int
     after_rw: bool
-    """Whether the last edge was an rw edge that no other rw edge may follow."""
+    """Whether the last edge was a read-write (anti-dependency) edge that no other such edge may follow."""
 
 
 class _Search:
@@ -117,7 +117,7 @@ class _Search:
         self._rank = {
             node: rank for rank, nodes in enumerate(components(graph, component, back | ONWARD)) for node in nodes
         }
-        """The rank of each node in the component. No edge that may lead back leads to a higher rank."""
+        """The topological rank of each node. An edge that may continue a cycle never leads to a higher rank."""
         self._left = STATES_MAX
 
     def shortest(self) -> tuple[Edge, ...]:
@@ -140,7 +140,7 @@ class _Search:
     def _through(self, first: Edge, longest: int) -> tuple[Edge, ...]:
         """Return the shortest cycle that starts with `first`, or an empty tuple if none has at most `longest` edges.
 
-        The search is breadth-first. Edges to auxiliary nodes have length 0.
+        The search is breadth-first. Edges to auxiliary nodes, which are not transactions, have length 0.
         """
         begin = _State(first.target, self._pattern.rw_apart)
         goal = _State(first.source, False)

@@ -25,7 +25,7 @@ class Dependency(NamedTuple):
     kind: int
     key: Key
     position: int
-    """The position of the version that the source wrote or read."""
+    """The position, in the key's version order, of the version that the source transaction wrote or read."""
 
 
 def dependencies(versions: Versions) -> Iterator[Dependency]:
@@ -77,7 +77,7 @@ def dependency_graph(versions: Versions, order: Order) -> Graph:
 
 
 def _following(versions: Versions, key: Key) -> list[int]:
-    """Return, for each position of `key`, the writer of the next version that took effect.
+    """Return, for each position in the version order of `key`, the writer of the next version that took effect.
 
     The element is UNREAD if only unread versions follow, and NOBODY if no later version is known.
     """

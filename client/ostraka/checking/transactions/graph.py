@@ -6,17 +6,17 @@ from typing import Final
 
 # Each edge kind is one bit. If an edge has several kinds, the lowest bit is the simplest to explain.
 WW: Final = 1
-"""The target wrote the version that follows the source's version."""
+"""A write-write edge: the target transaction wrote the version that follows the source's version."""
 WR: Final = 2
-"""The target read what the source wrote."""
+"""A write-read edge: the target transaction read a version that the source wrote."""
 PROCESS: Final = 4
-"""The same process started the target after the source had returned."""
+"""A process edge: the same process started the target transaction after the source had returned."""
 REALTIME: Final = 8
-"""The source had returned before the target was called."""
+"""A real-time edge: the source transaction had returned before the target was called."""
 RW: Final = 16
-"""The target wrote a version after the one that the source read."""
+"""A read-write edge: the target transaction wrote a version after the one that the source read."""
 ONWARD: Final = 32
-"""An edge out of an auxiliary node. It continues the edge that led into that node."""
+"""An edge out of an auxiliary node, which is not a transaction. It continues the edge that led into that node."""
 
 DATA: Final = WW | WR | RW
 NAMES: Final = {WW: "ww", WR: "wr", RW: "rw", PROCESS: "process", REALTIME: "realtime"}
@@ -37,6 +37,6 @@ class Graph:
             edges[target] = edges.get(target, 0) | kind
 
     def auxiliary(self) -> int:
-        """Add an auxiliary node and return its number."""
+        """Add an auxiliary node, which replaces many edges between transactions, and return its number."""
         self.out.append({})
         return len(self.out) - 1

@@ -76,8 +76,7 @@ class _Lists:
                 happened[number] = True
 
     def _external(self, number: int) -> Iterator[_Seen]:
-        """Yield a transaction's external read of each key, and check that its reads agree with its own earlier
-        steps."""
+        """Yield what a transaction read from others for each key, and check its reads against its own earlier steps."""
         transaction = self._transactions[number]
         known: dict[Key, tuple[Value, ...]] = {}
         appended: defaultdict[Key, tuple[Value, ...]] = defaultdict(tuple)

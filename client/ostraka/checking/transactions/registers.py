@@ -68,8 +68,7 @@ class _Registers:
                     new.append(writer)
 
     def _external(self, number: int) -> Iterator[_Seen]:
-        """Yield a transaction's external read of each key, and check that its reads agree with its own earlier
-        steps."""
+        """Yield what a transaction read from others for each key, and check its reads against its own earlier steps."""
         held: dict[Key, tuple[Value | None, int | None]] = {}
         for step in self._transactions[number].steps:
             if isinstance(step, Write):

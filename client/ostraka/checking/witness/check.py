@@ -26,7 +26,10 @@ Answer = TypeVar("Answer")
 
 
 class Decided(NamedTuple, Generic[Request]):
-    """One command of the decided order. Omit commands that were rejected when applied, because they had no effect."""
+    """One command in the order in which the store applied them.
+
+    Omit commands that were rejected when applied, because they had no effect.
+    """
 
     request: Request
     observation: int | None = None
@@ -62,7 +65,7 @@ class _Check(Generic[Request, Answer]):
         self._seen = observations
         self._decided = decided
         self._places: dict[int, int] = {}
-        """For each observation, the position of its command or the state that served its read."""
+        """For each recorded call, its command's position in the applied order, or the state that served its read."""
 
     def violations(self) -> Iterator[WitnessViolation]:
         """Yield at least one violation if any exists. Later violations may be consequences of the first."""
@@ -76,7 +79,7 @@ class _Check(Generic[Request, Answer]):
         yield from self._real_time()
 
     def _applied(self, place: int, number: int, request: Request, answer: Answer) -> Iterator[WitnessViolation]:
-        """Check rules 1 and 2 for the command at position `place`."""
+        """Check the command at position `place` of the applied order against its call and the model (rules 1 and 2)."""
         seen = self._seen[number]
         first = self._places.setdefault(number, place)
         if request != seen.request:
@@ -91,7 +94,7 @@ class _Check(Generic[Request, Answer]):
             )
 
     def _real_time(self) -> Iterator[WitnessViolation]:
-        """Check rules 3 and 4 in event order.
+        """Check that the applied order and the reads respect real time (rules 3 and 4 of this module).
 
         Each read is assigned the earliest possible state, because a later state would only restrict subsequent calls.
         """

@@ -1,4 +1,4 @@
-"""The interface of a model through which `check_witness` replays the decided order."""
+"""The interface of a model through which `check_witness` replays the commands that a store applied."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ class Model(Protocol[Request, Answer]):
     """A sequential model of a store that keeps all past states. State i is the state after i commands."""
 
     def is_read(self, request: Request, /) -> bool:
-        """Return whether `request` is read-only. Such requests do not appear in the decided order."""
+        """Return whether `request` is read-only. Such requests do not appear in the order of applied commands."""
 
     def apply(self, command: Request, /) -> Answer:
         """Execute `command` as the next command and return its result."""

@@ -1,4 +1,4 @@
-"""The report of a call that the decided order does not explain."""
+"""The report of a call whose result contradicts the order in which the store applied its commands."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ TEXT_CHARACTERS = 90
 
 @dataclass(frozen=True, slots=True)
 class WitnessViolation:
-    """A call, `culprit`, that the decided order cannot explain. `str(violation)` is a readable report."""
+    """A call, `culprit`, that the order of applied commands cannot explain. `str(violation)` is a readable report."""
 
     culprit: Observation[Any, Any]
     reason: str

@@ -1,4 +1,7 @@
-"""One attempt at a cross-shard transaction: stage the parts of the other shards, then commit in the anchor."""
+"""Runs one attempt at a cross-shard transaction with two-phase commit.
+
+It stages (prepares) the parts of the other shards, and then commits in the anchor, the shard with the lowest key.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,10 @@ from ostraka_server.machine.txn.evaluation import TXN_RESPONSE_BYTES_MAX
 
 
 class Retry(Enum):
-    """Why an attempt had no effect although the next one may succeed. The names are labels in the metrics."""
+    """Why a transaction attempt had no effect although the next one may succeed.
+
+    The names are labels in the metrics.
+    """
 
     MOVED = "a shard was split or its leader changed"
     CLAIMED = "another transaction holds some of the same keys"
@@ -38,10 +44,13 @@ class Retry(Enum):
 
 
 class AttemptRun:
-    """Sends the requests of one attempt, and records what has to be released afterwards."""
+    """Sends the requests of one cross-shard transaction attempt, and records which shards must release their keys."""
 
     def __init__(self, shards: ShardClient, call: Call, plan: Plan, attempt: Attempt, *, waits: bool) -> None:
-        """If `waits` is set, the parts are staged one after another and wait for conflicting claims (rule X10)."""
+        """If `waits` is set, the shards are prepared one after another and wait for conflicting transactions.
+
+        See rule X10 in `DESIGN.md`.
+        """
         self._shards = shards
         self._call = call
         self._plan = plan
@@ -49,19 +58,22 @@ class AttemptRun:
         self._waits = waits
         self._responses: dict[int, StageResponse] = {}
         self._rejection: Reply | None = None
-        """The error of an operation. It is the reply only if the guesses that selected the operation are right."""
+        """The error of an operation. It is the reply only if the compares that select it were guessed correctly."""
         self.staged: dict[int, Staged] = {}
-        """The parts that may be staged, by their index in the plan."""
+        """The shards' parts of the transaction that may have been staged (prepared), by their index in the plan."""
         self.commit_sent = False
-        """Whether the commit of a write was sent."""
+        """Whether the commit request of a transaction that writes was sent."""
         self.committed = False
         self.in_doubt = False
-        """Whether the commit of a write was sent and its outcome is unknown. A read is never in doubt (rule X12)."""
+        """Whether the commit request was sent and its outcome is unknown.
+
+        A read-only transaction is never in doubt (rule X12 in `DESIGN.md`).
+        """
         self.guesses: Sequence[bool] = plan.guesses
-        """The guesses for the next attempt."""
+        """The guessed outcomes of the compares for the transaction's next attempt."""
 
     async def saved_reply(self) -> Reply | None:
-        """Return the reply that the client's session has saved for this write, if any (rule X5).
+        """Return the reply that the client's session has saved for this write, if any (rule X5 in `DESIGN.md`).
 
         This sends a commit whose check always fails, so it has no effect.
         """
@@ -73,7 +85,7 @@ class AttemptRun:
         return None if reply.HasField("stage") or reply.HasField("error") else reply
 
     async def run(self) -> Reply | Retry:
-        """Return the reply, or the reason why another attempt is needed."""
+        """Return the reply, or the reason why the transaction needs another attempt."""
         participants = self._plan.participants
         if self._waits:  # A fixed order, with the anchor last, prevents deadlocks (rule X10).
             for index in reversed(participants):
@@ -87,7 +99,7 @@ class AttemptRun:
         return await (self._commit() if self._rejection is None else self._confirm(self._rejection))
 
     async def _stage(self, index: int) -> Reply | Retry | None:
-        """Stage one part. Return None on success, or else the result of the attempt."""
+        """Stage (prepare) one shard's part of the transaction. Return None on success, or else the attempt's result."""
         part = self._plan.parts[index]
         bounds = bounds_of(of_part(part))
         assert bounds is not None, "a participant's part has keys"
@@ -113,7 +125,10 @@ class AttemptRun:
         return None
 
     async def _confirm(self, rejection: Reply) -> Reply | Retry:
-        """Return the rejection, unless the anchor's compares select another branch. This has no effect."""
+        """Return an operation's error, unless the compares in the deciding shard select another branch.
+
+        This changes nothing in any shard.
+        """
         if not self._plan.has_compares:
             return rejection
         del self._plan.parts[ANCHOR].operations[:]
@@ -165,7 +180,7 @@ class AttemptRun:
         return Retry.GUESSED
 
     async def _reply(self, commit: CommitResponse) -> Reply:
-        """Build the client's reply. If an earlier attempt committed, use the responses that it saved."""
+        """Build the client's reply. If an earlier attempt committed the transaction, use its saved responses."""
         command, others, plan = self._call.parsed, commit.others, self._plan
         if commit.attempt != self.attempt:
             plan = Plan(as_transaction(command), others.guesses, [Slice(part.start, part.end) for part in others.parts])

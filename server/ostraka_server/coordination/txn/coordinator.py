@@ -1,4 +1,7 @@
-"""Coordinates cross-shard transactions on the node that leads their anchor shard. `DESIGN.md` numbers the rules."""
+"""Coordinates cross-shard transactions on the node that leads their anchor, the shard with their lowest key.
+
+`DESIGN.md` numbers the rules.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ from ostraka_server.metrics.histogram import seconds
 from ostraka_server.shard.group import Group
 
 RETRY_PAUSE_S = 0.005
-"""The pause before the next attempt after a split or a change of leader."""
+"""The pause before a transaction's next attempt after a split or a change of leader."""
 
 
 class TransactionStats:
@@ -33,7 +36,7 @@ class TransactionStats:
         self.ended = Counter(dict.fromkeys(("committed", "refused", "in doubt", "passed on"), 0))
         """Transactions by their outcome, as the metrics name it. A "refused" one was definitely not applied."""
         self.repeated = Counter(dict.fromkeys((each.name.lower() for each in Retry), 0))
-        """Attempts that had to be retried, by the reason."""
+        """The transaction attempts that had to be retried, by reason."""
         self.seconds = seconds()
         """The latency from admission to the reply."""
 
@@ -42,7 +45,7 @@ class Coordinator:
     """Runs attempts at a cross-shard transaction until one of them produces the reply. Each node has one."""
 
     def __init__(self, shards: ShardClient, route: Callable[[Call], None], clock: Clock) -> None:
-        """`route` takes a call back if this node no longer leads its anchor."""
+        """`route` takes a call back if this node no longer leads its anchor, the shard with its lowest key."""
         self._shards = shards
         self._clock = clock
         self._resolver = Resolver(shards, clock)
@@ -50,9 +53,9 @@ class Coordinator:
         self.stats = TransactionStats()
         self._attempts_started = 0
         self._running: set[bytes] = set()
-        """The names of the attempts that are running."""
+        """The ids of the transaction attempts that are running."""
         self._latest: dict[Call, AttemptRun] = {}
-        """The latest attempt of each call."""
+        """The latest transaction attempt of each call."""
 
     async def run(self) -> None:
         """Recover transactions that their coordinator did not finish, until cancelled."""
@@ -68,23 +71,24 @@ class Coordinator:
         return max((each.age_s for each in self.unfinished()), default=0.0)
 
     def may_commit(self, attempt: Attempt, anchor: Group) -> bool:
-        """Return whether an attempt is running here, or belongs to a later leader of the anchor.
+        """Return whether a transaction attempt is running here, or belongs to a later leader of its deciding shard.
 
-        A deposed leader's entry may still be decided, but it does not end a later leader's attempts (rule X4).
+        A deposed leader's entry may still be decided, but it does not end a later leader's attempts (rule X4 in
+        `DESIGN.md`).
         """
         ballot = anchor.replica.ballot
         is_later = attempt.group == anchor.id and (attempt.round, attempt.replica) > (ballot.round, ballot.replica)
         return is_later or name_of(attempt) in self._running
 
     def begin(self, call: Call) -> None:
-        """Start to coordinate a cross-shard call whose anchor this node leads."""
+        """Start to coordinate a cross-shard call whose anchor (the shard with its lowest key) this node leads."""
         self._tasks.start(call, partial(self._coordinate, call))
 
     def _may_be_applied(self, call: Call) -> bool:
         return call in self._latest and self._latest[call].commit_sent  # Rule X11.
 
     async def _coordinate(self, call: Call) -> Reply | None:
-        """Return the reply, or None if the anchor has another leader by now."""
+        """Run the transaction and return its reply, or None if this node no longer leads the shard that decides it."""
         try:
             return await self._grant_lease(call) or await self._retry_until_done(call)
         finally:
@@ -129,7 +133,11 @@ class Coordinator:
         return errors.deadline(surely_not_done=True)
 
     async def _run(self, call: Call, run: AttemptRun, anchor: Group) -> Reply | Retry:
-        """Run one attempt. If the call ends first, release what the attempt has staged (rule X12)."""
+        """Run one attempt at a cross-shard transaction.
+
+        If the call times out or is cancelled first, release the keys that the attempt has prepared in other shards
+        (rule X12 in `DESIGN.md`).
+        """
         self._latest[call] = run
         self._running.add(name_of(run.attempt))
         try:
@@ -144,7 +152,7 @@ class Coordinator:
             self._running.discard(name_of(run.attempt))
 
     def _release(self, run: AttemptRun) -> asyncio.Task[bool] | None:
-        """Start to release the claims of a finished attempt. If it is being aborted, return the task that does so."""
+        """Start to release the keys of a finished transaction attempt. If it is aborted, return the aborting task."""
         staged = list(run.staged.values())
         if run.committed:
             self._resolver.commit(run.attempt, staged)

@@ -22,7 +22,7 @@ from ostraka_server.coordination.ranges import compares_revisions, keep_sort_val
 from ostraka_server.coordination.scatter import Slice
 
 ANCHOR: Final = 0
-"""The index of the anchor's part in a plan."""
+"""The index in a plan of the anchor, the shard that has the transaction's lowest key and decides its outcome."""
 
 _ALL_HOLD, _SOME_FAIL = Part.Check.ALL_HOLD, Part.Check.SOME_FAIL
 
@@ -40,7 +40,10 @@ def as_transaction(command: Command) -> TxnRequest:
 
 
 def as_reply(command: Command, response: TxnResponse) -> Reply:
-    """Convert the response to `as_transaction(command)` into the reply to the command. All fences must have held."""
+    """Convert the response to `as_transaction(command)` into the reply to the command.
+
+    Its fencing tokens must have been valid.
+    """
     if command.HasField("txn"):
         return Reply(txn=response)
     (result,) = response.responses
@@ -71,26 +74,29 @@ class _Condition:
 
 
 class Plan:
-    """The parts of one attempt."""
+    """The division of one transaction attempt into one part per shard."""
 
     def __init__(self, request: TxnRequest, guesses: Sequence[bool], slices: Sequence[Slice]) -> None:
-        """`slices` has the key range of each shard, starting with the anchor. A missing guess counts as true."""
+        """`slices` has the key range of each shard, starting with the anchor, which decides the transaction.
+
+        `guesses` has the expected outcomes of the compares. A missing guess counts as true.
+        """
         self.slices = [*slices[:-1], slices[-1]._replace(end=b"")]
-        """The last slice is unbounded, so that it also receives an empty range that starts at its end."""
+        """The key range of each shard. The last is unbounded, so that it also gets an empty range at its end."""
         self._request = request
         self._conditions: list[_Condition] = []
         self._operations: list[Operation] = []
         self._flatten(request, iter(guesses))
         self.guesses = [condition.guess for condition in self._conditions]
         self.parts = [Part() for _ in slices]
-        """The work of each shard. The anchor's checks are added by `set_anchor_checks`."""
+        """The work of each shard. The deciding shard's compares are added by `set_anchor_checks`."""
         self._locations = [self._distribute(operation) for operation in self._operations]
         for part, keys in zip(self.parts[1:], self.slices[1:], strict=True):
             part.checks.extend(self._participant_checks(keys))
 
     @property
     def participants(self) -> Sequence[int]:
-        """The indexes of the parts that have any work, except the anchor's."""
+        """The indexes of the shards that have any work, except the anchor, which decides the transaction."""
         conditions = len(self._conditions)
         return [
             index
@@ -104,14 +110,14 @@ class Plan:
         return any(condition.compares for condition in self._conditions)
 
     def corrected_guesses(self, index: int, held: Sequence[bool]) -> Sequence[bool]:
-        """Return the guesses for the next attempt, given the outcomes of the checks of one part."""
+        """Return the guessed outcomes of the compares for the next attempt, given the actual outcomes in one shard."""
         for number, (holds, check) in enumerate(zip(held, self.parts[index].checks, strict=False)):
             if check.expected == (_SOME_FAIL if holds else _ALL_HOLD):
                 return [*self.guesses[:number], holds]
         return self.guesses
 
     def set_anchor_checks(self, held: Sequence[Sequence[bool]]) -> None:
-        """Make the anchor check whatever the outcomes of the other parts' checks have left undecided."""
+        """Make the anchor (the deciding shard) check the conditions that the other shards' compares left undecided."""
         anchor, existence_check = self.slices[ANCHOR], len(self._conditions)
         for number, condition in enumerate(self._conditions):
             check = _check(condition, anchor)
@@ -124,13 +130,13 @@ class Plan:
             self.parts[ANCHOR].checks.append(check)
 
     def merge(self, responses: Sequence[Sequence[OperationResponse]], whole: TxnResponse) -> None:
-        """Fill in the response to the transaction from the responses of each part."""
+        """Fill in the response to the transaction from the responses of each shard."""
         for staged in responses[1:]:
             _clear_staged_revision(staged)
         _nest(self._request, iter(self.guesses), self._merge_operations(responses), whole)
 
     def _flatten(self, request: TxnRequest, guesses: Iterator[bool]) -> None:
-        """Collect the conditions and the operations of the guessed branches, in execution order."""
+        """Collect the conditions and the operations of the branches that are expected to run, in execution order."""
         guess = next(guesses, True)
         ranges = (each for each in request.compares if each.range_end and _is_cross_shard(each, self.slices))
         self._conditions.append(_Condition(request.compares, guess, [e for e in ranges if not _holds_if_absent(e)]))
@@ -152,7 +158,10 @@ class Plan:
         return locations
 
     def _participant_checks(self, keys: Slice) -> Iterator[Part.Check]:
-        """Yield one check per condition, followed by one existence check per compare that needs a key."""
+        """Yield the compares that one shard must evaluate, as one check per condition.
+
+        They are followed by one existence check for each compare that is false if its range is empty.
+        """
         yield from (_check(condition, keys) for condition in self._conditions)
         for condition in self._conditions:
             yield from (Part.Check(compares=[_has_a_key(compare, keys)]) for compare in condition.need_a_key)
@@ -207,7 +216,7 @@ def _is_cross_shard(piece: Any, slices: Sequence[Slice]) -> bool:
 
 
 def _check(condition: _Condition, keys: Slice) -> Part.Check:
-    """Return the compares of a condition that concern `keys`. If the guess is true, all of them have to hold."""
+    """Return the compares of a condition that concern `keys`. All must hold if it is expected to be true."""
     check = Part.Check(expected=_ALL_HOLD if condition.guess else Part.Check.ANY)
     for compare in condition.compares:
         if (share := clipped(compare, keys.start, keys.end)) is not None:
@@ -238,7 +247,7 @@ def _has_a_key(compare: Compare, keys: Slice) -> Compare:
 
 
 def _clear_staged_revision(responses: Sequence[OperationResponse]) -> None:
-    """Report the revision of a staged part's writes as 0, because they get their revision when the part is resolved."""
+    """Report the revision of a prepared shard's writes as 0, because they get one only when they are applied."""
     staged = 0
     for each in responses:
         if each.HasField("put"):

@@ -1,7 +1,8 @@
 """Finishes cross-shard transactions after their outcome is decided, even if their coordinator has crashed.
 
-The leader of an anchor resolves what its shard has committed. The leader of any other shard asks the anchor about parts
-that have been staged for too long. Every step is idempotent, and the next scan repeats a step that has failed.
+The anchor is the shard that decides a transaction. Its leader resolves what it has committed, by making the other
+shards apply their parts. The leader of any other shard asks the anchor about parts that have been staged (prepared) for
+too long. Every step is idempotent, and the next scan repeats a step that has failed.
 """
 
 from __future__ import annotations
@@ -25,31 +26,31 @@ SCAN_INTERVAL_S = 0.25
 """The interval between scans for unfinished transactions."""
 
 ORPHANED_S = 1.0
-"""How long a part may be staged before its shard asks the anchor for the outcome."""
+"""How long a transaction may stay prepared in a shard before that shard asks the deciding shard for the outcome."""
 
 TIMEOUT_S = 1.0
 """The timeout of each of the resolver's requests."""
 
 FORGET_S = 0.5
-"""How long resolved transactions are collected, so that one log entry removes all of their commit records."""
+"""How long finished transactions are collected, so that one log entry removes all of their commit records."""
 
 
 @dataclass(frozen=True, slots=True)
 class UnfinishedTransaction:
-    """A transaction that has not been resolved yet, as the leader of one of its shards sees it."""
+    """A cross-shard transaction that has not finished yet, as the leader of one of its shards sees it."""
 
     attempt: Attempt
     shard: int
     age_s: float
     """The time since this node first saw the transaction."""
     is_committed: bool = False
-    """True for a commit in the anchor. False for a staged part that waits for its anchor."""
+    """True in the shard that has committed the transaction. False in a prepared shard that waits for the outcome."""
     shards: Sequence[int] = ()
-    """For a commit, the shards that staged a part."""
+    """For a committed transaction, the shards that staged (prepared) a part of it."""
 
     @property
     def id(self) -> str:
-        """The id of the attempt, as it is shown to operators."""
+        """The id of the transaction attempt, as it is shown to operators."""
         return f"{self.attempt.group}-{self.attempt.round}-{self.attempt.replica:x}-{self.attempt.number}"
 
     @property
@@ -68,7 +69,7 @@ class Resolver:
         self._in_progress: set[bytes] = set()
         self._first_seen: dict[bytes, float] = {}
         self._resolved: set[bytes] = set()
-        """The attempts that are resolved in every shard, until the anchor has replied to their `forget`."""
+        """The transaction attempts that every shard has applied, until their commit records have been removed."""
         self._to_forget: defaultdict[int, list[Attempt]] = defaultdict(list)
 
     async def run(self) -> None:
@@ -93,7 +94,7 @@ class Resolver:
             self._first_seen = first_seen
 
     def unfinished(self) -> list[UnfinishedTransaction]:
-        """List the staged parts and unresolved commits in the shards that this node leads, oldest first."""
+        """List the unfinished cross-shard transactions in the shards that this node leads, oldest first."""
         now, found = self._clock.now(), []
         for group in self._led_groups():
             for name, stage in group.machine.staging.stages.items():
@@ -104,16 +105,22 @@ class Resolver:
         return sorted(found, key=lambda each: -each.age_s)
 
     def commit(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
-        """Start to apply the parts of a committed attempt, and then to remove its commit record (rule X7)."""
+        """Start to apply a committed transaction in the other shards, and then to remove its commit record.
+
+        See rule X7 in `DESIGN.md`.
+        """
         if (name := name_of(attempt)) not in self._resolved:
             self._start_once(name, self._commit(attempt, staged))
 
     def abort(self, attempt: Attempt, staged: Sequence[Staged]) -> asyncio.Task[bool]:
-        """Start to discard the parts of an attempt that can never commit. The task returns whether that succeeded."""
+        """Start to discard the prepared parts of a transaction attempt that can never commit.
+
+        The task returns whether that succeeded.
+        """
         return self._background.start(self._resolve(attempt, staged, committed=()))
 
     def settle(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
-        """Start to resolve the parts of an attempt whose commit is in doubt, according to the anchor's log."""
+        """Start to apply or discard an in-doubt transaction attempt, according to the log of the deciding shard."""
         self._background.start(self._resolve_by_outcome(attempt, staged))
 
     def _led_groups(self) -> Iterator[Group]:
@@ -135,7 +142,7 @@ class Resolver:
         self._resolved.difference_update(map(name_of, attempts))
 
     async def _resolve(self, attempt: Attempt, ranges: Sequence[Slice | Staged], committed: Sequence[Staged]) -> bool:
-        """Apply the `committed` parts and discard all others, in every shard that now holds keys of `ranges`.
+        """Apply a transaction's `committed` parts and discard its others, in every shard with keys of `ranges`.
 
         Return whether all of those shards have done so.
         """
@@ -149,7 +156,7 @@ class Resolver:
         return all(reply.HasField("resolve") for reply in replies)
 
     async def _recover(self, stage: Stage, keys: Slice) -> None:
-        """Resolve a part that its coordinator has not resolved, in the shard that holds `keys`."""
+        """Apply or discard a prepared transaction that its coordinator left unfinished in the shard of `keys`."""
         await self._resolve_by_outcome(stage.attempt, [keys])
 
     async def _resolve_by_outcome(self, attempt: Attempt, ranges: Sequence[Slice | Staged]) -> None:
@@ -159,7 +166,7 @@ class Resolver:
             await self._resolve(attempt, ranges, committed=reply.outcome.staged)
 
     def _start_once(self, name: bytes, work: Coroutine[Any, Any, None]) -> None:
-        """Run `work` in the background, unless the attempt with this name is being resolved already."""
+        """Run `work` in the background, unless work for this transaction attempt is already running."""
         if name in self._in_progress:
             return work.close()
         self._in_progress.add(name)

@@ -73,7 +73,7 @@ class DiskReserve:
             await self.check()
 
     def close(self) -> None:
-        """Close the runner. Call this after `run` has ended."""
+        """Close the worker thread that measures the free space. Call this after `run` has ended."""
         self._runner.close()
 
     async def check(self) -> None:

@@ -1,9 +1,9 @@
 """Detects a data directory that was replaced by an old copy, by tracking how far each node's log has advanced.
 
 A log's durable sequence number never decreases. Every message frame carries the sender's sequence number, and every
-Hello carries the highest one that the sender has seen from the receiver. An old copy must not hide by writing until it
-has caught up. Therefore, until a peer's first Hello arrives, the node reports to that peer the sequence number at which
-its log was opened, and it compares that first Hello with the same number.
+Hello (the handshake message between nodes) carries the highest one that the sender has seen from the receiver. An old
+copy must not hide by writing until it has caught up. Therefore, until a peer's first Hello arrives, the node reports to
+that peer the sequence number at which its log was opened, and it compares that first Hello with the same number.
 """
 
 from __future__ import annotations
@@ -29,11 +29,14 @@ class RollbackGuard:
         self._seen = dict(seen)
         self._heard: set[str] = set()
         self._before_start = self._own = (0, "")
-        """The highest sequence number seen from this node, and by which peer: in first Hellos, and in any Hello."""
+        """The highest log sequence number that a peer has seen from this node, with the name of that peer.
+
+        `_before_start` counts only each peer's first Hello message, and `_own` counts all of them.
+        """
 
     @property
     def seen(self) -> Mapping[str, int]:
-        """The highest sequence number seen from each peer. It includes this node once a rollback was detected."""
+        """The highest log sequence number seen from each peer. It includes this node once a rollback was detected."""
         return self._seen
 
     def record_peer_sequence(self, node: str, sequence: int) -> None:
@@ -47,14 +50,17 @@ class RollbackGuard:
         self._seen[node] = sequence
 
     def record_own_sequence(self, by: str, sequence: int) -> None:
-        """Record from a Hello that the peer `by` has seen this node's log at `sequence`, which is 0 if it never has."""
+        """Record that the peer `by` has seen this node's log at `sequence`, which is 0 if it never has."""
         if by not in self._heard:
             self._heard.add(by)
             self._before_start = max(self._before_start, (sequence, by))
         self._own = max(self._own, (sequence, by))
 
     def sequence_to_report(self, node: str, recovered: int, sequence: int) -> int:
-        """Return the number to report to `node`, for a log that was opened at `recovered` and is now at `sequence`."""
+        """Return the sequence number of this node's log to report to `node`.
+
+        The log was opened at `recovered` and is now at `sequence`.
+        """
         return sequence if node in self._heard else recovered
 
     def check_own(self, recovered: int, sequence: int, directory: Path) -> None:
@@ -76,7 +82,10 @@ def _old_copy(directory: Path, why: str) -> DirectoryRefused:
 
 
 def load(directory: Path) -> dict[str, int]:
-    """Return the saved sequence numbers, or none if the file is unreadable. Detection then relies on new messages."""
+    """Return the saved log sequence number of each node, or none if the file is unreadable.
+
+    Without them, only new messages can reveal a rollback.
+    """
     try:
         content = json.loads((directory / FILE).read_text(encoding="utf-8"))
         # Validate the content as a Hello, which will carry it: UTF-8 names and unsigned 64-bit numbers.
@@ -87,6 +96,9 @@ def load(directory: Path) -> dict[str, int]:
 
 
 def save(directory: Path, seen: Mapping[str, int]) -> None:
-    """Save the sequence numbers atomically. If the write fails, the previous file remains. This function blocks."""
+    """Save the log sequence number of each node atomically.
+
+    If the write fails, the previous file remains. This function blocks.
+    """
     with suppress(OSError):
         write_atomically(directory / FILE, json.dumps(dict(seen), sort_keys=True))

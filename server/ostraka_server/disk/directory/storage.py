@@ -40,7 +40,7 @@ class Storage(Protocol):
         """The path of the data directory, for use in messages."""
 
     def record(self, cluster: str, node: str, groups: Sequence[int], random: Random) -> Record:
-        """Open the record, or create it with new replica ids if nothing is stored.
+        """Open the directory's `Record`, or create it with new replica ids if nothing is stored.
 
         This method blocks. Raises DirectoryRefused if the directory cannot be used.
         """
@@ -61,7 +61,7 @@ class Storage(Protocol):
         """Return the free disk space in bytes. This method blocks, and may raise OSError."""
 
     def runner(self, name: str) -> Runner:
-        """Create a runner for one kind of blocking work."""
+        """Create a worker thread (a `Runner`) for one kind of blocking work."""
 
 
 class FileStorage:

@@ -51,8 +51,8 @@ _GONE = (
 class RecoveredGroup:
     """The state of a group when the log was opened.
 
-    `entries` are the readable entries above `decided_through`, in slot order. `faulty` are the slots above `base` whose
-    entries are unreadable.
+    `entries` are the readable entries above `decided_through`, in slot order. `base` is the last truncated slot, and
+    `faulty` are the slots above it whose entries are unreadable.
     """
 
     promised: Ballot
@@ -131,7 +131,7 @@ class AcceptorLog:
 
     @property
     def sequence(self) -> int:
-        """The number of batches that have become durable since the log was created."""
+        """The number of batches (synced writes) that have become durable since the log was created."""
         return self._last.sequence
 
     @property
@@ -158,7 +158,8 @@ class AcceptorLog:
         """Record `payload` as accepted for `slot`, replacing any earlier entry. This also promises `ballot`.
 
         Raises ValueError if the payload exceeds `LogConfig.max_payload_bytes`. Raises LogRefused if the log would
-        exceed MAX_GROUPS groups, or if the slot is faulty and decided and `payload` differs from the lost payload.
+        exceed MAX_GROUPS groups, or if the slot is decided, its entry is damaged, and `payload` differs from that
+        entry's payload.
         """
         self._check_not_failed()
         if len(payload) > self._config.max_payload_bytes:
@@ -181,7 +182,7 @@ class AcceptorLog:
             self._has_decided = True
 
     def flush(self) -> None:
-        """Make all pending changes durable, with one write for the batch, one for its mark, and one sync.
+        """Make all pending changes durable, with one write for the entries, one for their metadata, and one sync.
 
         More than 256 entries, or more bytes than fit in a segment, need several such rounds. Raises LogFailed.
         """
@@ -191,10 +192,10 @@ class AcceptorLog:
                 self._append_all()
 
     def read(self, group: int, first: int, through: int, max_bytes: int) -> list[Entry]:
-        """Return the durable entries in [first, through], stopping at the first gap or faulty slot.
+        """Return the durable entries in [first, through], stopping at the first gap or damaged entry.
 
         The payloads total at most `max_bytes`, except that the first entry is returned regardless of its size. `first`
-        must be above the base. Raises EntryDamaged if an entry cannot be read back.
+        must not have been truncated. Raises EntryDamaged if an entry cannot be read back.
         """
         self._check_not_failed()
         assert first > self.base(group), f"group {group}, slot {first}: truncated through {self.base(group)}"
@@ -209,21 +210,21 @@ class AcceptorLog:
         return self._states.get(group, _NO_STATE).base
 
     def held(self, group: int) -> Held:
-        """Return the number and size of the group's entries above its base.
+        """Return the number and size of the group's untruncated entries.
 
         This is safe to call during a flush. The result is then correct for some point in time during that flush.
         """
         return self._reader.held(group)
 
     def unreadable(self, group: int) -> int:
-        """Return the number of faulty slots above the base that have not been repaired yet.
+        """Return the number of the group's damaged entries that have been neither repaired nor truncated.
 
-        Like `held`, this is safe to call during a flush. `recovered` lists the slots that were faulty at startup.
+        Like `held`, this is safe to call during a flush. `recovered` lists the slots that were damaged at startup.
         """
         return self._reader.unreadable(group)
 
     def last_missing_slot(self, group: int, through: int) -> int:
-        """Return the highest slot up to `through` that has no readable entry, or the base if all have one."""
+        """Return the highest slot up to `through` that has no readable entry, or else the last truncated slot."""
         return self._reader.last_missing_slot(group, self.base(group) + 1, through)
 
     def truncate(self, group: int, base: int) -> None:
@@ -305,7 +306,7 @@ class AcceptorLog:
         self._has_promise = self._has_decided = False
 
     def _split(self, records: list[Pending]) -> tuple[list[Pending], list[Pending]]:
-        """Split `records` into those that fit in one batch and the rest."""
+        """Split `records` into those that can be written with one sync and the rest."""
         room = self._config.max_payload_bytes + HEADER_BYTES
         for count, record in enumerate(records):
             room -= record.size
@@ -323,7 +324,7 @@ class AcceptorLog:
         self._reader.note(self._last)
 
     def _states_so_far(self) -> bytes:
-        """Return the packed group states for a manifest that precedes some of the pending entries.
+        """Return the encoded state of all groups, for a write that covers only some of the pending entries.
 
         `decided_through` is held back, because it may cover entries that have not been written yet.
         """

@@ -29,7 +29,7 @@ from ostraka_server.disk.log.format import (
 
 
 class Pending(NamedTuple):
-    """A record that has not been written yet: its packed name (group, slot and ballot) and its payload."""
+    """A log record that has not been written yet: its packed name (group, slot and ballot) and its payload."""
 
     name: bytes
     payload: bytes
@@ -40,7 +40,10 @@ class Pending(NamedTuple):
 
 
 class Sealed(NamedTuple):
-    """An encoded batch, to be written at `manifest.start`, and its mark. `data` is a whole number of sectors."""
+    """An encoded batch of log records, to be written at `manifest.start`. `data` is a whole number of sectors.
+
+    `manifest` describes the batch, and `mark` is the copy of it that is written near the start of the segment.
+    """
 
     data: bytes
     mark: bytes
@@ -54,8 +57,10 @@ def batch_bytes(pending: Sequence[Pending], groups: int) -> int:
 
 
 def seal(pending: Sequence[Pending], states: bytes, start: int, last: Manifest, oldest: int) -> Sealed:
-    """Encode the batch that follows `last`, at offset `start` of the same segment. `states` is all groups' packed
-    state."""
+    """Encode the batch of log records that follows `last`, at offset `start` of the same segment.
+
+    `states` is the encoded state of all groups.
+    """
     headers = [pack_header(name, payload) for name, payload in pending]
     listed = b"".join(headers)
     records = _to_sector(
@@ -83,8 +88,10 @@ def _to_sector(data: bytes) -> bytes:
 
 
 class Image:
-    """The content of a segment as read from disk. Bytes missing from the end of the file read as zeros, not as
-    blank."""
+    """The content of a log segment as read from disk.
+
+    Bytes missing from the end of the file read as zeros, not as the pattern that fills unwritten (blank) sectors.
+    """
 
     def __init__(self, data: bytes, size: int, blank: bytes) -> None:
         self.data = data.ljust(size, b"\0")
@@ -92,7 +99,7 @@ class Image:
         self._blank = blank
 
     def next_batch(self, last: Manifest) -> Manifest:
-        """Verify the whole batch that follows `last`, and return its manifest.
+        """Verify the whole batch of log records that follows `last`, and return its description (manifest).
 
         Raises Unreadable with the extent that failed verification.
         """
@@ -125,7 +132,7 @@ class Image:
         return any(self.data[at : at + SECTOR] == self._blank for at in range(first, piece.at + piece.length, SECTOR))
 
     def footers_from(self, at: int) -> list[Manifest]:
-        """Return all readable footers at or after offset `at`. They are found by their magic number."""
+        """Return all readable batch footers at or after offset `at`. They are found by their magic number."""
         footers = []
         while (at := self.data.find(MANIFEST_MAGIC, at)) >= 0:
             with suppress(Unreadable):

@@ -13,9 +13,9 @@ DamageKind = Literal["entry", "footer", "batch", "mark", "header", "segment"]
 class Damage(NamedTuple):
     """A part of the log that was written and can no longer be read.
 
-    `group`, `slot`, `ballot` and the payload's `hash` are set only for the kind "entry". The kinds "footer", "mark" and
-    "header" are the log's own metadata. "batch" stands for entries that no readable manifest lists, and "segment" for a
-    whole file.
+    `group`, `slot`, `ballot` and the payload's `hash` are set only for the kind "entry". The kinds "footer" and "mark"
+    are the two copies of the metadata that lists the entries of one synced write, and "header" is the metadata at the
+    start of a segment file. "batch" stands for entries that no readable metadata lists, and "segment" for a whole file.
     """
 
     kind: DamageKind
@@ -57,7 +57,7 @@ class LogCorrupt(LogError):
 
 
 class EntryDamaged(LogError):
-    """An entry became unreadable after the log was opened. The next `open` reports its slot as faulty."""
+    """A log entry became unreadable after the log was opened. The next `open` reports its slot as faulty."""
 
     def __init__(self, damage: Damage) -> None:
         super().__init__(

@@ -25,19 +25,25 @@ SECTOR = 512
 """The unit that a disk writes atomically."""
 
 BLOCK = 4096
-"""The unit that a disk or the page cache may rewrite as a whole. Batches and marks never share a block."""
+"""The unit that a disk or the page cache may rewrite as a whole.
+
+Log records never share a block with the marks, which are metadata that is overwritten in place.
+"""
 
 MAX_RECORDS = 256
-"""The maximum number of records in a batch. A larger flush writes several batches."""
+"""The maximum number of log records that one sync covers. A larger flush writes and syncs several batches."""
 
 MAX_GROUPS = 256
-"""The maximum number of groups in a log. It is limited because every footer and mark holds the state of all groups."""
+"""The maximum number of groups in a log. It is limited because every synced write includes the state of all groups."""
 
 MANIFEST_SPACE = 32 * 1024
-"""The space reserved for a manifest. It is enough for MAX_RECORDS records and MAX_GROUPS groups."""
+"""The space reserved for a manifest, which describes a batch of log records.
+
+It is enough for MAX_RECORDS records and MAX_GROUPS groups.
+"""
 
 START_AT = BLOCK
-"""The offset of the segment's initial manifest. Only the identity, in the first sector, precedes it."""
+"""The offset of the segment's initial `Manifest`. Only the segment's `Identity`, in the first sector, precedes it."""
 
 MARKS_AT = (START_AT + MANIFEST_SPACE, START_AT + 2 * MANIFEST_SPACE)
 DATA_AT = START_AT + 3 * MANIFEST_SPACE
@@ -58,7 +64,7 @@ def align(offset: int, unit: int) -> int:
 
 
 def digest(data: bytes | memoryview) -> bytes:
-    """Return the 16-byte hash of `data` that is used for payloads and for the chain.
+    """Return the 16-byte hash of `data` that is used for payloads and for the hash chain of the log.
 
     It is a truncated SHA-256, which is faster than BLAKE2b on CPUs that have SHA instructions.
     """
@@ -66,7 +72,7 @@ def digest(data: bytes | memoryview) -> bytes:
 
 
 def blank_sector(chain: bytes) -> bytes:
-    """Return the pattern that fills the unwritten sectors of the segment whose initial chain is `chain`.
+    """Return the pattern that fills the unwritten sectors of the segment whose hash chain starts with `chain`.
 
     Clients cannot know the pattern, so no payload contains it. Disk corruption does not produce it either.
     """
@@ -115,8 +121,10 @@ class Identity(NamedTuple):
 
 
 def unpack_identity(data: bytes) -> Identity:
-    """Decode an identity. Raises LogRefused if it is intact but has another format version, and otherwise
-    Unreadable."""
+    """Decode the `Identity` in a segment's first sector.
+
+    Raises LogRefused if it is intact but has another format version, and otherwise Unreadable.
+    """
     body_at = _FORMAT.size + _CRC.size
     version, body = data[: _FORMAT.size], data[body_at : body_at + _IDENTITY.size]
     _check_identity(version, data[_FORMAT.size : body_at])
@@ -141,7 +149,7 @@ def _check_identity(data: bytes, stored: bytes) -> None:
 # Records.
 
 ENTRY = 1
-"""The first byte of a record. It is the only record kind. Padding starts with 0, and a footer with its magic number."""
+"""The first byte of every log record. Padding starts with 0 instead, and a batch footer with its magic number."""
 
 _NAME = struct.Struct("<QQQQQ")  # group, slot, ballot: epoch, round, replica
 _UNSIGNED = struct.Struct(f"<BxxxI{_NAME.size}s{HASH_BYTES}s")  # kind, payload length, name, payload hash
@@ -150,18 +158,21 @@ HEADER_BYTES = _HEADER.size
 
 
 def pack_name(group: int, slot: int, ballot: Ballot) -> bytes:
-    """Encode the name that identifies a record. Raises struct.error if a number is outside [0, 2**64)."""
+    """Encode the group, slot and ballot that identify a log record.
+
+    Raises struct.error if a number is outside [0, 2**64).
+    """
     return _NAME.pack(group, slot, *ballot)
 
 
 def pack_header(name: bytes, payload: bytes) -> bytes:
-    """Encode the header of a record."""
+    """Encode the header of a log record."""
     header = _UNSIGNED.pack(ENTRY, len(payload), name, digest(payload))
     return header + _CRC.pack(zlib.crc32(header))
 
 
 class Record(NamedTuple):
-    """A decoded record header."""
+    """The decoded header of a log record."""
 
     group: int
     slot: int
@@ -176,7 +187,7 @@ class Record(NamedTuple):
 
 
 def unpack_header(data: bytes | memoryview, at: int) -> Record:
-    """Verify and decode the header at offset `at`. Raises Unreadable."""
+    """Verify and decode the record header at offset `at`. Raises Unreadable."""
     header = data[at : at + HEADER_BYTES]
     if len(header) < HEADER_BYTES or _CRC.unpack(header[_UNSIGNED.size :])[0] != zlib.crc32(header[: _UNSIGNED.size]):
         raise Unreadable(at, HEADER_BYTES)
@@ -187,7 +198,7 @@ def unpack_header(data: bytes | memoryview, at: int) -> Record:
 
 
 def unpack_headers(data: bytes | memoryview) -> list[Record]:
-    """Decode consecutive headers that have already been verified."""
+    """Decode consecutive record headers that have already been verified."""
     rows = _HEADER.iter_unpack(data)
     return [Record(row[2], row[3], Ballot(*row[4:7]), row[1], row[7]) for row in rows]
 
@@ -225,18 +236,20 @@ class GroupState(NamedTuple):
 
 
 def pack_state(group: int, state: GroupState) -> bytes:
-    """Encode a group's state for a manifest. Raises struct.error if a number is outside [0, 2**64)."""
+    """Encode a group's state for storage in a `Manifest`. Raises struct.error if a number is outside [0, 2**64)."""
     return _STATE.pack(group, *state.promised, *state[1:])
 
 
 def manifest_bytes(groups: int, records: int) -> int:
-    """Return the encoded length of a manifest."""
+    """Return the encoded length of a `Manifest`."""
     return _BODY_AT + groups * STATE_BYTES + records * HEADER_BYTES
 
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """The description of a batch, as stored in its footer and its mark.
+    """The description of a batch, which is the set of log records that one sync makes durable.
+
+    It is stored twice: in a footer after the records, and in a mark near the start of the segment.
 
     1. `chain` is a hash of `previous`, `states` and `headers`. `previous` is the chain of the preceding batch.
     2. All batches through `durable` had been synced when the manifest was written. A batch is started only after the
@@ -285,17 +298,20 @@ class Manifest:
 
 
 def next_chain(previous: bytes, states: bytes, headers: bytes) -> bytes:
-    """Return the chain hash that includes a batch."""
+    """Return the next value of the log's hash chain, which covers one more batch of records."""
     return digest(previous + states + headers)
 
 
 def first_manifest(segment: int, oldest: int, sequence: int, chain: bytes, states: bytes) -> Manifest:
-    """Return the initial manifest of a segment. It lists no records and declares all earlier batches durable."""
+    """Return the `Manifest` (the description of a batch of log records) with which a new segment file starts.
+
+    It lists no records, and states that everything in the earlier segments has been synced.
+    """
     return Manifest(segment, oldest, sequence, sequence, DATA_AT, DATA_AT, chain, chain, states, b"")
 
 
 def unpack_manifest(data: bytes | memoryview, at: int) -> Manifest:
-    """Verify and decode the manifest at the sector-aligned offset `at`. Raises Unreadable with the damaged extent.
+    """Verify and decode the `Manifest` at the sector-aligned offset `at`. Raises Unreadable with the damaged extent.
 
     The manifest's head fits in one sector and has its own CRC, so a corrupted body length is never trusted.
     """

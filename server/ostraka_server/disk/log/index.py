@@ -18,7 +18,7 @@ _EMPTY = array("Q", bytes(16 * _CHUNK_SLOTS))
 
 
 class Held(NamedTuple):
-    """The number of a group's entries above its base, and their size on disk."""
+    """The number of a group's log entries that have not been truncated, and their size on disk."""
 
     entries: int = 0
     bytes: int = 0
@@ -34,7 +34,7 @@ class Location(NamedTuple):
 
 
 class SlotIndex:
-    """The index of one group's slots. The location that was noted last for a slot wins."""
+    """Maps one group's slots to their records in the log. A later record for a slot replaces the earlier one."""
 
     def __init__(self) -> None:
         # Each slot has two words: segment and offset (0 if it has no record), and then ballot number and length.

@@ -117,7 +117,7 @@ class MemoryDirectory:
         self.steps = 0
         """The number of changes and syncs that were requested of the directory and its files."""
         self.on_step: Callable[[str], object] = lambda what: None
-        """Called before each step with the step's name. It may raise the same exceptions as `fail` accepts."""
+        """Called before each change or sync with its name. It may raise the same exceptions as `fail` accepts."""
         self.checksum = 0
         """The CRC-32 of all data written, in order."""
         self.room = 1 << 60

@@ -31,7 +31,7 @@ class Reader:
         self._opened: tuple[int, File] | None = None
 
     def note(self, batch: Manifest) -> None:
-        """Index the records of `batch`. A new record for a faulty slot repairs that slot."""
+        """Index the records of `batch`. A new record for a slot whose entry is damaged repairs that slot."""
         for at, record in batch.records():
             if record.group not in self._indexes:
                 self._indexes[record.group] = SlotIndex()
@@ -40,7 +40,7 @@ class Reader:
                 self._faulty[record.group].pop(record.slot, None)
 
     def note_damage(self, damage: Damage) -> None:
-        """Mark an entry of the most recently noted batch as faulty, unless a later record has replaced it."""
+        """Mark an entry of the most recently indexed batch as damaged, unless a later record has replaced it."""
         location = self._indexes[damage.group].find(damage.slot)
         if location is not None and (location.segment, location.at) == (damage.segment, damage.offset):
             faulty = FaultySlot(damage.slot, damage.ballot, damage.hash)
@@ -51,11 +51,14 @@ class Reader:
         return tuple(sorted(self._faulty.get(group, {}).values()))
 
     def faulty_slot(self, group: int, slot: int) -> FaultySlot | None:
-        """Return the description of a faulty slot, or None if the slot is not faulty."""
+        """Return the description of the slot's damaged entry, or None if it has no such entry."""
         return self._faulty.get(group, {}).get(slot)
 
     def unreadable(self, group: int) -> int:
-        """Return the number of the group's faulty slots. This is safe to call while another thread uses the reader."""
+        """Return the number of the group's damaged entries.
+
+        This is safe to call while another thread uses the reader.
+        """
         return len(self._faulty.get(group, ()))
 
     def held(self, group: int) -> Held:
@@ -63,7 +66,7 @@ class Reader:
         return self._indexes.get(group, _NOTHING).held
 
     def read(self, group: int, first: int, through: int, max_bytes: int) -> list[Entry]:
-        """Return the entries in [first, through], stopping at the first gap or faulty slot.
+        """Return the entries in [first, through], stopping at the first gap or damaged entry.
 
         The payloads total at most `max_bytes`, except that the first entry is returned regardless of its size. Raises
         EntryDamaged if an entry cannot be read back.
@@ -82,7 +85,7 @@ class Reader:
         return entries
 
     def above(self, group: int, slot: int) -> Iterator[Entry]:
-        """Yield the group's entries above `slot` in slot order, skipping gaps and faulty slots. Raises EntryDamaged."""
+        """Yield the group's entries above `slot` in slot order, skipping gaps and damaged ones. Raises EntryDamaged."""
         faulty = self._faulty.get(group, {})
         for found, location in self._indexes.get(group, _NOTHING).above(slot):
             if found not in faulty:
@@ -107,14 +110,14 @@ class Reader:
         self._faulty[group] = {slot: each for slot, each in faulty.items() if slot > through}
 
     def segments(self) -> Counter[int]:
-        """Return the total bytes of the live records in each segment."""
+        """Return, for each segment, the total bytes of the records that are neither replaced nor truncated."""
         needed: Counter[int] = Counter()
         for index in self._indexes.values():
             needed.update(index.segments)
         return needed
 
     def has_faulty(self, segment: int) -> bool:
-        """Return whether `segment` holds a faulty entry, which cannot be copied to another segment."""
+        """Return whether `segment` holds a damaged entry, which cannot be copied to another segment."""
         for group, slots in self._faulty.items():
             located = (self._indexes[group].find(slot) for slot in slots)
             if any(location is not None and location.segment == segment for location in located):
@@ -122,7 +125,7 @@ class Reader:
         return False
 
     def entries_in(self, segment: int) -> Iterator[tuple[int, Entry]]:
-        """Yield (group, entry) for each live entry in `segment`. Raises EntryDamaged."""
+        """Yield (group, entry) for each entry in `segment` that is still needed. Raises EntryDamaged."""
         for group, index in self._indexes.items():
             if segment in index.segments:
                 for slot, location in index.above(0):

@@ -1,4 +1,4 @@
-"""Crash recovery: verifies all segments, rejects a damaged log, drops a torn last batch, and makes the result durable.
+"""Crash recovery: verifies all log segments, rejects a damaged log, drops a torn last write, and syncs the result.
 
 `_is_torn` implements the rule that distinguishes a torn write from damage. DESIGN.md explains why it is correct.
 """
@@ -34,7 +34,10 @@ from ostraka_server.disk.log.segment import Segment
 
 @dataclass(slots=True)
 class _OpenSegment:
-    """An open segment with its decoded metadata. `marks` holds its readable marks, keyed by copy number."""
+    """An open segment with its decoded metadata.
+
+    `marks` holds the readable copies of its most recent batch descriptions, keyed by copy number.
+    """
 
     file: File
     identity: Identity
@@ -44,7 +47,10 @@ class _OpenSegment:
 
 @dataclass(slots=True)
 class _Content:
-    """The batches and damage found in a segment. `named` damage can be repaired, and `unnamed` damage cannot."""
+    """The batches of records and the damage found in a log segment.
+
+    `named` damage has been identified and can be repaired. `unnamed` damage cannot be repaired.
+    """
 
     image: Image
     last: Manifest
@@ -55,7 +61,7 @@ class _Content:
 
 @dataclass(slots=True)
 class Recovered:
-    """The result of recovery: the open last segment, its last batch (now durable), and a reader of all entries."""
+    """The result of log recovery: the open last segment, its last batch (now durable), and a reader of all entries."""
 
     segment: Segment
     last: Manifest
@@ -115,7 +121,7 @@ def _open_segment(directory: Directory, number: int, owner: bytes, opened: ExitS
 
 
 def _read(segment: _OpenSegment, following: Manifest | None) -> _Content:
-    """Return the content of `segment`. `following` is the initial manifest of the next segment, if there is one."""
+    """Return the content of `segment`. `following` is the first `Manifest` of the next segment, if there is one."""
     size = segment.identity.size
     image = Image(segment.file.read(0, size), size, blank_sector(segment.first.chain))
     content = _Content(image, segment.first)
@@ -134,7 +140,10 @@ def _read(segment: _OpenSegment, following: Manifest | None) -> _Content:
 
 
 def _restore_footers(file: File, content: _Content) -> int:
-    """Restore damaged footers from the marks, which will soon be overwritten. Return the number restored."""
+    """Restore damaged batch footers from their second copies, the marks. Return the number restored.
+
+    The marks will soon be overwritten.
+    """
     damaged = {damage.offset for damage in content.named if damage.kind == "footer"}
     footers = [batch for batch in content.batches if batch.footer_at in damaged]
     for batch in footers:
@@ -145,7 +154,10 @@ def _restore_footers(file: File, content: _Content) -> int:
 
 
 def _settle(file: File, found: _OpenSegment, content: _Content, blank_ahead: int) -> Segment:
-    """Make the recovered state durable. The last batch may be unsynced, and a mark may describe a torn batch.
+    """Make the recovered log durable.
+
+    Its last batch of records may be unsynced, and a mark (the second copy of a batch's footer) may describe a torn
+    batch.
 
     The last batch is rewritten, because a sync that failed before the restart may have left it only in the page cache,
     marked as clean. The newest mark is replaced last, so that a valid mark survives another power loss.
@@ -176,10 +188,10 @@ def _reader(directory: Directory, contents: list[_Content]) -> Reader:
 def _batches_in(
     image: Image, first: Manifest, marks: Sequence[Manifest], through: int | None
 ) -> Iterator[Manifest | Damage]:
-    """Yield the segment's batches after `first` in order, each followed by the damage found in it.
+    """Yield the segment's batches of records after `first` in order, each followed by the damage found in it.
 
     The scan ends with batch `through` if a later segment supplies that number, and otherwise where no batch follows. An
-    unreadable batch that no manifest lists is yielded as damage of the kind "batch".
+    unreadable batch that no readable `Manifest` describes is yielded as damage of the kind "batch".
     """
     last = first
     while through is None or last.sequence < through:
@@ -208,10 +220,11 @@ def _batches_in(
 
 
 def _is_torn(image: Image, piece: Unreadable, last: Manifest, listed: Sequence[Manifest]) -> bool:
-    """Return whether the unreadable batch after `last` is torn or absent, as opposed to damaged.
+    """Return whether the unreadable batch of records after `last` is torn or absent, as opposed to damaged.
 
-    It is damaged if a mark or footer says that it was durable. Otherwise it is torn if and only if the unreadable piece
-    overlaps a blank sector. A completed sync leaves no sector blank, and corruption never makes a sector blank.
+    It is damaged if any readable `Manifest` says that it was durable. Otherwise it is torn if and only if the
+    unreadable piece overlaps a blank sector, which still has the pattern of unwritten space. A completed sync leaves no
+    sector blank, and corruption never makes a sector blank.
     """
     durable = max((manifest.durable for manifest in listed if manifest.sequence > last.sequence), default=0)
     return last.sequence >= durable and (piece.at >= len(image.data) or image.has_blank(piece))
@@ -234,7 +247,7 @@ def _damage(image: Image, batch: Manifest) -> Iterator[Damage]:
 
 
 def _before_next_footer(last: Manifest, listed: Sequence[Manifest]) -> Manifest | None:
-    """Return a substitute manifest from which the scan can resume after an unlisted batch, or None.
+    """Return a substitute `Manifest` from which recovery can resume after a batch that has lost its own, or None.
 
     It is derived from the nearest later footer, and describes the batch before that footer's batch.
     """

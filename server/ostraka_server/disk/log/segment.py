@@ -32,8 +32,11 @@ class LogConfig:
     """The size of each new segment file. The space is reserved when the file is created."""
 
     blank_ahead_bytes: int = 1024 * 1024
-    """How far beyond the end of the log a segment is filled with the blank pattern. Blanking makes torn batches
-    detectable, and saves syncs from updating metadata. A flush of more than half this size may need a second sync."""
+    """How far beyond the end of the log a segment is filled with the pattern that marks unwritten (blank) space.
+
+    The pattern makes torn writes detectable, and saves syncs from updating file metadata. A flush of more than half
+    this size may need a second sync.
+    """
 
     def __post_init__(self) -> None:
         if self.segment_bytes % BLOCK or self.blank_ahead_bytes % BLOCK:
@@ -45,22 +48,30 @@ class LogConfig:
 
     @property
     def max_payload_bytes(self) -> int:
-        """The largest payload that `accept` allows. It fits in an empty segment together with the largest footer."""
+        """The largest payload that `accept` allows.
+
+        It fits in an empty segment together with the largest batch footer.
+        """
         return self.segment_bytes - DATA_AT - MANIFEST_SPACE - HEADER_BYTES - BLOCK
 
 
 class Segment:
-    """An open segment. Before a batch is written, its space and the following block are durably blank.
+    """The open segment file to which the log appends.
+
+    Before a batch of records is written, its space and the following block are durably filled with the blank pattern.
 
     Every OSError propagates, and the segment must not be used after one.
     """
 
     def __init__(self, file: File, size: int, chain: bytes, end: int, blank_ahead: int) -> None:
-        """`chain` is the segment's initial chain. `end` is the end of its last batch, and later bytes are ignored."""
+        """`chain` is the first value of the segment's hash chain.
+
+        `end` is the end of its last batch, and later bytes are ignored.
+        """
         self.file = file
         self.size = size
         self.start = align(end, BLOCK)
-        """The offset of the next batch."""
+        """The offset of the next batch of records."""
         self._blank = blank_sector(chain)
         self._blank_ahead = blank_ahead
         self._blanked = self.start
@@ -70,7 +81,7 @@ class Segment:
         return self.start + length <= self.size
 
     def append(self, batch: Sealed) -> None:
-        """Write `batch` at `start`, write its mark, and return when both are durable."""
+        """Write `batch` at `start` and a second copy of its footer (the mark), and return when both are durable."""
         end = align(batch.manifest.end, BLOCK)
         if self._blanked < min(end + BLOCK, self.size):
             self.blank(end)
@@ -83,21 +94,27 @@ class Segment:
         self.start = end
 
     def confirm(self, last: Manifest, copies: Sequence[int]) -> None:
-        """Record in the given copies of the mark that the batch `last` is durable. Each copy is synced in turn."""
+        """Record near the start of the segment that the batch `last` is durable, syncing each given copy in turn."""
         mark = replace(last, durable=last.sequence).pack()
         for copy in copies:
             self.file.write(MARKS_AT[copy], mark)
             self.file.sync()
 
     def blank(self, end: int) -> None:
-        """Extend the blank area to the configured distance beyond `end`. It becomes durable with the next sync."""
+        """Fill the segment with the pattern for unwritten space, up to the configured distance beyond `end`.
+
+        The pattern becomes durable with the next sync.
+        """
         target = min(align(end + max(BLOCK, self._blank_ahead), BLOCK), self.size)
         self.file.write(self._blanked, self._blank * ((target - self._blanked) // SECTOR))
         self._blanked = target
 
 
 def create_segment(directory: Directory, identity: Identity, first: Manifest, blank_ahead: int) -> Segment:
-    """Create a segment with the initial manifest `first`. It is fully durable before it gets its final name."""
+    """Create a log segment that starts with the `Manifest` `first`.
+
+    It is fully durable before it gets its final name.
+    """
     name = segment_name(identity.number)
     file = directory.create(name + UNFINISHED, identity.size)
     segment = Segment(file, identity.size, first.chain, DATA_AT, blank_ahead)

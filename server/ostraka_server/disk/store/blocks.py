@@ -4,7 +4,8 @@ A flush writes one old version for each overwrite, and few of them are ever read
 would cost several times more CPU in SQLite and Python than all other work on them.
 
 Rule 1: The rows of a block are sorted by key and then by end revision. The last row identifies the block.
-Rule 2: The CRC of a block covers its content, its identifying row and its run (see `past.py`).
+Rule 2: The CRC of a block covers its content, its identifying row and its run, which is the sorted sequence of blocks
+that it belongs to (see `past.py`).
 """
 
 from __future__ import annotations
@@ -22,11 +23,13 @@ from ostraka_server.disk.store.errors import DamagedStore
 from ostraka_server.values import PastFields
 
 BLOCK_ROWS_MAX: Final = 64
-"""The maximum number of rows in a block. More would not speed up a flush, and a point read has to decode a whole
-block."""
+"""The maximum number of old row versions in a block.
+
+More would not speed up a flush, and a point read has to decode a whole block.
+"""
 
 BLOCK_BYTES_MAX: Final = 16 << 10
-"""The size at which a block ends. Its last row may exceed this."""
+"""The size at which a block of old row versions ends. Its last row may exceed this."""
 
 COLUMNS: Final = "run, key, end_revision, rows, block, crc"
 """The columns of `past`, in the order that `sealed` returns and `Block` expects."""
@@ -42,7 +45,7 @@ _CELL_BYTES: Final = 40
 
 
 def cut(rows: Sequence[PastFields], page_bytes: int) -> Iterator[Sequence[PastFields]]:
-    """Divide rows that are in the order of rule 1 into blocks for a database with pages of `page_bytes`."""
+    """Divide old row versions, sorted by key and end revision, into blocks that suit pages of `page_bytes`."""
     first = 0
     while first < len(rows):
         block = rows[first : first + BLOCK_ROWS_MAX]
@@ -73,7 +76,7 @@ def sealed(run: int, rows: Sequence[PastFields]) -> tuple[Any, ...]:
 
 
 class Block:
-    """A verified block. Its rows are addressed by index and decoded on demand."""
+    """A verified block of old row versions. Its rows are addressed by index and decoded on demand."""
 
     def __init__(self, cells: Sequence[Any], name: str) -> None:
         """Verify the column values `cells`, read from the store `name`. Raises DamagedStore."""

@@ -40,7 +40,7 @@ COLUMNS: Final = "key, value, create_revision, mod_revision, version, value_crc,
 """The columns of `kv`, in the order that `sealed` returns and `checked` expects."""
 
 KEY_COLUMNS: Final = COLUMNS.replace("value,", "x'',", 1)
-"""The same columns with an empty value, so that SQLite does not read the stored value."""
+"""The columns of `COLUMNS` with an empty value, so that SQLite does not read the stored value."""
 
 _NUMBERS: Final = Struct(">qqqI").pack
 
@@ -94,7 +94,7 @@ RECORD: Final = "name, value, crc"
 
 
 def record_crc(name: bytes, value: bytes) -> int:
-    """Return the CRC-32 of a record."""
+    """Return the CRC-32 of a row of the table `record`."""
     return crc32(value, crc32(name, len(name)))
 
 

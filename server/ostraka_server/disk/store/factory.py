@@ -37,14 +37,17 @@ class Connections(NamedTuple):
 
 
 class ConnectionFactory(Protocol):
-    """Opens one store and manages its temporary images. `name` identifies the store in error messages."""
+    """Opens one store and manages its temporary copies, called images.
+
+    `name` identifies the store in error messages.
+    """
 
     @property
     def name(self) -> str: ...
 
     @property
     def size(self) -> int:
-        """An upper bound on the size of a copy, in bytes. Raises OSError."""
+        """An upper bound on the size of a copy of the store, in bytes. Raises OSError."""
 
     @property
     def wal_size(self) -> int:
@@ -69,20 +72,23 @@ class ConnectionFactory(Protocol):
         prevents it. Raises sqlite3.Error."""
 
     def copy(self) -> Image:
-        """Copy the last checkpoint into an image, replacing the previous copy. Raises sqlite3.Error, OSError."""
+        """Copy the last checkpoint into a temporary database (an `Image`), replacing the previous copy.
+
+        Raises sqlite3.Error, OSError.
+        """
 
     def copy_into(self, target: sqlite3.Connection) -> None:
         """Copy the last checkpoint page by page into the empty database `target`. This is about three times as fast as
         `copy`. Raises sqlite3.Error."""
 
     def clean(self) -> None:
-        """Remove the images that an earlier process left behind. Raises OSError."""
+        """Remove the temporary copies of the store that an earlier process left behind. Raises OSError."""
 
     def receive(self) -> Image:
-        """Return an empty image for a snapshot from another node, replacing the previous one. Raises OSError."""
+        """Return an empty `Image` for a snapshot from another node, replacing the previous one. Raises OSError."""
 
     def begin(self) -> Image:
-        """Return an empty image for a copy that this node makes itself. It can coexist with the image of `receive`."""
+        """Return an empty `Image` for a store that this node copies itself. It can coexist with that of `receive`."""
 
     def set_aside(self) -> None:
         """Durably move the store out of the way, keeping its files for inspection. All connections must be closed.
@@ -99,7 +105,7 @@ class FileFactory:
     """A store in a file. It uses WAL mode, so that a flush in one thread does not block reads in another."""
 
     slack_allowed = 1 << 20
-    """Returning space costs several syncs, which a few small flushes should not cause."""
+    """The unused bytes that are tolerated, because returning space to the file system costs several syncs."""
 
     def __init__(self, path: Path, *, page_bytes: int = PAGE_BYTES) -> None:
         """`page_bytes` applies only if the file does not exist yet."""
@@ -245,7 +251,7 @@ class MemoryFactory:
     """
 
     page_bytes = 4096
-    """Small pages keep images small, and make a small store use several pages for each table."""
+    """The page size. It is small, so that serialized stores are small and each table still uses several pages."""
 
     wal_size = slack_allowed = 0
 

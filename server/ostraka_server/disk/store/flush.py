@@ -1,4 +1,4 @@
-"""Writes the current rows and the records of a flush."""
+"""Writes the changed rows and metadata records of a flush to the store."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ from ostraka_server.values import Row
 
 
 def write_rows(connection: sqlite3.Connection, changes: Mapping[bytes, Row | None], before: Total, name: str) -> Total:
-    """Apply `changes` to `kv`, whose total was `before`, and return its new total. Raises DamagedStore.
+    """Apply `changes` to the table `kv`, and return its new row count and CRC sum, which were `before`.
+
+    Raises DamagedStore.
 
     Rows are written in key order, so that adjacent keys are written to their page together.
     """
@@ -56,7 +58,10 @@ def _delete_some(connection: sqlite3.Connection, which: str, bounds: Mapping[str
 def write_records(
     connection: sqlite3.Connection, records: Mapping[bytes, bytes | None], before: Total, name: str
 ) -> Total:
-    """Apply `records` to `record`, whose total was `before`, and return its new total. Raises DamagedStore."""
+    """Apply `records` to the table `record`, and return its new row count and CRC sum, which were `before`.
+
+    Raises DamagedStore.
+    """
     names = sorted(records)
     replaced, written = _total_of(connection, "record", names, name), Total()
     for part in parts([(each, value) for each in names if (value := records[each]) is not None]):
@@ -71,7 +76,7 @@ _NAMED = {"kv": "key", "record": "name"}
 
 
 def _total_of(connection: sqlite3.Connection, table: str, keys: Sequence[bytes], name: str) -> Total:
-    """Return the total of the existing rows with the sorted `keys`, which are about to be replaced or deleted.
+    """Return the count and CRC sum of the rows with the sorted `keys`, which are about to be replaced or deleted.
 
     Raises DamagedStore if the sum of their CRCs is impossible. The CRCs are not otherwise verified.
     """

@@ -28,12 +28,14 @@ from ostraka_server.disk.store.statements import insert, parts, transaction
 from ostraka_server.values import PastFields, Row, row_of
 
 RUN_ROWS_MAX = 32_768
-"""The size at which a run ends. Sorting more rows would hold the GIL for over 20 ms. One million versions occupy about
-30 to 120 runs."""
+"""The maximum number of old versions in a run, which is a sorted sequence that is written together.
+
+Sorting more rows would hold the GIL for over 20 ms. One million versions occupy about 30 to 120 runs.
+"""
 
 MERGED_ROWS_MAX = 16_384
 MERGED_BYTES_MAX = 16 << 20
-"""Runs are not merged if the result would exceed this size or MERGED_ROWS_MAX rows."""
+"""Sorted runs of old versions are not merged if the result would exceed this size or MERGED_ROWS_MAX rows."""
 
 PAGES_MAX = 256
 """The number of free pages that one transaction releases. Each may be filled with the last page of the file."""
@@ -43,7 +45,9 @@ _END: Final = itemgetter(5)
 
 
 def append(connection: sqlite3.Connection, rows: Sequence[PastFields], before: Total, name: str) -> Total:
-    """Append old versions to `past`, whose total was `before`, and return its new total. Raises DamagedStore.
+    """Append old versions to the table `past`, and return its new row count and CRC sum, which were `before`.
+
+    Raises DamagedStore.
 
     `rows` must be sorted by end revision, and must have ended after all stored versions.
     """
@@ -74,7 +78,7 @@ def _cut(rows: Sequence[PastFields]) -> Iterator[Sequence[PastFields]]:
 def _take_runs_to_merge(
     connection: sqlite3.Connection, rows: Sequence[PastFields], name: str
 ) -> tuple[list[PastFields], Total]:
-    """Delete the most recent runs that should be merged with `rows`, and return their rows and their total."""
+    """Delete the latest sorted runs that should be merged with `rows`. Return their rows and their `Total`."""
     taken: list[PastFields] = []
     gone = Total()
     size = sum(len(row[1]) for row in rows) if len(rows) < MERGED_ROWS_MAX else MERGED_BYTES_MAX
@@ -136,7 +140,7 @@ WITH RECURSIVE runs (run) AS (
     SELECT min(run) FROM past WHERE run > :revision
     UNION ALL SELECT (SELECT min(run) FROM past WHERE run > runs.run) FROM runs WHERE run IS NOT NULL
 )"""
-"""Selects the runs that contain versions that ended after a revision, followed by NULL."""
+"""Selects the sorted runs that contain versions that ended after a revision, followed by NULL."""
 
 _FIND = f"""{_RUNS}
 SELECT {", ".join(f"past.{column}" for column in COLUMNS.split(", "))} FROM runs CROSS JOIN past
@@ -152,14 +156,14 @@ _BLOCK_OF_END = """coalesce(
 )"""
 
 _Run = Iterator[tuple[Block, list[int]]]
-"""The blocks of a run, each with the indexes of its matching rows."""
+"""The blocks of a sorted run of old versions, each with the indexes of its matching rows."""
 
 
 @contextmanager
 def _runs(
     connection: sqlite3.Connection, start: bytes, end: bytes | None, revision: int, name: str, *, descending: bool
 ) -> Iterator[Sequence[_Run]]:
-    """Provide, for each run that ends after `revision`, an iterator over its blocks that overlap `[start, end)`."""
+    """Provide an iterator over the blocks in `[start, end)` for each sorted run that ends after `revision`."""
     order = "DESC" if descending else "ASC"
     through = "" if end is None else f"AND key <= {_BLOCK_OF_END}"
     query = f"""SELECT {COLUMNS} FROM past WHERE run = :run AND key >= :start {through}
@@ -184,8 +188,10 @@ def _rows(run: _Run, *, descending: bool) -> Iterator[Row]:
 
 
 def reclaim(connection: sqlite3.Connection, compact_revision: int, blocks_max: int, name: str) -> bool:
-    """Delete up to `blocks_max` blocks of the runs that ended by `compact_revision`, in one transaction. Return whether
-    more remain. Raises DamagedStore, sqlite3.Error."""
+    """Delete up to `blocks_max` blocks of old versions that ended by `compact_revision`, in one transaction.
+
+    Return whether more remain. Raises DamagedStore, sqlite3.Error.
+    """
     with transaction(connection):
         next_one = connection.execute(
             """SELECT run, key, end_revision FROM past WHERE run <= ?

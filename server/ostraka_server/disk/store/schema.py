@@ -141,12 +141,12 @@ def adopt(connection: sqlite3.Connection, name: str, owner: Owner, slot: int, *,
 
 
 def installed_slot(connection: sqlite3.Connection) -> int:
-    """Return the store's applied slot at the time it was adopted, or 0 if it never was. Raises sqlite3.Error."""
+    """Return the slot at which the store was copied from another replica, or 0 if it was not. Raises sqlite3.Error."""
     return int(_meta(connection).get("installed", 0))
 
 
 def level_of(connection: sqlite3.Connection) -> int:
-    """Return the feature level of a prepared store. Raises sqlite3.Error."""
+    """Return the feature level of a store that `prepare` has checked. Raises sqlite3.Error."""
     return int(_meta(connection)["format"])
 
 
@@ -198,8 +198,10 @@ class Totals(NamedTuple):
 
 
 def read_state(connection: sqlite3.Connection, name: str) -> tuple[MachineState | None, Totals]:
-    """Return the stored state and totals, or None and zero totals before the first flush. Raises DamagedStore,
-    sqlite3.Error."""
+    """Return the machine's state and the tables' `Totals`, or None and zero totals before the first flush.
+
+    Raises DamagedStore, sqlite3.Error.
+    """
     row = connection.execute(f"SELECT {STATE} FROM state").fetchone()
     return (None, Totals()) if row is None else checked_state(row, name)
 
@@ -216,7 +218,7 @@ def checked_state(row: Sequence[Any], name: str) -> tuple[MachineState, Totals]:
 
 
 def write_state(connection: sqlite3.Connection, state: MachineState, totals: Totals) -> None:
-    """Replace the stored state and totals. Raises sqlite3.Error."""
+    """Replace the stored state of the machine and the tables' `Totals`. Raises sqlite3.Error."""
     row = (0, *state[:3], *chain.from_iterable(totals), _state_crc(state, totals))
     connection.execute(f"INSERT OR REPLACE INTO state (id, {STATE}) VALUES ({', '.join('?' * len(row))})", row)
 
@@ -234,7 +236,7 @@ def remove(
     bounds: Mapping[str, Any] | Sequence[Any],
     name: str,
 ) -> Total:
-    """Delete the rows of `table` that match `which`, subtract them from the stored totals, and return their total.
+    """Delete the rows of `table` that match `which`, update the stored `Totals`, and return their count and CRC sum.
 
     `rows` is the SQL expression that counts them. Call this inside a transaction. Raises DamagedStore, sqlite3.Error.
     """

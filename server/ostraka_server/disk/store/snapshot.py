@@ -107,7 +107,7 @@ def copy_for_child(source: ImageSource, group: int, image: Image, owner: Owner) 
 
 
 def records_in(image: Image) -> Mapping[bytes, bytes]:
-    """Return all records of a completed image, by name. Raises StoreError."""
+    """Return all metadata records of a complete copy of a store, by name. Raises StoreError."""
     try:
         connection = image.open()
         try:
@@ -128,7 +128,9 @@ def digest_of(image: Image) -> bytes:
 
 
 def complete(image: Image, digest: bytes, owner: Owner) -> bool:
-    """Durably transfer a received image to `owner`. Return False, without changing it, if it does not match `digest`.
+    """Durably make `owner` the owner of a received snapshot.
+
+    Return False, without changing it, if it does not match `digest`.
 
     Raises ForeignStore for another cluster or group, UnknownStore for an unsupported format, and StoreError.
     """

@@ -95,7 +95,7 @@ class Store:
             return installed_slot(self._reader)
 
     def records(self) -> Mapping[bytes, bytes]:
-        """Return all records, by name."""
+        """Return all metadata records (the machine's state other than rows), by name."""
         with translating_errors(self._name):
             rows = self._reader.execute(f"SELECT {RECORD} FROM record ORDER BY name").fetchall()
         return dict(checked_record(row, self._name) for row in rows)
@@ -192,9 +192,10 @@ class Store:
         self.level = after.level
 
     def reclaim(self, compact_revision: int, blocks_max: int) -> bool:
-        """Remove up to `blocks_max` blocks of rows that ended by `compact_revision`, and return whether more remain.
+        """Remove up to `blocks_max` blocks of versions that ended by `compact_revision`. Return whether more remain.
 
-        The last checkpoint must already contain that compaction."""
+        The last checkpoint must already contain that compaction.
+        """
         with translating_errors(self._name):
             more = past.reclaim(self._writer, compact_revision, blocks_max, self._name)
             self._count_rows(read_state(self._writer, self._name)[1])

@@ -44,7 +44,7 @@ class Lease:
         """The name of the lock that is held with this lease, or empty if there is none."""
         self.of_key = of_key
         self.also: tuple[int, ...] = ()
-        """Other shards that have some of its keys, or its lock, after a split. The client must renew it there too."""
+        """Other shards that have keys or the lock of this lease after a split. The client must renew it there too."""
         self.keys: dict[bytes, int] = {}
         """Maps each attached key to the estimated memory needed to delete it."""
         self.size = 0
@@ -53,7 +53,7 @@ class Lease:
         """The deadline under which the lease is filed in the heap of `Leases`. A renewal can leave it too early."""
 
     def claims(self) -> Iterator[Claim]:
-        """Yield what ending the lease would change: the lease itself, its lock and its keys."""
+        """Yield claims (intents) on everything that ending the lease would change: itself, its lock and its keys."""
         yield of_lease(self.id, writes=True)
         if self.lock:
             yield of_lock(self.lock, writes=True)
@@ -65,12 +65,12 @@ class Leases:
     """The leases of one shard. Implements `records.Part`."""
 
     def __init__(self, is_claimed: Callable[[int], bool]) -> None:
-        """`is_claimed` returns whether a staged put uses the given lease."""
+        """`is_claimed` returns whether an unfinished cross-shard transaction puts a key with the given lease."""
         self._is_claimed = is_claimed
         self.time_ms = 0
-        """The group time of the last entry that carried one."""
+        """The group time, which is the clock that expires leases, as of the last log entry that carried it."""
         self.generation = 0
-        """The generation of fencing tokens. See `locks.py`."""
+        """The generation, which forms the high bits of every fencing token. See `locks.py`."""
         self.attached: dict[bytes, int] = {}
         """The lease of each key that has one."""
         self._table: dict[int, Lease] = {}
@@ -127,19 +127,19 @@ class Leases:
         return len(self._table)
 
     def begin(self, generation: int) -> None:
-        """Initialize the token generation when the shard reaches the feature level that supports leases."""
+        """Initialize the high bits of fencing tokens when the shard reaches the feature level that supports leases."""
         self.generation = generation
         self._ticked = True
 
     def advance(self, time_ms: int) -> None:
-        """Advance the group time to that of the entry being applied."""
+        """Advance the group time (the clock for leases) to that of the log entry being applied."""
         if time_ms > self.time_ms:
             self.time_ms = time_ms
             self._ticked = True
 
     @property
     def next_deadline_ms(self) -> int | None:
-        """A lower bound on the group time at which the next lease expires, or None if there are no leases."""
+        """A lower bound on the next expiry, in group time (the clock for leases), or None if there are no leases."""
         return self._order[0][0] if self._order else None
 
     def due(self) -> Lease | None:
@@ -177,7 +177,7 @@ class Leases:
         return self._add(Lease(lease, ttl_ms, self.time_ms + ttl_ms, lock, of_key=of_key))
 
     def renew(self, lease: Lease, ttl_ms: int = 0, *, add: bool = False) -> int:
-        """Reset the lease to its TTL, set a new TTL, or add time (rule 5). Return the remaining milliseconds."""
+        """Reset the lease to its TTL, set a new TTL, or add time. Return the remaining milliseconds."""
         if add:
             lease.deadline_ms = min(lease.deadline_ms + ttl_ms, self.time_ms + TTL_MS_MAX)
         elif ttl_ms:
@@ -211,7 +211,7 @@ class Leases:
         self._touched_keys[key] = None
 
     def detach(self, keys: Iterable[bytes], spared: Container[int] = ()) -> None:
-        """Detach keys that were deleted or put without a lease (rule 6)."""
+        """Detach keys that were deleted or put without a lease. A lease that a put created ends with its last key."""
         if not self.attached:  # This is the common case.
             return
         for key in keys:

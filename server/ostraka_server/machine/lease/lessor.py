@@ -41,7 +41,10 @@ class Lessor:
     """The leases and locks of one shard."""
 
     def __init__(self, layers: Layers, key_range: KeyRange, claims: Claims) -> None:
-        """A lease does not end while `claims` depend on it."""
+        """`claims` are the intents of cross-shard transactions.
+
+        A lease does not end while one of them depends on it.
+        """
         self.leases = Leases(self._is_claimed)
         self.overdue = Overdue(self.leases)
         self.locks = Locks(self.leases)
@@ -60,7 +63,7 @@ class Lessor:
             digest.token_base(self.locks.token_base)
 
     def finish_split(self) -> None:
-        """Drop the attachments and locks that belong to the other shard after a split.
+        """Drop the leased keys and the locks that belong to the other shard after a split.
 
         An explicitly granted lease stays in both shards, and each records the other, because keys may still be attached
         to it in either.
@@ -79,7 +82,10 @@ class Lessor:
             leases.share(owner, key_range.sibling, had_lock=True)
 
     def advance_time(self, time_ms: int, revision: int, digest: StateDigest) -> int:
-        """Advance the group time and end the leases that have expired. Return the new revision."""
+        """Advance the group time (the clock for leases) and end the leases that have expired.
+
+        Return the new revision.
+        """
         leases = self.leases
         leases.advance(time_ms)
         ended = size = 0
@@ -116,7 +122,7 @@ class Lessor:
         return _TOO_MANY_KEYS if lease.size + more + size > DELETE_BYTES_MAX else lease
 
     def check_fences(self, request: FencedRequest) -> Rejected | None:
-        """Return an error for the first fence whose lock is not held with its token, or else None."""
+        """Return an error for the first (lock, fencing token) pair that is not currently held, or else None."""
         for fence in request.fences:
             token = self.locks.token(fence.name)
             if token != fence.token:

@@ -35,21 +35,24 @@ PAST_MAX = 5
 """The number of previous holders that a lock remembers."""
 
 REVISION_BITS = 44
-"""The token bits that hold the revision. They last 11 years at 50,000 writes/s; the generation lasts until 2085."""
+"""The fencing token bits that hold the revision.
+
+They last 11 years at 50,000 writes/s; the generation lasts until 2085.
+"""
 
 HOUR_MS = 3_600_000
 FIRST_HOUR = 490_896
 """The start of 2026, in hours since the Unix epoch."""
 
 TOKEN_BASE = b"token base"
-"""The name of the record."""
+"""The name of the checkpoint record that stores the base of the fencing tokens."""
 
 PREFIX = b"lock/"
 """The name prefix of lock records."""
 
 
 class Contender:
-    """A request for a lock, whose owner is waiting, holding or finished. Times are group time in ms."""
+    """A request for a lock, whose owner is waiting, holding or finished. Times are in ms of the clock for leases."""
 
     __slots__ = ("by", "ended_ms", "held_ms", "lost", "owner", "since_ms", "token", "ttl_ms", "value")
 
@@ -150,7 +153,7 @@ class Locks:
         return (self._leases.generation << REVISION_BITS) + self.token_base + revision
 
     def raise_token_floor(self, floor: int, revision: int) -> None:
-        """Make the tokens of all grants after `revision` greater than `floor`."""
+        """Make the fencing tokens of all grants after `revision` greater than `floor`."""
         self.token_base += max(0, floor - self.token_at(revision))
 
     def get(self, name: bytes) -> Lock | None:
@@ -258,12 +261,12 @@ class Locks:
 
 
 def generation_at(wall_ms: int) -> int:
-    """Return the token generation of a shard that reaches the feature level of locks at this wall-clock time."""
+    """Return the high bits of the fencing tokens of a shard that first supports locks at this wall-clock time."""
     return max(0, wall_ms // HOUR_MS - FIRST_HOUR)
 
 
 def token_base_at(wall_ms: int) -> int:
-    """Return the token base of a shard that first supports locks at this wall-clock time.
+    """Return the number added to the fencing tokens of a shard that first supports locks at this wall-clock time.
 
     The result is capped, so that a clock that is far ahead cannot make tokens inexact as floating-point numbers.
     """

@@ -1,7 +1,8 @@
 """Tracks expired leases that are kept alive only because transactions depend on them.
 
 No result of the machine depends on this, and it does not survive a restart. The leader uses it to hold back new claims
-on the keys and locks of these leases. Otherwise overlapping claims could keep a lease alive forever.
+(transaction intents) on the keys and locks of these leases. Otherwise overlapping claims could keep a lease alive
+forever.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from ostraka_server.machine.lease.leases import Lease, Leases
 
 
 class Overdue:
-    """The overdue leases of one shard."""
+    """The leases of one shard that have expired, but are kept alive for cross-shard transactions."""
 
     def __init__(self, leases: Leases) -> None:
         self._leases = leases
@@ -22,7 +23,10 @@ class Overdue:
         self._claims = Claims()
         self._claimed: dict[int, Sequence[Claim]] = {}
         self._sizes: dict[int, int] = {}
-        """The claims are computed on demand, and again when a lease's size changes, because it may have 20,000 keys."""
+        """The size of each lease when the claims (intents) on its keys were computed.
+
+        They are computed on demand, and again only when the size changes, because a lease may have 20,000 keys.
+        """
 
     def __bool__(self) -> bool:
         return bool(self._until)
@@ -44,7 +48,7 @@ class Overdue:
         return left
 
     def conflict_with(self, wanted: Iterable[Claim]) -> bool:
-        """Return whether these claims would postpone an overdue lease again."""
+        """Return whether a transaction with these claims (intents) would postpone an expired lease's end again."""
         for lease in self.prune():
             if self._sizes.get(lease.id) != lease.size:
                 self._unclaim(lease.id)

@@ -46,7 +46,7 @@ class Cache:
             self._young[key] = row
 
     def absorb(self, rows: Mapping[bytes, Row | None], size: int) -> None:
-        """Add the rows of a flushed overlay of `size` bytes.
+        """Add the changed rows, of `size` bytes in total, that a flush has written to the checkpoint.
 
         Cached rows for the same keys are now stale, so the whole cache is cleared if the overlay does not fit.
         """
@@ -72,7 +72,10 @@ class Cache:
 
 
 class Caches:
-    """The caches of all shards on a node. They share one memory limit, and the largest ages when it is exceeded."""
+    """The caches of all shards on a node.
+
+    They share one memory limit, and the largest evicts rows when it is exceeded.
+    """
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max

@@ -37,7 +37,7 @@ class Layers:
         return self._below(key) if row is UNKNOWN else row
 
     def _below(self, key: bytes) -> Row | None:
-        """The row of a key that the active overlay does not know."""
+        """Return the row of a key that the topmost layer of unflushed changes does not contain."""
         row: Row | Unknown | None = UNKNOWN
         if self._flushing is not None:
             row = self._flushing.rows.get(key, UNKNOWN)
@@ -105,23 +105,26 @@ class Layers:
         return count + self._active.added(start, end, revision)
 
     def milestone(self, start: bytes, end: bytes | None, keys: int) -> bytes | None:
-        """See `Rows.milestone`. It serves historical states too, because they share most keys with the current one."""
+        """Return a key that divides the range after about `keys` keys, or None (see `Rows.milestone`).
+
+        This serves historical states too, because they share most keys with the current one.
+        """
         return self._base.milestone(start, end, keys)
 
     def begin_flush(self, slot: int) -> Overlay:
-        """Freeze the active overlay, which holds the changes through `slot`, and start an empty one."""
+        """Freeze the layer of unflushed changes through `slot`, and start an empty layer for later changes."""
         assert self._flushing is None, "a flush is in progress"
         self._flushing, self._flushing_slot, self._active = self._active, slot, Overlay()
         return self._flushing
 
     def end_flush(self) -> None:
-        """Drop the frozen overlay, now that the checkpoint contains it."""
+        """Drop the layer of changes that `begin_flush` froze, now that the checkpoint contains it."""
         assert self._flushing is not None, "no flush is in progress"
         self._cache.absorb(self._flushing.rows, self._flushing.rows_bytes)
         self._flushing = None
 
     def _overlays(self) -> Sequence[Overlay]:
-        """Return the non-empty overlays, topmost first."""
+        """Return the non-empty layers of unflushed changes, topmost first."""
         return [each for each in (self._active, self._flushing) if each is not None and each.rows]
 
 

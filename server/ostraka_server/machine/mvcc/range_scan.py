@@ -75,7 +75,7 @@ class ScanBudget:
 
     def __init__(self, rows: int) -> None:
         self.left = rows * ROW_COST
-        """The budget is spent when this is negative. Costs are additive, so batch boundaries do not affect it."""
+        """The remaining budget, which is spent when it is negative. It does not depend on how rows are batched."""
 
     @property
     def is_spent(self) -> bool:

@@ -17,11 +17,11 @@ from ostraka_server.machine.records import MalformedRecord, decoded, named
 from ostraka_server.wire.record_pb2 import Moments as StoredMoments
 
 POINTS_MAX = 16_384
-"""The maximum number of points. It is part of the entry format, because all replicas must drop the same points."""
+"""The maximum number of (time, revision) points. It must never change, because all replicas must drop the same ones."""
 
 _PREFIX = b"moments/"
 _RECORD_MS = 1 << 18
-"""The interval that one record covers, about four minutes. A flush rewrites the last one or two records."""
+"""The interval that one checkpoint record covers, about four minutes. A flush rewrites the last one or two records."""
 
 
 class RevisionTimes:
@@ -46,7 +46,7 @@ class RevisionTimes:
         return changed
 
     def note(self, unix_ms: int, revision: int) -> int:
-        """Record that the shard reached `revision`. Return the recorded time, which rule 2 may have raised."""
+        """Record that the shard reached `revision`. Return the recorded time, which is never below the previous one."""
         times, revisions = self._times, self._revisions
         if times:
             last = times[-1]
@@ -68,7 +68,7 @@ class RevisionTimes:
         return self._revisions[after - 1] if after else 1
 
     def prune(self, compact_revision: int) -> None:
-        """Drop the points of compacted revisions (rule 4)."""
+        """Drop the (time, revision) points of compacted revisions, except the last one."""
         keep = max(0, bisect_right(self._revisions, compact_revision) - 1)
         for unix_ms in self._times[:keep]:
             self._touch(unix_ms)

@@ -90,7 +90,7 @@ class Base(Protocol):
         """Like `scan`, as of `revision`."""
 
     def count_at(self, start: bytes, end: bytes | None, revision: int) -> tuple[int, int]:
-        """Like `count`, the keys that existed at `revision`."""
+        """Like `count`, but count the keys that existed at `revision`."""
 
     def records(self) -> Mapping[bytes, bytes]:
-        """All records, by name."""
+        """Return all metadata records (the machine's state other than rows), by name."""

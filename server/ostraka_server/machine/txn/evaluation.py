@@ -69,7 +69,7 @@ _RowsAt = Callable[[int], Rows | Rejected]
 
 
 def execute(request: TxnRequest, workspace: Workspace, rows_at: _RowsAt, lessor: Lessor) -> TxnResult | Rejected:
-    """Execute a well-formed transaction in a new workspace.
+    """Execute a well-formed transaction in a new `Workspace`, which buffers its writes.
 
     `rows_at` provides historical rows. After an error the workspace may hold partial writes, and must not be committed.
     """
@@ -84,7 +84,7 @@ def execute(request: TxnRequest, workspace: Workspace, rows_at: _RowsAt, lessor:
 
 
 class PartDone(NamedTuple):
-    """The result of executing a part of a cross-shard transaction.
+    """The result of executing one shard's part of a cross-shard transaction.
 
     `held` says for each check whether all of its compares were true. `results` is None if a check did not have the
     expected outcome.
@@ -116,7 +116,10 @@ def execute_part(part: Part, workspace: Workspace, rows_at: _RowsAt, lessor: Les
 
 
 def apply_staged(writes: Iterable[Operation], workspace: Workspace, lessor: Lessor) -> None:
-    """Replay the writes of a staged part. They were validated at staging, and the claims have kept them valid."""
+    """Replay the writes of a staged (prepared) part of a cross-shard transaction.
+
+    They were validated when the part was staged, and its claims (intents) have kept them valid.
+    """
     for write in writes:
         kind = write.WhichOneof("request")
         if kind == "delete":

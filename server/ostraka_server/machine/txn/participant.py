@@ -64,7 +64,7 @@ class Participant:
         return result, self._write(workspace, digest, succeeded=result.succeeded)
 
     def _write(self, workspace: Workspace, digest: StateDigest, *, succeeded: bool = True) -> int:
-        """Apply the workspace's writes to the shard, and return the new revision."""
+        """Apply a transaction's buffered writes to the shard, and return the new revision."""
         digest.transact(succeeded, len(workspace.writes))
         workspace.commit(self._layers, digest)
         named = {lease.id for _, lease in workspace.leased}
@@ -128,7 +128,7 @@ class Participant:
         return Done(revision), revision
 
     def report_outcome(self, request: OutcomeRequest, revision: int, digest: StateDigest) -> Applied:
-        """Report an attempt's outcome. Applying this entry prevents the attempt from committing later."""
+        """Report whether a cross-shard transaction attempt has committed. If it has not, it never will after this."""
         return OutcomeResult(revision, self._staging.committed(request.attempt)), revision
 
     def forget(self, request: ForgetRequest, revision: int, digest: StateDigest) -> Applied:

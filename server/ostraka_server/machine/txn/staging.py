@@ -1,7 +1,8 @@
 """The state that a shard keeps for cross-shard transactions.
 
-A participant keeps each staged part until it is resolved. The anchor keeps the commit record until all other shards
-have resolved their parts. `coordination/txn/DESIGN.md` has the rules of the protocol.
+A participant keeps its staged (prepared) part of a transaction until that part is resolved (applied or discarded). The
+anchor, which is the shard that decides the outcome, keeps the commit record until all other shards have resolved their
+parts. `coordination/txn/DESIGN.md` has the rules of the protocol.
 """
 
 from __future__ import annotations
@@ -28,13 +29,13 @@ Ballot = tuple[int, int]
 
 
 def name_of(attempt: Attempt) -> bytes:
-    """Return the unique id of an attempt."""
+    """Return the unique id of one attempt at a cross-shard transaction."""
     return _ATTEMPT.pack(attempt.group, attempt.round, attempt.replica, attempt.number)
 
 
 @dataclass(slots=True, eq=False)
 class Stage:
-    """A part that was staged, by the entry at `slot` of the log of `group`."""
+    """One shard's part of a cross-shard transaction, staged (prepared) by the entry at `slot` of `group`'s log."""
 
     attempt: Attempt
     group: int
@@ -45,29 +46,32 @@ class Stage:
 
     @property
     def name(self) -> bytes:
-        """The unique id of the part, which starts with the id of its attempt."""
+        """The unique id of this part of a transaction, which starts with the id of the transaction attempt."""
         return name_of(self.attempt) + _ENTRY.pack(self.group, self.slot)
 
 
 @dataclass(frozen=True, slots=True)
 class Commit:
-    """A transaction that this shard committed as the anchor, with the parts that other shards must resolve."""
+    """The commit record of a cross-shard transaction that this shard decided. It lists the other shards' parts."""
 
     attempt: Attempt
     staged: Sequence[Staged]
 
 
 class Staging:
-    """The staged parts and commit records of one shard. Implements `records.Part`."""
+    """One shard's staged (prepared) transaction parts and commit records. Implements `records.Part`."""
 
     def __init__(self, key_range: KeyRange) -> None:
         self.claims = Claims()
-        """The claims of all staged parts. Callers must not modify them."""
+        """The claims (intents) of all prepared transaction parts. Callers must not modify them."""
         self.stages: dict[bytes, Stage] = {}
         self.commits: dict[bytes, Commit] = {}
-        """`stages` and `commits` are keyed by id, oldest first. Callers must not modify them."""
+        """The prepared transaction parts (`stages`) and the commit records (`commits`), by id and oldest first.
+
+        Callers must not modify them.
+        """
         self._of: dict[bytes, list[Stage]] = {}
-        """The staged parts by attempt id. An attempt nearly always has just one."""
+        """The prepared parts by the id of their transaction attempt, which nearly always has just one in a shard."""
         self._key_range = key_range
         self._ballot: Ballot = (0, 0)
         self._changed: dict[bytes, None] = {}
@@ -120,19 +124,19 @@ class Staging:
             self._changed[BALLOT] = None
 
     def may_commit(self, attempt: Attempt) -> bool:
-        """Return whether the attempt's coordinator is still the leader, according to the applied entries.
+        """Return whether a transaction attempt's coordinator is still the leader, according to the applied entries.
 
         A later leader may already have reported the attempt as aborted.
         """
         return attempt.group == self._key_range.group and (attempt.round, attempt.replica) == self._ballot
 
     def stage(self, stage: Stage) -> None:
-        """Store a staged part and take its claims."""
+        """Store a staged (prepared) part of a cross-shard transaction, and take its claims (intents)."""
         self._keep(stage)
         self._changed[STAGE + stage.name] = None
 
     def end(self, stage: Stage) -> None:
-        """Remove a part that was applied or discarded, and release its claims."""
+        """Remove a prepared transaction part that was applied or discarded, and release its claims (intents)."""
         del self.stages[stage.name]
         of_attempt = self._of[name_of(stage.attempt)]
         of_attempt.remove(stage)
@@ -142,27 +146,30 @@ class Staging:
         self._changed[STAGE + stage.name] = None
 
     def of(self, attempt: Attempt) -> Sequence[Stage]:
-        """Return the staged parts of an attempt."""
+        """Return this shard's staged (prepared) parts of a cross-shard transaction attempt."""
         return tuple(self._of.get(name_of(attempt), ()))
 
     def commit(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
-        """Record that the attempt has committed and that these parts must be resolved."""
+        """Record that a cross-shard transaction attempt has committed, and that other shards must apply these parts."""
         self.commits[name_of(attempt)] = Commit(attempt, staged)
         self._changed[COMMIT + name_of(attempt)] = None
 
     def committed(self, attempt: Attempt) -> Sequence[Staged]:
-        """Return the committed parts of an attempt, or nothing if it did not commit or has been forgotten."""
+        """Return the other shards' parts of a committed cross-shard transaction attempt.
+
+        The result is empty if the attempt did not commit, or if `forget` has removed its commit record.
+        """
         commit = self.commits.get(name_of(attempt))
         return () if commit is None else commit.staged
 
     def forget(self, attempts: Iterable[Attempt]) -> None:
-        """Remove the commit records of attempts that have been resolved in every shard."""
+        """Remove the commit records of cross-shard transactions that every shard has applied."""
         for attempt in attempts:
             if self.commits.pop(name_of(attempt), None) is not None:
                 self._changed[COMMIT + name_of(attempt)] = None
 
     def finish_split(self) -> None:
-        """Drop the claims, writes and commit records that belong to the other shard after a split."""
+        """Drop the transaction state (claims, writes, commit records) that belongs to the other shard after a split."""
         start, end = self._key_range.range
         for stage in list(self.stages.values()):
             self.end(stage)

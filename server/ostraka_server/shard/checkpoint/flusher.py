@@ -40,7 +40,7 @@ class Checkpoint(Protocol):
 
     @property
     def has_slack(self) -> bool:
-        """Whether `trim` has space to return."""
+        """Whether the store has unused space that `trim` can return to the file system."""
 
     @property
     def rows(self) -> int:
@@ -103,7 +103,7 @@ class Retention:
         return 0 if share >= 1 else held.entries - int(held.entries * share / 2)
 
     def truncate_behind(self, durable: int) -> None:
-        """Truncate the surplus, but not beyond `durable`, the slot through which the store is durable."""
+        """Truncate the log entries that exceed the limits, but not beyond `durable`, the store's last durable slot."""
         base = min(self._log.base(self._group) + self.surplus, durable)
         needed_from = self._needed_from()
         if needed_from is not None:
@@ -141,7 +141,7 @@ class Flusher:
         """Set after each flush, and whenever the store may have been replaced."""
         self.flush_seconds = seconds()
         self.checkpoint_seconds = seconds()
-        """Both durations include the wait for the store's thread, which all groups share."""
+        """The durations of flushes and of checkpoints. Both include the wait for the thread that all stores share."""
 
     def on_applied(self) -> None:
         """Schedule a flush if the machine has unflushed changes."""
@@ -192,9 +192,10 @@ class Flusher:
 
     @asynccontextmanager
     async def frozen_at_split(self) -> AsyncIterator[bool]:
-        """Write the state at which the applier is paused, resume the applier, and keep the store unchanged.
+        """Flush the state directly after a split, resume applying, and keep the store unchanged while it is copied.
 
-        The context yields False if the state is lost. If it ends with an exception, the store stays frozen.
+        The context yields False if the replica has no usable store. If it ends with an exception, the store stays
+        frozen.
         """
         async with self.busy:
             self._applier.is_store_frozen = True

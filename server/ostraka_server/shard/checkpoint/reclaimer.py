@@ -15,22 +15,31 @@ from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.checkpoint.flusher import Checkpoint, Flusher
 
 BATCH_BLOCKS_MIN, BATCH_BLOCKS_MAX = 1, 128
-"""Batches start small and grow while they are fast. A block holds 64 small rows, or one row of 1 MiB."""
+"""The bounds on the blocks of old versions that one batch removes. Batches start small and grow while they are fast.
+
+A block holds 64 small rows, or one row of 1 MiB.
+"""
 
 BLOCK_ROWS = 64
-"""A batch removes this many rows of other shards for each block of old versions."""
+"""The number of other shards' rows whose removal counts as much as that of one block of old versions."""
 
 BLOCK_PAGES = 32
-"""A batch that trims the files releases this many pages in place of each block."""
+"""The number of free pages whose release counts as much as the removal of one block of old versions."""
 
 BATCH_S = 0.02
-"""If a batch takes longer than this, the next batch is half as large."""
+"""If a batch of removals takes longer than this, the next batch is half as large."""
 
 PAUSE_S = 0.05
-"""The pause between two batches. It allows about 150,000 small rows per second, faster than history can grow."""
+"""The pause between two batches of removals.
+
+It allows about 150,000 small rows per second, faster than history can grow.
+"""
 
 TRIM_INTERVAL_S = 15.0
-"""The minimum time between two trims of a store. A busy store reuses its free pages and its WAL file in between."""
+"""The minimum time between two trims, which return a store's unused space to the file system.
+
+A busy store reuses its free pages and its WAL file in between.
+"""
 
 
 class Reclaimer:
@@ -48,7 +57,7 @@ class Reclaimer:
         self.batch_seconds = seconds()
 
     async def run(self) -> None:
-        """Reclaim until cancelled: at the start, after each flush, and when a postponed trim is due."""
+        """Free space until cancelled: at the start, after each flush, and when postponed shrinking of files is due."""
         flushed = self._flusher.flushed
         while True:
             while await self._batch():
@@ -75,10 +84,11 @@ class Reclaimer:
         )
 
     async def _batch(self) -> bool:
-        """Run one batch, and return whether another should follow.
+        """Run one batch of removals, and return whether another should follow.
 
         All garbage is removed before the files are trimmed, because trimming would move pages that are about to be
-        freed."""
+        freed.
+        """
         async with self._flusher.busy:
             if not self._may_write:
                 return False
@@ -90,7 +100,7 @@ class Reclaimer:
                 return False
 
     async def _remove_garbage(self, store: Checkpoint) -> bool:
-        """Remove one batch of garbage. Return False if there was none to look for."""
+        """Remove one batch of compacted versions or other shards' rows. Return False if none can be left."""
         machine = self._applier.machine
         revision, (start, end) = machine.reclaimable_revision, machine.flushed_range
         done = (store, revision, (start, end))
@@ -106,7 +116,7 @@ class Reclaimer:
         return True
 
     async def _trim(self, store: Checkpoint) -> bool:
-        """Take one step of a trim if one is due. Return whether another step should follow."""
+        """If it is due, return some unused space to the file system. Return whether another step should follow."""
         if not store.has_slack or self._clock.now() < self._next_trim_at:
             return False
         more = await self._timed(lambda: store.trim(self._blocks * BLOCK_PAGES))

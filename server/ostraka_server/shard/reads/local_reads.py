@@ -5,8 +5,9 @@ runs in steps, so that the rest of the node continues in between.
 
 Rule 1. A scan reads one revision, which its first step chooses. If that revision is compacted meanwhile, a scan that
 named no revision or time restarts at the current revision, and any other scan is rejected.
-Rule 2. An iteration runs at most two steps per group: one that all new scans share, and one for a scan that did not
-finish in its first step. Short scans therefore do not wait for long ones, and long ones are served round-robin.
+Rule 2. An iteration of the driver runs at most two steps per group: one that all new scans share, and one for a scan
+that did not finish in its first step. Short scans therefore do not wait for long ones, and long ones are served
+round-robin.
 Rule 3. At most `PAGES_MAX` long scans hold rows at a time. The others wait without having started.
 """
 
@@ -30,7 +31,7 @@ from ostraka_server.shard.reads.read_index import PendingReads
 from ostraka_server.shard.status import GroupStats
 
 PAGES_MAX = 4
-"""The number of long scans that one group runs concurrently. Each of them holds one page of rows."""
+"""The number of long range scans that one group runs concurrently. Each of them holds one page of rows."""
 
 
 class Scan:
@@ -59,7 +60,7 @@ class Scan:
 
     @property
     def has_started(self) -> bool:
-        """Whether the revision has been chosen."""
+        """Whether the scan has chosen the revision that it reads."""
         return self._scan is not None
 
     def reset(self) -> None:
@@ -129,7 +130,7 @@ class LocalReads:
         return True
 
     def step(self, machine: Machine) -> None:
-        """Run the steps of one iteration (rule 2)."""
+        """Run one step for all new range scans and one for a long scan. Each iteration of the driver calls this."""
         self._step_new(machine)
         if len(self._running) < PAGES_MAX:
             for call, scan in self._waiting.items()[: PAGES_MAX - len(self._running)]:

@@ -28,7 +28,7 @@ from ostraka_server.paxos import Ready, Replica
 from ostraka_server.values import Ballot, ReplicaId
 
 BACKOFF_DOUBLINGS = 4
-"""The timeout of a request doubles after each consecutive timeout, up to this many times."""
+"""The timeout of a read index request doubles after each consecutive timeout, up to this many times."""
 
 READER_S = 1.0
 """A follower counts as serving reads for this long after it has requested a read index."""
@@ -44,7 +44,7 @@ class ReadIndexRequest:
 
 @dataclass(frozen=True, slots=True)
 class ReadIndexResponse:
-    """The leader's response to the request with the same ballot and nonce."""
+    """The leader's response to the read index request with the same ballot and nonce."""
 
     ballot: Ballot
     nonce: int
@@ -80,7 +80,7 @@ class _InFlight(NamedTuple):
 
 
 class OutgoingRequest:
-    """The request that a follower has in flight, if any, and its timeout."""
+    """The read index request that a follower has in flight, if any, and its timeout."""
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
@@ -121,35 +121,41 @@ class OutgoingRequest:
 
 
 class IncomingRequests:
-    """The followers' requests that a leader must confirm with a round. A follower waits only for its latest one."""
+    """The followers' read index requests that a leader must confirm with a round of heartbeats.
+
+    A follower waits only for its latest request.
+    """
 
     def __init__(self) -> None:
         self._waiting: dict[ReplicaId, ReadIndexRequest] = {}
         self._confirming: dict[int, dict[ReplicaId, ReadIndexRequest]] = {}
 
     def __bool__(self) -> bool:
-        """Return whether a request is waiting for a round to start."""
+        """Return whether a follower's read index request is waiting for a round of heartbeats to start."""
         return bool(self._waiting)
 
     def add(self, replica: ReplicaId, request: ReadIndexRequest) -> None:
-        """Queue a request for the next round."""
+        """Queue a follower's read index request for the next round of heartbeats."""
         self._waiting[replica] = request
 
     def assign(self, number: int) -> None:
-        """Assign the waiting requests to the leader's own request with this number."""
+        """Assign the followers' waiting read index requests to the leader's heartbeat round `number`."""
         if self._waiting:
             self._confirming[number] = self._waiting
             self._waiting = {}
 
     def confirm(self, number: int, slot: int, ballot: Ballot) -> Sequence[tuple[ReplicaId, ReadIndexResponse]]:
-        """Return the responses to the requests assigned to `number`. `ballot` is the leader's."""
+        """Return the responses to the followers that waited for the heartbeat round `number`.
+
+        `ballot` is the leader's.
+        """
         return [
             (replica, ReadIndexResponse(each.ballot, each.nonce, slot, decided=each.ballot == ballot))
             for replica, each in self._confirming.pop(number, {}).items()
         ]
 
     def clear(self) -> None:
-        """Drop all requests. The followers repeat them at the next leader."""
+        """Drop all read index requests. The followers repeat them at the next leader."""
         self._waiting.clear()
         self._confirming.clear()
 
@@ -175,34 +181,34 @@ class PendingReads:
 
     @property
     def has_queued(self) -> bool:
-        """Whether reads are waiting for the next request."""
+        """Whether reads are waiting for the next read index request."""
         return self._calls.newest() == self._next_number  # The numbers ascend in the order of the queue.
 
     def add(self, call: Call) -> None:
-        """Queue a read for the next request."""
+        """Queue a read for the next read index request."""
         self._calls.add(call, self._next_number, call.waits_until)
 
     def start_request(self, now: float) -> int:
-        """Return the number of a request that is sent now. It covers the queued reads, of which there may be none."""
+        """Return the number of a read index request that is sent now. It covers the queued reads, if there are any."""
         number = self._next_number
         self._next_number += 1
         self._requested_at[number] = now
         return number
 
     def confirm(self, number: int, slot: int) -> None:
-        """Record the read index of a request."""
+        """Record the read index that was confirmed for the request with this number."""
         if len(self._confirmed) > len(self._calls):  # Applying is stalled, and the reads of some have timed out.
             needed = {number for _, number in self._calls.items()}
             self._confirmed = {number: each for number, each in self._confirmed.items() if number in needed}
         self._confirmed[number] = _Confirmed(slot, self._requested_at.pop(number))
 
     def fail(self, number: int) -> list[Call]:
-        """Remove and return the reads of a request that will not be confirmed."""
+        """Remove and return the reads whose read index request will not be confirmed."""
         del self._requested_at[number]
         return self._take(lambda _, each: each == number)
 
     def take_queued(self, *, only_for_leader: bool = False) -> list[Call]:
-        """Remove and return the reads that wait for the next request, or only those that a follower cannot serve."""
+        """Remove and return the reads without a read index request, or only those that a follower cannot serve."""
         return self._take(
             lambda call, number: number == self._next_number and not (only_for_leader and call.spec.any_replica)
         )
@@ -237,7 +243,10 @@ class ReadIndex:
     def __init__(
         self, replica: Replica, first_nonce: int, send: Callable[[ReplicaId, ReadIndexMessage], None], clock: Clock
     ) -> None:
-        """`first_nonce` must be random and below 2**62 (rule 2). `send` sends to another replica of the group."""
+        """`first_nonce` must be random and below 2**62 so that no nonce is reused after a restart.
+
+        `send` sends a message to another replica of the group.
+        """
         self.pending = PendingReads(clock, first_nonce)
         self._replica = replica
         self._send = send
@@ -252,11 +261,11 @@ class ReadIndex:
 
     @property
     def deadline(self) -> float:
-        """The time at which `step` must repeat a request."""
+        """The time at which `step` must repeat a read index request."""
         return self._outgoing.deadline
 
     def step(self, now: float, *, lost: bool) -> list[Call]:
-        """Start a round or a request for the queued reads. Return the reads that another replica must serve.
+        """Start obtaining a read index for the queued reads. Return the reads that another replica must serve.
 
         If the state is `lost` or no leader is known, those are all queued reads.
         """
@@ -278,7 +287,10 @@ class ReadIndex:
         return elsewhere
 
     def request_from_leader(self, now: float) -> bool:
-        """Send a request for the queued reads unless one is in flight. Return False if there is no leader to ask."""
+        """Request a read index for the queued reads unless a request is in flight.
+
+        Return False if no leader is known.
+        """
         leader = self._replica.leader
         if leader is None or self._replica.leads:
             return False
@@ -316,7 +328,7 @@ class ReadIndex:
             self._replica.receive_decided(sender, response.ballot, response.slot, now)
 
     def take_confirmed(self, ready: Ready) -> None:
-        """Consume the read indexes that the leader's rounds have confirmed, and respond to the followers."""
+        """Consume the read indexes that the leader's heartbeat rounds have confirmed, and respond to the followers."""
         for number, slot in ready.confirmed:
             self.pending.confirm(number, slot)
             for replica, message in self._incoming.confirm(number, slot, self._replica.ballot):

@@ -12,7 +12,7 @@ from ostraka_server.values import Ballot
 
 @dataclass(frozen=True, slots=True)
 class WantSnapshot:
-    """A replica whose state is lost requests a snapshot at `slot` or later."""
+    """A replica that has no usable store requests a snapshot at `slot` or later."""
 
     ballot: Ballot
     slot: int

@@ -34,13 +34,13 @@ from ostraka_server.shard.snapshots.space import Space
 from ostraka_server.values import ReplicaId
 
 REQUEST_INTERVAL_S = 1.0
-"""How often a replica whose state is lost requests a snapshot."""
+"""How often a replica that has no usable store requests a snapshot."""
 
 STALLED_S = 2.0
-"""A transfer is stalled if no message has arrived for this long."""
+"""A snapshot transfer is stalled if no message has arrived for this long."""
 
 MESSAGES_MAX = 16
-"""The number of messages that may wait. Further ones are dropped, and are sent again by rule 1."""
+"""The number of snapshot messages that may wait. Further ones are dropped, and are requested again later."""
 
 log = logging.getLogger("ostraka.snapshots")
 
@@ -89,7 +89,7 @@ class SnapshotSink:
         self.installed = 0
         self.refused = 0
         self.received_bytes = 0
-        """All three are counted since the process started."""
+        """The snapshots installed and rejected, and the bytes received, since the process started."""
 
     def receive(self, sender: ReplicaId, message: Delivery) -> None:
         """Queue a message from another replica."""
@@ -124,7 +124,7 @@ class SnapshotSink:
             self._inbox.put_nowait(None)
 
     def request_snapshot(self) -> None:
-        """While the state is lost, keep requesting a snapshot from the leader, or else from each replica in order."""
+        """While the store is unusable, keep requesting a snapshot from the leader, or else from each replica."""
         if self._group.lost and self._group.replica.others:
             leader = self._group.replica.leader
             to = next(self._others) if leader is None else leader
@@ -204,7 +204,7 @@ class SnapshotSink:
         )
 
     def _skip_too_large(self, offer: OfferSnapshot) -> None:
-        """Log that an offer does not fit on the disk, but only once, because it is offered repeatedly."""
+        """Log that an offered snapshot does not fit on the disk, but only once, because it is offered repeatedly."""
         if offer.digest != self._too_large:
             self._too_large = offer.digest
             self._log_failure(f"a snapshot of {offer.size} bytes would use the disk reserve: free disk space")

@@ -22,13 +22,13 @@ from ostraka_server.shard.snapshots.space import Space
 from ostraka_server.values import Ballot, ReplicaId
 
 CHUNK_BYTES = 256 << 10
-"""The size of one message and one read. It is small enough not to delay other traffic."""
+"""The bytes of a snapshot that are read and sent at a time. It is small enough not to delay other traffic."""
 
 KEPT_S = 5.0
 """A snapshot is removed if it has not been requested for this long. Until then, the log keeps the entries after it."""
 
 REQUESTS_MAX = 64
-"""The number of requests that may wait. Further ones are dropped, and their senders repeat them."""
+"""The number of snapshot requests that may wait. Further ones are dropped, and their senders repeat them."""
 
 log = logging.getLogger("ostraka.snapshots")
 
@@ -59,7 +59,7 @@ class SnapshotSource:
         self._used_at = 0.0
         self.taken = 0
         self.sent_bytes = 0
-        """Both are counted since the process started."""
+        """The snapshots created and the bytes sent since the process started."""
 
     @property
     def needed_from(self) -> int | None:

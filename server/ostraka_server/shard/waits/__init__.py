@@ -1,1 +1,1 @@
-"""Requests that wait for claims or locks, and the clock that expires leases."""
+"""Requests that wait for cross-shard transactions or locks, and the clock that expires leases."""

@@ -1,4 +1,6 @@
-"""Calls that wait until a cross-shard transaction releases its claims.
+"""Calls that wait until a cross-shard transaction releases its claims (intents).
+
+A *stage* is the request that prepares one shard's part of such a transaction.
 
 Rule 1. A read of the current state waits, because the transaction may already be committed and acknowledged. Historical
 reads and reads that allow stale data do not wait.
@@ -27,21 +29,27 @@ from ostraka_server.machine.claims import Claim, Claims
 from ostraka_server.machine.txn.staging import name_of
 
 BATCH_WAIT_S = 0.25
-"""A claim normally lasts a few milliseconds. It lasts longer only if a shard of its transaction has no leader."""
+"""How long a batch may wait for a cross-shard transaction to release its keys.
+
+That normally takes a few milliseconds, and longer only if a shard of the transaction has no leader.
+"""
 
 ABORTS_KEPT = 256
-"""The number of recent aborts that a group remembers. The resolver ends a stage that arrives later than that."""
+"""The number of recently aborted transaction attempts that a group remembers.
+
+If a part of an older one is still staged (prepared), `coordination/txn/resolver.py` discards it.
+"""
 
 
 class _Wanted(NamedTuple):
-    """The claims that a waiting call would make, and the ID under which they are indexed."""
+    """The claims (intents) on what a waiting call would access, and the ID under which they are indexed."""
 
     id: bytes
     claims: Sequence[Claim]
 
 
 class ClaimWaits:
-    """The calls of one replica that are blocked by claims."""
+    """The calls of one replica that are blocked by the claims (intents) of cross-shard transactions."""
 
     def __init__(self, clock: Clock, *, on_blocked: Callable[[], None], wake: Callable[[], None]) -> None:
         """`on_blocked` is called when a call starts to wait, and `wake` when `take_unblocked` should be called."""
@@ -50,9 +58,9 @@ class ClaimWaits:
         self._wake = wake
         self._waiting = DeadlineQueue[_Wanted](clock, self._on_timeout, self._on_drop)
         self._wanted = Claims()
-        """The claims that all waiting calls would make."""
+        """The claims (intents) on everything that the waiting calls would access."""
         self._aborted: dict[bytes, None] = {}
-        """The names of recently aborted attempts, oldest first."""
+        """The names of recently aborted transaction attempts, oldest first."""
         self._last_id = 0
         self._checked_state: tuple[int, int] | None = None
         """The machine and slot at which `take_unblocked` last ran. Running it again there would find nothing."""
@@ -61,7 +69,7 @@ class ClaimWaits:
         return len(self._waiting)
 
     def take_read(self, call: Call, machine: Machine) -> bool:
-        """Hold a read if it conflicts with a claim. Return whether it was taken."""
+        """Hold a read if it conflicts with an unfinished cross-shard transaction. Return whether it was taken."""
         if not machine.staging.claims or _ignores_claims(call):
             return False
         wanted = machine.claims_of(call.spec, call.request)
@@ -88,7 +96,10 @@ class ClaimWaits:
         return True
 
     def take_rejected_write(self, call: Call, machine: Machine) -> bool:
-        """Hold a write that was rejected because of a claim. Return False if its sender does not want to wait."""
+        """Hold a write that conflicted with a cross-shard transaction.
+
+        Return False if its sender does not want to wait.
+        """
         if _never_waits(call):
             return False
         if not self._reject_if_aborted(call):
@@ -96,7 +107,7 @@ class ClaimWaits:
         return True
 
     def take_unblocked(self, machine: Machine) -> list[Call]:
-        """Remove and return the calls that conflict with no claim and with no earlier waiting call."""
+        """Remove and return the calls that conflict with no unfinished transaction and with no earlier waiting call."""
         if not self._waiting or (state := (id(machine), machine.applied_slot)) == self._checked_state:
             return []
         self._checked_state, unblocked, ahead = state, [], Claims()

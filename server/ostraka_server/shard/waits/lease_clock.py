@@ -1,7 +1,8 @@
 """The group time, by which leases expire (`machine/lease/leases.py`). The leader writes it into its entries.
 
-A new leader continues from the time that the machine had at its barrier, and advances it with its own clock. Group time
-therefore never runs faster than that clock, and stands still between two leaders. A lease may expire late, never early.
+A new leader continues from the time that the machine had at its barrier (its first new entry), and advances it with its
+own clock. Group time therefore never runs faster than that clock, and stands still between two leaders. A lease may
+expire late, never early.
 
 Rule 1. Once the leader has applied its barrier, each entry with commands carries the time at which it was proposed.
 Rule 2. While leases exist, the leader proposes an entry as soon as one of them has expired, and at least every
@@ -19,7 +20,7 @@ ROUNDING_S = 1e-6
 
 
 class LeaseClock:
-    """The group time of one replica. It runs only while that replica is the leader."""
+    """One replica's clock for expiring leases, called the group time. It runs only while that replica is the leader."""
 
     def __init__(self, tick_s: float) -> None:
         self.ballot: Ballot | None = None
@@ -30,11 +31,11 @@ class LeaseClock:
 
     @property
     def is_running(self) -> bool:
-        """Whether this replica advances the group time."""
+        """Whether this replica advances the group time, by which leases expire."""
         return self.ballot is not None
 
     def start(self, ballot: Ballot, time_ms: int, now: float) -> None:
-        """Start at `time_ms`, the time of the machine after it has applied the leader's barrier."""
+        """Start at `time_ms`, the time of the machine after it has applied the leader's first new entry."""
         self.ballot, self._started_ms = ballot, time_ms
         self._started_at = self._stamped_at = now
 
@@ -43,7 +44,7 @@ class LeaseClock:
         self.ballot = None
 
     def ms(self, now: float) -> int:
-        """Return the group time at `now` on the node's clock, or 0 if this clock is stopped."""
+        """Return the group time (the clock for leases) at `now` on the node's clock, or 0 if this clock is stopped."""
         return 0 if self.ballot is None else self._started_ms + int((now - self._started_at) * 1000)
 
     def stamp(self, now: float) -> int:

@@ -40,16 +40,16 @@ class LockWaits:
         self._waiters: dict[Waiter, Call] = {}
         self._watches: defaultdict[bytes, dict[Call, None]] = defaultdict(dict)
         self._absent: dict[Waiter, float] = {}
-        """The time since which each absent waiter has had no call here, oldest first."""
+        """For each lock waiter that has no long poll on this node, the time since when, oldest first."""
         self._granted: dict[Waiter, bool] = {}
-        """The absent waiters that hold the lock without knowing it, and whether its release has been proposed."""
+        """The waiters that were granted a lock while they had no long poll, and whether its release was proposed."""
 
     def start(self, locks: Locks, now: float) -> None:
-        """Treat all waiters as absent from now on, because this replica has just become the leader."""
+        """Start the eviction timeout of every lock waiter, because this replica has just become the leader."""
         self._absent, self._granted = dict.fromkeys(locks.queues(), now), {}
 
     def take(self, call: Call, locks: Locks) -> bool:
-        """Hold a call until its event happens. Return False if that has happened already."""
+        """Hold a long poll until its lock is granted or changes. Return False if that has happened already."""
         name = _lock_name(call)
         lock = locks.get(name)
         if call.is_done:
@@ -74,7 +74,7 @@ class LockWaits:
         return True
 
     def on_changes(self, changes: Iterable[LockChange], now: float) -> None:
-        """Reply to the calls that waited for the changes of one entry."""
+        """Reply to the long polls that waited for the lock changes of one log entry."""
         for name, change, claim in changes:
             waiter = (name, claim.owner)
             if change is Change.QUEUED:
@@ -96,7 +96,10 @@ class LockWaits:
         return next(iter(self._absent.values()), inf) + ABSENT_S
 
     def take_absent(self, now: float) -> Sequence[ReleaseRequest]:
-        """Return the releases that evict absent waiters. They are returned again after `ABSENT_S` unless applied."""
+        """Return release commands for lock waiters that have stopped polling.
+
+        They are returned again after `ABSENT_S` unless they have been applied.
+        """
         evicted = list(takewhile(lambda waiter: self._absent[waiter] + ABSENT_S <= now, self._absent))
         for waiter in evicted:
             del self._absent[waiter]

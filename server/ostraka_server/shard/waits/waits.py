@@ -1,4 +1,4 @@
-"""The interface through which a `Group` uses claims, locks and leases without knowing about them."""
+"""The interface through which a `Group` handles calls that wait for transactions, locks and leases."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class Waits:
         self._locks = LockWaits(clock, self._lease_reply)
         self._lease_clock = LeaseClock(replica.config.election_timeout_s)
         self.stamp = self._lease_clock.stamp
-        """Returns the group time for an entry that is proposed now."""
+        """Returns the group time (the clock for leases) for an entry that is proposed now."""
         self._own_slot = 0
         """The slot of the last entry that `lead` proposed."""
 
@@ -69,12 +69,13 @@ class Waits:
     def may_delay(self, call: Call) -> bool:
         """Return whether a write may wait for the next entry, because no client waits for it.
 
-        That is true of a resolve whose transaction already has its response, unless its claims block another call.
+        That is true of the last step (`resolve`) of a cross-shard transaction that already has its response, unless the
+        transaction blocks another call.
         """
         return call.spec is RESOLVE and bool(call.parsed.resolve.staged) and not self._claims
 
     def take_read(self, call: Call) -> bool:
-        """Hold a read that has to wait, or serve it if it reads leases or locks, which need the group time."""
+        """Hold a read that has to wait, or serve it if it reads leases or locks, which need the clock for leases."""
         if call.is_long_poll:
             if not self._lease_clock.is_running:
                 self._reroute(call)
@@ -90,7 +91,7 @@ class Waits:
         return True
 
     def take_applied(self, call: Call, result: Result) -> bool:
-        """Hold a write that the machine rejected because of a claim, so that it can be proposed again."""
+        """Hold a write that the machine rejected because of an unfinished transaction, to propose it again."""
         is_claimed = type(result) is Rejected and result.reason == CLAIMED
         return is_claimed and self._claims.take_rejected_write(call, self._applier.machine)
 
@@ -102,7 +103,10 @@ class Waits:
 
     @property
     def deadline(self) -> float:
-        """The time at which `lead` must propose an entry. Whatever prevents that causes an iteration when it ends."""
+        """The time at which `lead` must propose an entry.
+
+        If something prevents the proposal, the driver runs an iteration when that obstacle ends.
+        """
         if not self._lease_clock.is_running:
             return inf
         machine = self._applier.machine
@@ -112,7 +116,10 @@ class Waits:
         return due
 
     def lead(self, now: float) -> None:
-        """Advance the group time and evict absent waiters. A leader calls this in each step unless it lags."""
+        """Advance the clock for leases, and evict the lock waiters that have stopped polling.
+
+        A leader calls this in each `Group.step`, unless it has decided entries left to apply.
+        """
         replica, machine = self._replica, self._applier.machine
         if machine.level < Level.LEASES or not replica.serving:
             return
@@ -127,7 +134,7 @@ class Waits:
             self._own_slot = self._proposer.propose_own(now, self.stamp(now), releases)
 
     def follow(self) -> None:
-        """Reroute the calls that need the leader. A replica that does not lead calls this in each step."""
+        """Reroute the calls that need the leader. A replica that does not lead calls this in each `Group.step`."""
         if self._lease_clock.is_running:
             self._lease_clock.stop()
             self._reroute_all(self._locks.take_all())
