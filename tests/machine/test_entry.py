@@ -41,5 +41,5 @@ def test_an_unknown_entry_is_refused_by_name_and_changes_nothing(payload: bytes,
 
 def test_slots_come_in_order_without_a_gap() -> None:
     machine = empty()
-    with pytest.raises(AssertionError, match="slot 2 after slot 0"):
+    with pytest.raises(AssertionError, match="slot 2 cannot be applied after slot 0"):
         machine.apply(2, b"")

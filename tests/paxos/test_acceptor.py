@@ -34,9 +34,9 @@ def test_a_promise_is_recorded_once() -> None:
 
 def test_a_promise_never_falls() -> None:
     acceptor = Acceptor(Durable(promised=HIGH))
-    with pytest.raises(AssertionError, match="would fall"):
+    with pytest.raises(AssertionError, match="must not decrease"):
         acceptor.promise(LOW, Ready())
-    with pytest.raises(AssertionError, match="would fall"):
+    with pytest.raises(AssertionError, match="must not decrease"):
         acceptor.accept(LOW, entries(LOW, 1), Ready())
     assert acceptor.promised == HIGH and not acceptor.accepted
 

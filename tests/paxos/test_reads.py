@@ -77,7 +77,7 @@ def test_answers_from_before_the_round_confirm_nothing() -> None:
 def test_a_nonce_that_was_answered_begins_no_round(nonce: int) -> None:
     rounds = rounds_with(7)
     rounds.record_ack(2, 2)
-    with pytest.raises(AssertionError, match="used before"):
+    with pytest.raises(AssertionError, match="must not be reused"):
         rounds.begin(nonce, 5)
 
 

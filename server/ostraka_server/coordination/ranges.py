@@ -220,7 +220,7 @@ def _position_boundaries(request: RangeRequest) -> Sequence[bytes]:
 def _part(request: RangeRequest, keys: Slice) -> RangeRequest:
     """Return a copy of the request that is restricted to `keys`, with a revision in place of its position."""
     part, restricted = RangeRequest(), clipped(request, keys.start, keys.end)
-    assert restricted is not None, "the slice overlaps the range"
+    assert restricted is not None, "the shard's keys must overlap the requested range"
     part.CopyFrom(restricted)
     part.ClearField("position")
     if request.HasField("position"):

@@ -332,7 +332,7 @@ class HostedGroup:
         if applied_slot >= base and (lacks := acceptor_log.last_missing_slot(number, applied_slot)) > base:
             # An applied entry has become unreadable, so the store must be durable without it.
             durable = self.store.checkpoint()
-            assert durable == applied_slot, "no reader can block the checkpoint yet"
+            assert durable == applied_slot, "no reader can block a store's checkpoint during recovery"
             acceptor_log.truncate(number, lacks)
         covered = max(applied_slot, acceptor_log.base(number))
         decided_through = max(recovered.decided_through, covered)

@@ -163,7 +163,7 @@ class Replicas:
         self._gateway.reroute(group.id, call)
 
     def on_split(self, parent: HostedGroup) -> None:
-        assert self._tasks is not None, "no entry is applied before `run`"
+        assert self._tasks is not None, "no log entry may be applied before `run` is called"
         self.refresh()
         self._tasks.create_task(self._children.start(parent))
         self._tasks.create_task(self._children.elect(parent, parent.group.machine.key_range.children[-1]))

@@ -147,7 +147,7 @@ class Machine:
         this release cannot execute the payload. Any other exception comes from the checkpoint and leaves the machine
         unusable.
         """
-        assert slot == self._applied_slot + 1, f"slot {slot} after slot {self._applied_slot}"
+        assert slot == self._applied_slot + 1, f"slot {slot} cannot be applied after slot {self._applied_slot}"
         level, wall_ms, group_ms, commands, split, ballot = decode_entry(slot, payload)
         digest = StateDigest(self._digest, slot)
         if level > self._level:

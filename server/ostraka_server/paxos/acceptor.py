@@ -60,14 +60,14 @@ class Acceptor:
         self.accepted = {entry.slot: entry for entry in durable.entries}
         self._accepted_bytes = sum(len(entry.payload) for entry in durable.entries)
         self.faulty = {each.slot: each for each in durable.faulty}
-        assert len(self.accepted) == len(durable.entries), "two entries for one slot"
-        assert not self.accepted.keys() & self.faulty.keys(), "a faulty slot with an entry"
+        assert len(self.accepted) == len(durable.entries), "the log returned two entries for one slot"
+        assert not self.accepted.keys() & self.faulty.keys(), "the log reported a slot as both damaged and readable"
         slots = self.accepted.keys() | self.faulty.keys()
-        assert all(slot > self.decided_through for slot in slots), "entries at or below decided_through"
+        assert all(slot > self.decided_through for slot in slots), "the log returned a decided slot as undecided"
 
     def promise(self, ballot: Ballot, ready: Ready) -> None:
         """Promise `ballot`. Messages that are sent after `ready` has been synced may rely on the promise."""
-        assert ballot >= self.promised, f"promise would fall from {self.promised} to {ballot}"
+        assert ballot >= self.promised, f"the promised ballot must not decrease from {self.promised} to {ballot}"
         if ballot > self.promised:
             self.promised = ballot
             ready.promise = ballot
@@ -84,7 +84,7 @@ class Acceptor:
             assert entry.ballot == ballot
             known = self.accepted.get(entry.slot)
             if known is not None and known.ballot == ballot:
-                assert known.payload == entry.payload, f"two payloads for slot {entry.slot} at {ballot}"
+                assert known.payload == entry.payload, f"slot {entry.slot} has two different payloads in {ballot}"
             elif entry.slot > self.decided_through:
                 if not self._has_room(entry):
                     continue
@@ -162,8 +162,10 @@ class Acceptor:
         for entry in entries:
             if entry.slot <= self.decided_through:
                 continue
-            assert entry.slot == self.decided_through + 1, f"a gap before slot {entry.slot}"
-            assert entry.ballot <= self.promised, f"learned {entry.ballot} above the promise {self.promised}"
+            assert entry.slot == self.decided_through + 1, f"the fetched entries have a gap before slot {entry.slot}"
+            assert entry.ballot <= self.promised, (
+                f"a fetched entry has {entry.ballot}, above the promised {self.promised}"
+            )
             if self.accepted.get(entry.slot) != entry:
                 self._hold(entry)
                 ready.learned.append(entry)

@@ -103,7 +103,7 @@ class Leadership:
         """Propose again every entry that may have been chosen earlier, followed by a no-op as the barrier."""
         for slot, payload in adopted:
             proposed = self.propose(payload, now, ready)
-            assert proposed == slot, "slots are handed out in order"
+            assert proposed == slot, "adopted entries must be proposed in consecutive slots"
         self.barrier = self.propose(NO_OP, now, ready)
         self._spare_reset_slot = self.next_slot
         self.send_heartbeats(now, ready)
@@ -183,7 +183,7 @@ class Leadership:
                 self.spare = self.heard.keys() - pending.accepted_by
         if through > before:
             known = self._acceptor.mark_decided(self.ballot, through, ready)
-            assert known, "a leader knows what it proposed"
+            assert known, "a leader must hold every entry that it has proposed"
 
     # Time
 
@@ -293,7 +293,7 @@ class Leadership:
     def _confirm_reads(self, ready: Ready) -> None:
         confirmed = self.reads.confirmed()
         if confirmed is not None:
-            assert confirmed.read_index >= self.barrier, "a read point before the barrier"
+            assert confirmed.read_index >= self.barrier, "a read index must not precede the leader's first new entry"
             ready.confirmed.extend((read, confirmed.read_index) for read in confirmed.reads)
 
     def acknowledged(self, replica: ReplicaId, ack: HeartbeatAck, now: float, ready: Ready) -> None:

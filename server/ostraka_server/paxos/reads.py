@@ -57,7 +57,7 @@ class ReadRounds:
     def begin(self, nonce: int, read_index: int) -> None:
         """Begin one round of heartbeats for all waiting reads. The caller then sends `nonce` to all followers."""
         assert self.wants_round
-        assert nonce > max(self._acknowledged.values(), default=0), "a nonce used before"
+        assert nonce > max(self._acknowledged.values(), default=0), "a heartbeat nonce must not be reused"
         self._round = Round(nonce, read_index, tuple(self._waiting))
         self._waiting.clear()
 

@@ -63,7 +63,7 @@ class Replica:
         self.id = replica
         self.epoch = epoch
         self.members = frozenset(members)
-        assert replica in self.members, "only a member of the epoch takes part"
+        assert replica in self.members, "a replica must be a member of its group"
         self.others = tuple(sorted(self.members - {replica}))
         self.quorum = majority(len(self.members))
         self.config = config
@@ -248,6 +248,7 @@ class Replica:
         self._ready.after_sync.append(Send(to, message))
 
     def _ignore(self, reason: str) -> None:
+        """Count an ignored message. `reason` is a label value in the metrics, so existing ones must not be reworded."""
         self.ignored[reason] += 1
 
     # Follower: accepting, acknowledging, learning decisions, and fetching or serving entries
@@ -276,7 +277,7 @@ class Replica:
             self._after_sync(sender, ack)
 
     def _on_leader_contact(self, leader: ReplicaId, ballot: Ballot, now: float) -> None:
-        assert leader != self.id, "a leader does not follow itself"
+        assert leader != self.id, "a replica must not follow itself as the leader"
         self._follow(ballot, now)
         self._campaign = None
         self._leader = leader
@@ -452,7 +453,7 @@ class Replica:
     def _reject_lower(self, sender: ReplicaId, ballot: Ballot) -> bool:
         if ballot >= self.ballot:
             return False
-        if sender == self.id:
+        if sender == self.id:  # A higher ballot preempted this replica's ballot while that was being synced.
             self._ignore("own ballot overtaken before it was durable")
         else:
             self._before_sync(sender, Nack(ballot, self.ballot))

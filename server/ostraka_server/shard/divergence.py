@@ -148,4 +148,7 @@ class DigestCheck:
         if node == self._node:
             self.verified_slot = slot
         if self.mismatches.pop(node, None) is not None:
-            log.info("replica agrees with the majority again", extra=fields(group=self._group.id, node=node, slot=slot))
+            log.info(
+                "replica's state digest matches the majority again",
+                extra=fields(group=self._group.id, node=node, slot=slot),
+            )

@@ -252,7 +252,7 @@ class Proposer:
             split=split,
         ).SerializeToString()
         slot = self._replica.propose(payload, now)
-        assert slot is not None, "the caller has checked that the window has room"
+        assert slot is not None, "the caller must check that the proposal window has room"
         self.writes.proposed(slot, payload, calls)
         return slot
 

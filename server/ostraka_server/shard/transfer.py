@@ -34,7 +34,7 @@ async def transfer(group: Group, target: ReplicaId, clock: Clock, deadline: floa
     if leadership is None or not group.transfer(target):
         return TransferFailure.BUSY
     attempt = leadership.transfer
-    assert attempt is not None, "the transfer has just started"
+    assert attempt is not None, "a leadership transfer that has just started must be in progress"
     abandoned_by = attempt.deadline + 2 * replica.config.heartbeat_s  # The leader checks it with each heartbeat.
     if await _until_leader(group, target, clock, min(deadline, abandoned_by)):
         return None

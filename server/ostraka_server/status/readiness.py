@@ -17,7 +17,7 @@ def node_problems(gateway: Gateway, link_problems: Callable[[], Sequence[str]]) 
     """Return the reasons why the node is not ready, or none if it is. `link_problems` is `Links.problems`."""
     if gateway.rejection is not None:
         return [gateway.rejection.error.message]
-    assert gateway.backend is not None, "a gateway rejects everything until it is opened"
+    assert gateway.backend is not None, "a gateway must reject all calls until it is opened"
     return [*shard_problems(gateway.backend.shards.local.groups), *link_problems()]
 
 

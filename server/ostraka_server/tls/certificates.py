@@ -20,7 +20,9 @@ class Certificates:
     def __init__(self, settings: Settings) -> None:
         """Load the certificate and key files. Raises CertificateError if one of them cannot be used."""
         cert, key, ca = settings.cert, settings.key, settings.ca
-        assert cert is not None and key is not None and ca is not None, "the configuration has been validated"
+        assert cert is not None and key is not None and ca is not None, (
+            "a validated TLS configuration has a certificate, a key and a CA"
+        )
         self.as_client = Tls(ca, cert, key)
         """The settings for gRPC calls to other nodes."""
         self.client_authorities = (settings.client_ca, ca) if settings.client_ca is not None else ()

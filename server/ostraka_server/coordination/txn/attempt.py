@@ -102,7 +102,7 @@ class AttemptRun:
         """Stage (prepare) one shard's part of the transaction. Return None on success, or else the attempt's result."""
         part = self._plan.parts[index]
         bounds = bounds_of(of_part(part))
-        assert bounds is not None, "a participant's part has keys"
+        assert bounds is not None, "a participating shard's part of a transaction must have keys"
         start, end = bounds.start, bounds.end or b""
         request = StageRequest(attempt=self.attempt, part=part, waits=self._waits, start=start, end=end)
         self.staged[index] = Staged(start=start, end=end, many=any(each.delete.range_end for each in part.operations))

@@ -151,7 +151,7 @@ class AcceptorLog:
         """
         self._check_not_failed()
         state = self._state(group)
-        assert ballot >= state.promised, f"group {group} promised {state.promised}, now {ballot}"
+        assert ballot >= state.promised, f"group {group} cannot promise {ballot} after {state.promised}"
         self._raise_promise(group, state, ballot)
 
     def accept(self, group: int, slot: int, ballot: Ballot, payload: bytes) -> None:
@@ -198,7 +198,7 @@ class AcceptorLog:
         must not have been truncated. Raises EntryDamaged if an entry cannot be read back.
         """
         self._check_not_failed()
-        assert first > self.base(group), f"group {group}, slot {first}: truncated through {self.base(group)}"
+        assert first > self.base(group), f"slot {first} of group {group} has been truncated from the log"
         return self._reader.read(group, first, through, max_bytes)
 
     def above(self, group: int, slot: int) -> list[Entry]:

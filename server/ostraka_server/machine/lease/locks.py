@@ -211,7 +211,7 @@ class Locks:
         """Release a lock whose holder's lease has ended, and grant it to the next waiter, if there is one."""
         lock = self._table[name]
         holder = lock.holder
-        assert holder is not None, "it had a lease"
+        assert holder is not None, "a lock whose lease has ended must have a holder"
         holder.ended_ms, holder.lost = self._leases.time_ms, lost
         lock.holder, lock.revision = None, revision
         lock.past = [holder, *lock.past[: PAST_MAX - 1]]

@@ -113,7 +113,7 @@ def read(rows: Rows, request: RangeRequest, bytes_max: int) -> RangeResult:
     """
     if request.count_only or needs_scan(request):
         found = RangeScan(request, bytes_max).advance(rows, ScanBudget(_UNLIMITED))
-        assert found is not None, "the budget is never spent"
+        assert found is not None, "a scan with an unlimited budget must finish in one step"
         return found
     start, end = key_bounds(request.key, request.range_end)
     backwards = request.sort_order == DESCENDING

@@ -183,7 +183,7 @@ class _Execution:
             return self._delete(operation.delete)
         if kind == "leased_put":
             return self._put_leased(operation.leased_put)
-        assert kind == "txn", "the shape was checked"
+        assert kind == "txn", "validation must have rejected this malformed transaction"
         return self.run(operation.txn)
 
     def _get(self, request: GetRequest) -> ReadResult:
@@ -282,7 +282,7 @@ def _holds(
     range is part of a larger one. Raises BudgetExceeded if the range has too many rows.
     """
     target = compare.WhichOneof("target")
-    assert target is not None, "the shape was checked"
+    assert target is not None, "validation must have rejected this malformed transaction"
     wanted, related = getattr(compare, target), OPERATORS[compare.operator]
     if target == "held":
         return related(lessor.locks.token(compare.key), wanted)

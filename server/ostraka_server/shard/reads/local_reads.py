@@ -50,7 +50,7 @@ class Scan:
         rows = self._rows(machine, as_of)
         if isinstance(rows, Rejected):
             return errors.rejected(rows)
-        assert self._scan is not None, "`_rows` has started the scan"
+        assert self._scan is not None, "`_rows` must have started the range scan"
         found = self._scan.advance(rows, budget)
         if found is None:
             return None

@@ -99,7 +99,7 @@ class OutgoingRequest:
 
     def start(self, nonce: int, leader: ReplicaId, now: float) -> None:
         """Record that a request is being sent to `leader`."""
-        assert self._request is None, "only one request may be in flight"
+        assert self._request is None, "only one read index request may be in flight"
         self._request = _InFlight(nonce, leader, now + self._timeout_s * 2 ** min(self._timeouts, BACKOFF_DOUBLINGS))
 
     def abandon(self, leader: ReplicaId | None, now: float) -> int | None:
