@@ -77,7 +77,7 @@ class Position:
 
     @property
     def wire(self) -> Wire:
-        """The position as a protocol message."""
+        """The revision of each shard and its key range, as the protobuf message `ostraka.v1.Position`."""
         return self._wire
 
     @property

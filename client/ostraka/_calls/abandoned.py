@@ -11,7 +11,10 @@ from collections.abc import Iterable, Sequence
 from typing import Final, Generic, NamedTuple, TypeVar
 
 KEYS_MAX: Final = 10_000
-"""Only the most recent keys are kept. For older ones, later writes have almost certainly made the report."""
+"""The number of keys whose abandoned writes are remembered.
+
+For older keys, later writes have almost certainly made the nodes reject any delayed copy.
+"""
 
 S = TypeVar("S")
 

@@ -10,7 +10,7 @@ Rules:
    until the previous batch has its response, or has been in flight for `HOLD_S`. Without this, the responses of several
    shards would resume the callers in ever smaller groups. A batch does not wait if it would gain nothing: if the
    cluster has only one shard, or if the batch has `HALF_MIN` calls from the start.
-3. The calls of a batch share the outcome of its command: an error is true for each of them.
+3. The calls of a batch share the outcome of its command: if the command fails, each call raises its error.
 4. The exception is a rejection that may concern only one call, or batching itself. Each call is then sent separately.
 5. A cancelled call cannot be removed from a batch that was sent, because a write is retried with identical bytes. The
    batch continues for the other calls, and the writer delays later writes to the shard until it has ended. If all
@@ -54,14 +54,17 @@ CALL_BYTES_MAX: Final = 4096
 HOLD_S: Final = 0.05
 """The maximum time for which a batch in flight delays the next one. It may be stuck at a frozen node or a busy key."""
 HOLD_SHARE: Final = 0.05
-"""The same limit as a fraction of the timeout. It also bounds how much earlier than its own deadline a call can fail,
-because a batch has the deadline of its first call."""
+"""The limit `HOLD_S` as a fraction of the timeout.
+
+It also bounds how much earlier than its own deadline a call can fail, because a batch has the deadline of its first
+call.
+"""
 
 Request = TypeVar("Request")
 Result = TypeVar("Result")
 Task = asyncio.Task[None]
 Lane = tuple[int, float]
-"""A shard and a timeout."""
+"""The shard and the timeout that all calls of a batch share."""
 
 
 class Batcher:
@@ -189,7 +192,7 @@ class _Batch(Generic[Request, Result]):
 
 
 class _Queue(Generic[Request, Result]):
-    """The batches of one kind of call, in one lane per shard and timeout."""
+    """The batches of one kind of call, in one independent queue (lane) per shard and timeout."""
 
     def __init__(
         self,
@@ -207,11 +210,11 @@ class _Queue(Generic[Request, Result]):
         self._writer = writer
         self._filling: dict[Lane, _Batch[Request, Result]] = {}
         self._in_flight: dict[Lane, _Batch[Request, Result]] = {}
-        """The most recently sent batch of each lane, until it has its response."""
+        """The most recently sent batch for each shard and timeout, until it has its response."""
         self._pending_calls = 0
 
     async def call(self, request: Request, key: bytes, timeout: float) -> Result:
-        """Add a request to the batch of its lane, and return its result."""
+        """Add a request to the batch for its shard and timeout, and return its result."""
         loop, lane = self._caller.check_loop(), (self._caller.router.shard_of(key), timeout)
         batch = self._filling.get(lane)
         if batch is None or len(batch.calls) == CALLS_MAX:
@@ -234,7 +237,7 @@ class _Queue(Generic[Request, Result]):
         await self._background.ended()
 
     def _cancel(self, batch: _Batch[Request, Result], key: bytes) -> None:
-        """Handle a cancelled call (rule 5). If the batch has not been sent, it simply leaves the call out."""
+        """Handle a cancelled call (rule 5 of this module). A batch that has not been sent leaves the call out."""
         if batch.sent_at < math.inf:
             if self._writer is not None:
                 self._writer.abandon(batch.task, key)
@@ -253,7 +256,7 @@ class _Queue(Generic[Request, Result]):
             call.batch = batch
 
     async def _run(self, batch: _Batch[Request, Result], after: _Batch[Request, Result] | None) -> None:
-        """Send a batch once `after` no longer delays it (rule 2), and complete its calls."""
+        """Send a batch once the previous batch, `after`, no longer delays it, and complete its calls."""
         if after is not None and len(batch.calls) < HALF_MIN:
             until = after.sent_at + min(HOLD_S, HOLD_SHARE * batch.lane[1])
             if until > self._clock.now():

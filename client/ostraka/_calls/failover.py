@@ -33,12 +33,14 @@ from ostraka.v1.common_pb2 import NOT_LEADER, REASON_UNSPECIFIED
 from ostraka.v1.exchange_pb2 import Command, Error
 
 OVERDUE_S: Final = 0.5
-"""An attempt is overdue after this time. Overdue attempts are also examined at this interval."""
+"""The time after which an attempt of a call is overdue, and the interval at which overdue ones are examined."""
 RECHECK_S: Final = 1.0
-"""The time until an attempt is overdue again after its node has confirmed the leader."""
+"""The time until an attempt of a call is overdue again after its node has confirmed the leader."""
 LONG_OVERDUE_S: Final = 2.0
-"""Long polls, which are slow by design, use this for both times above. Replica reads, which are hedged, use it instead
-of `OVERDUE_S`."""
+"""Replaces `OVERDUE_S` and `RECHECK_S` for long polls, which are slow by design.
+
+Replica reads, which are hedged, use it instead of `OVERDUE_S`.
+"""
 QUERY_TIMEOUT_S: Final = 3.0
 SLOW_LINK_BYTES_PER_S: Final = 100_000
 """A query may be queued behind large requests, so a node may stay silent for as long as they take at this rate."""
@@ -58,12 +60,12 @@ class Attempt:
     command: bytes
     abandon: Callable[[Error], object]
     recheck_s: float | None
-    """None until the attempt is first overdue, because finding it requires parsing the command."""
+    """The interval between checks. It is None until the attempt is overdue, because it requires parsing the command."""
     node_lacks_leader: bool = False
 
 
 class Failover:
-    """Monitors the attempts of one client. Call `watch` when an attempt begins and `forget` when it ends."""
+    """Monitors the attempts of one client's calls. Call `watch` when an attempt begins and `forget` when it ends."""
 
     def __init__(self, router: Router, connections: ConnectionPool, transport: Transport, clock: Clock) -> None:
         self._router = router
@@ -88,7 +90,7 @@ class Failover:
         *,
         is_hedged: bool = False,
     ) -> Attempt:
-        """Start monitoring an attempt. `abandon` must end the attempt with the error that it is given."""
+        """Start monitoring an attempt of a call. `abandon` must end the attempt with the error that it is given."""
         leader = None if key is None else self._router.last_leader(key)
         due, recheck_s = (now + LONG_OVERDUE_S, RECHECK_S) if is_hedged else (now + OVERDUE_S, None)
         attempt = Attempt(address, key, leader, now, due, command, abandon, recheck_s)
@@ -98,7 +100,7 @@ class Failover:
         return attempt
 
     def forget(self, attempt: Attempt) -> None:
-        """Stop monitoring an attempt."""
+        """Stop monitoring an attempt of a call."""
         self._attempts.pop(attempt, None)
 
     async def close(self) -> None:
@@ -109,7 +111,7 @@ class Failover:
         await self._background.cancel()
 
     def _examine(self) -> None:
-        """Query the nodes that have overdue attempts, and a witness if one is needed."""
+        """Ask the nodes that have overdue calls for the shard leaders, and ask a second node if necessary."""
         now = self._clock.now()
         self._timer = self._clock.call_at(now + OVERDUE_S, self._examine) if self._attempts else None
         overdue = self._overdue(now)
@@ -150,7 +152,7 @@ class Failover:
             self._queried.discard(address)
 
     def _judge(self, source: str, asked_at: float, leaders: _Leaders) -> None:
-        """Apply the three rules to the attempts that were overdue when `source` was asked."""
+        """Decide by this module's rules whether to abandon the calls that were overdue when `source` was asked."""
         overdue = self._overdue(asked_at)
         silent = set() if self._router.nodes.is_ejected(source) else self._silent_nodes(asked_at)
         for attempt in overdue:

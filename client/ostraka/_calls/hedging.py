@@ -111,7 +111,7 @@ class HedgedReads:
             self._schedule(min(read.due for read in self._in_flight.values()))
 
     def _hedge(self, pending: Pending, read: _Read, now: float) -> bool:
-        """Hedge an overdue read if rules 2 and 3 allow it, and return whether they did."""
+        """Hedge an overdue read if rules 2 and 3 of this module allow it, and return whether they did."""
         is_ejected = all(self._nodes.is_ejected(each.address) for each in read.tried)
         if not is_ejected and not read.is_small:
             self._probe(read.node.address)

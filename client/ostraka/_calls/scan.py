@@ -21,7 +21,7 @@ from ostraka.v1.kv_pb2 import BY_KEY, DESCENDING, RangeRequest, RangeResponse
 from ostraka.values import KeyValue
 
 PAGE_KEYS: Final = 2000
-"""With 128-byte values, a page takes about 7 ms of a node's event loop."""
+"""The number of keys in a page. With 128-byte values, a page takes about 7 ms of a node's event loop."""
 TURNS_TO_SEND: Final = 3
 """The event loop iterations until a request is sent: its task starts, the writer wakes, and the transport sends."""
 

@@ -13,7 +13,7 @@ Rules for sessions:
 4. The numbers in use span less than `SPAN_MAX`. Beyond that, a new session takes over.
 
 Rules for writes:
-5. If no attempt can have been applied, an error is true for the whole write. If the nodes do not know the session, the
+5. If no attempt can have been applied, an error applies to the whole write. If the nodes do not know the session, the
    write starts again in a new session.
 6. If an attempt may have been applied, the write is in doubt. Only its response or `AnswerLost` ends the doubt. Any
    other error describes only the later attempt that received it, so the write raises OutcomeUnknown.
@@ -48,18 +48,24 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import Compare
 
 SPAN_MAX: Final = 10_000
-"""This must be below the span that the nodes accept (`machine/sessions.py` in the server)."""
+"""The maximum span of a session's sequence numbers in use.
+
+It must be below the span that the nodes accept (`machine/sessions.py` in the server).
+"""
 LAYOUT_SHARE: Final = 0.2
 """The fraction of its timeout for which a first write waits for the shard layout. Without the layout, it registers in
 every shard, and therefore depends on all of them."""
 REGISTER_PAUSE_S: Final = 0.05
-"""The pause before a registration is attempted with a new id."""
+"""The pause before the registration of a session is attempted with a new id."""
 REGISTER_RETRY_MIN_S: Final = 0.2
-"""The time that a write must have left to register again. It exceeds the time that a failed call can leave unused."""
+"""The time that a write must have left to register a session again.
+
+It exceeds the time that a failed call can leave unused.
+"""
 REGISTER_GRACE_S: Final = 0.05
-"""The time by which a registration may overrun its deadline on a busy machine."""
+"""The time by which the registration of a session may overrun its deadline on a busy machine."""
 ABANDONED_POLL_S: Final = 0.01
-"""The interval at which a write checks whether all numbers below that of an abandoned write have ended."""
+"""The interval at which a write checks whether all sequence numbers below that of an abandoned write have ended."""
 CLOSE_TIMEOUT_S: Final = 0.5
 """The time limit for closing a session. Closing is optional, because the nodes eventually evict idle sessions."""
 
@@ -111,7 +117,7 @@ class Writer:
                 raise DeadlineExceeded(f"the cluster repeatedly evicted this client's session for {timeout:g} s")
 
     def abandon(self, task: asyncio.Task[None], key: bytes) -> None:
-        """Record that `task` continues to send a write to `key` whose caller was cancelled (rule 7)."""
+        """Record that `task` continues to send a write to `key` whose caller was cancelled."""
         if task not in self._orphaned:
             task.add_done_callback(self._orphaned.pop)
         self._orphaned.setdefault(task, []).append(key)
@@ -130,7 +136,7 @@ class Writer:
             raise DeadlineExceeded(_BLOCKED)
 
     async def _fence_off(self, writes: Sequence[AbandonedWrite[Session]], current: Session, deadline: float) -> None:
-        """Wait until `writes` can no longer be applied after the next write of the `current` session (rule 7)."""
+        """Wait until `writes` can no longer be applied after the next write of the `current` session."""
         while not all(session.has_passed(sequence) for _, session, sequence in writes):
             if self._clock.now() + ABANDONED_POLL_S >= deadline:
                 raise DeadlineExceeded(_BLOCKED)
@@ -155,7 +161,7 @@ class Writer:
             return await self._repeat(data, key, doubt, deadline)
 
     async def _repeat(self, data: bytes, key: bytes, doubt: OutcomeUnknown, deadline: float) -> Reply:
-        """Resend a write that is in doubt until its outcome is known (rule 6)."""
+        """Resend a write that is in doubt until its outcome is known."""
         attempt, why, detail = 1, doubt.why, doubt.detail  # These describe the latest attempt.
         while True:
             now = self._clock.now()
@@ -191,7 +197,7 @@ class Session:
 
     @property
     def is_full(self) -> bool:
-        """Whether the numbers in use have reached their maximum span."""
+        """Whether the sequence numbers in use have reached their maximum span."""
         return self._next - self._lowest >= SPAN_MAX
 
     @property
@@ -224,7 +230,7 @@ class Session:
 
 
 class _Registration(NamedTuple):
-    """A registration that all writes to a shard share. It has the deadline of the first of those writes."""
+    """A session's registration, which all writes to a shard share. It has the deadline of the first of those writes."""
 
     task: asyncio.Task[OstrakaError | None]
     deadline: float
@@ -283,7 +289,7 @@ class Sessions:
         return session
 
     def _registration(self, key: bytes, deadline: float) -> _Registration:
-        """Return the shard's registration that is in flight, or start one."""
+        """Return the shard's session registration that is in flight, or start one."""
         shard = self._caller.router.shard_of(key)
         registration = self._registrations.get(shard)
         if registration is None or registration.task.done():

@@ -59,13 +59,16 @@ class LeaseCall:
         held.renewed(sent_at, held.ttl)
 
     async def renew(self, held: HeldLease, ttl_ms: int = 0, *, add: bool = False) -> float:
-        """Renew every copy as in `RenewRequest`. Return the seconds left, or 0 if the lease has ended."""
+        """Renew the lease in every shard, as in `RenewRequest`.
+
+        Return the seconds left, or 0 if the lease has ended.
+        """
         change = f"the TTL of lease {held.id} was changed in some shards" if ttl_ms else None
         lefts = await scatter(partial(self._renew, ttl_ms=ttl_ms, add=add), held.copies, lambda _: change, key=_KEY)
         return min(each for each in lefts if each is not None)
 
     async def revoke(self, held: HeldLease) -> bool:
-        """Revoke every copy, and return whether any existed."""
+        """Revoke the lease in every shard, and return whether it existed in any."""
         change = f"lease {held.id} was revoked in some shards"
         return any(await scatter(self._revoke, held.copies, lambda _: change, key=_KEY))
 
@@ -113,7 +116,7 @@ class LeaseCall:
         return keys
 
     async def _copy_once(self, lease: HeldLease | int, keys: Mapping[int, bytes]) -> None:
-        """Like `_copy_to`, but wait for other calls that are already copying the lease to a shard (rule 6)."""
+        """Like `_copy_to`, but wait for other calls that are already copying the lease to a shard."""
         copying, layout = self._keeper.copying, self._router.layout_changes
         others = {shard: other for shard in keys if (other := copying.get((lease, shard, layout))) is not None}
         mine = {shard: key for shard, key in keys.items() if shard not in others}
@@ -148,7 +151,7 @@ class LeaseCall:
         return False
 
     async def _copy(self, held: HeldLease, key: bytes, shard: int, first: int) -> None:
-        """Create a copy in the key's shard, which the shard `first` already names, and link it back to that shard."""
+        """Copy a lease to the key's shard, which the shard `first` already lists, and make the copy list `first`."""
         if (granted_in := await self._grant(held, key)) != shard:  # The shard was split in the meantime.
             await self._link(held, held.key, [granted_in])
         await self._link(held, key, [first])
@@ -159,12 +162,12 @@ class LeaseCall:
         return (await self._write(Command(grant=request), key)).grant.header.shard
 
     async def _link(self, held: HeldLease, key: bytes, shards: Iterable[int]) -> RenewResponse:
-        """Make the copy in the key's shard name other shards. This is a renewal that adds no time."""
+        """Make the lease's copy in the key's shard list other shards. This is a renewal that adds no time."""
         request = RenewRequest(key=key, leases=[held.id], add=True, shards=list(shards))
         return (await self._write(Command(renew=request), key)).renew
 
     async def _renew(self, held: HeldLease, ttl_ms: int, *, add: bool) -> float | None:
-        """Renew one copy, and return the seconds left. Return None if an unconfirmed copy does not exist."""
+        """Renew a lease in one shard, and return the seconds left, or None if an unconfirmed copy does not exist."""
         request, sent_at = RenewRequest(key=held.key, leases=[held.id], ttl_ms=ttl_ms, add=add), self._clock.now()
         settled = [new for new in held.pending_ttls if new.is_abandoned]  # This write fences them off.
         new = PendingTtl(ttl_ms / 1000)
@@ -192,7 +195,7 @@ class LeaseCall:
         return response.revoked
 
     async def _ttl_in(self, lease: int, key: bytes) -> float:
-        """Return the TTL of the copy in the key's shard, or 0 if there is none."""
+        """Return the TTL of the lease's copy in the key's shard, or 0 if there is none."""
         command = Command(leases=LeasesRequest(key=key, lease=lease))
         reply = await self._caller.call(command.SerializeToString(), key, write=False, timeout=self._left())
         return reply.leases.leases[0].ttl_ms / 1000 if reply.leases.leases else 0.0

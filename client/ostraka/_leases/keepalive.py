@@ -42,7 +42,7 @@ EARLY_SHARE: Final = 0.5
 EARLY_GROUP_MAX: Final = 100
 """No lease joins early if this number of leases is already being renewed."""
 SPLIT_FACTOR: Final = 10
-"""The number of groups into which rule 7 divides a group."""
+"""The number of smaller groups into which a group of leases is divided for renewal (rule 7 of this module)."""
 RETRY_PAUSE_S: Final = 0.05
 """The minimum time between two attempts to renew a lease."""
 RENEWED_TOGETHER_MAX: Final = 1000
@@ -60,7 +60,10 @@ class LeaseKeeper:
         self._clock = clock
         self._held: dict[Name, HeldLease] = {}
         self._heap: list[tuple[float, Name]] = []
-        """The due times and names of the copies. An entry is stale if its copy was dropped or renewed since."""
+        """The due times and names of the leases' per-shard copies.
+
+        An entry is stale if its copy was dropped or renewed since.
+        """
         self._watched: dict[HeldLease, Timer] = {}
         """Leases that are not renewed, with the timers that report their expiry."""
         self._task: asyncio.Task[None] | None = None
@@ -73,7 +76,7 @@ class LeaseKeeper:
 
     @property
     def held(self) -> list[HeldLease]:
-        """The primary copies of the leases that are being renewed."""
+        """The leases that are being renewed, each represented by its copy in its first shard."""
         return [held for held in self._held.values() if held.primary is None]
 
     def keep(self, held: HeldLease) -> None:
@@ -101,7 +104,7 @@ class LeaseKeeper:
 
     @contextmanager
     def rescheduling(self, held: HeldLease) -> Iterator[None]:
-        """Update the schedule after a block that may change when a copy is due or expires."""
+        """Update the schedule after a block that may change when a lease is due or expires."""
         due_at = held.due_at
         yield
         if held.due_at != due_at and self._is_kept(held):
@@ -118,7 +121,7 @@ class LeaseKeeper:
         self._unwatch(held)
 
     def forget(self, copy: HeldLease) -> None:
-        """Remove a secondary copy that has turned out not to exist."""
+        """Remove a lease's copy in another shard that has turned out not to exist."""
         if copy.primary is not None and copy in copy.primary.secondaries:
             copy.primary.secondaries.remove(copy)
             copy.primary.shards = None
@@ -136,16 +139,16 @@ class LeaseKeeper:
         return all(self._caller.key_in(shard) is not None for shard in named)
 
     def extend(self, held: HeldLease, keys: Iterable[bytes]) -> None:
-        """Record that the shards of these keys may have copies. The copies start with the validity of `held`."""
+        """Record that the shards of these keys may have copies of a lease, which start with the validity of `held`."""
         for key in keys:
             self._add(held, key)
 
     def name_shards(self, held: HeldLease, shards: Sequence[int]) -> Sequence[int]:
-        """Like `extend`, for the numbers of known shards. Return those that had neither a copy nor a guess."""
+        """Like `extend`, for the numbers of known shards. Return those in which the lease was not expected."""
         return [shard for shard in shards if self._add(held, self._caller.key_in(shard) or SMALLEST_KEY)]
 
     def _add(self, held: HeldLease, key: bytes) -> bool:
-        """Add a secondary copy in the key's shard. Return whether that shard had neither a copy nor a guess."""
+        """Track a copy of the lease in the key's shard. Return whether none was known or presumed there before."""
         primary, shard = held.primary or held, self._router.shard_of(key)
         if shard in (known := self._shards_of(primary)):
             return False
@@ -168,7 +171,7 @@ class LeaseKeeper:
                 self.keep(guess)
 
     def _secondary(self, held: HeldLease, key: bytes) -> HeldLease:
-        """Create a secondary copy that is due now, and is valid for as long as `held`."""
+        """Create a lease's copy for another shard that is due now, and is valid for as long as `held`."""
         primary = held.primary or held
         now, until = self._clock.now(), held.valid_until
         return HeldLease(primary.id, key, primary.ttl, primary, is_confirmed=False, valid_until=until, due_at=now)
@@ -195,7 +198,7 @@ class LeaseKeeper:
                 self._background.start(self._renew_and_requeue(due, now))
 
     async def _renew_and_requeue(self, due: list[HeldLease], now: float) -> None:
-        """Renew copies that are due, and then schedule each one again or report its loss."""
+        """Renew the lease copies that are due, and then schedule each one again or report its loss."""
         if not await self._renew(due, now):
             await self._caller.pause(min(now + RETRY_PAUSE_S, *(held.valid_until for held in due)))
         now = self._clock.now()
@@ -227,7 +230,7 @@ class LeaseKeeper:
         heappush(self._heap, (held.due_at, held.name))
 
     def _first(self) -> HeldLease | None:
-        """Return the copy that is due next, and discard the stale entries before it."""
+        """Return the lease copy that is due next, and discard the stale entries before it."""
         while self._heap:
             due_at, name = self._heap[0]
             held = self._held.get(name)
@@ -237,7 +240,7 @@ class LeaseKeeper:
         return None
 
     def _take_due(self, now: float) -> list[HeldLease]:
-        """Remove and return the copies to renew now: those that are due, and some that will be due soon."""
+        """Remove and return the lease copies to renew now: those that are due, and some that will be due soon."""
         due: list[HeldLease] = []
         while (held := self._first()) is not None:
             early = 1 - EARLY_SHARE if len(due) < EARLY_GROUP_MAX else 0.0
@@ -253,7 +256,10 @@ class LeaseKeeper:
         return due
 
     def _groups(self, due: Iterable[HeldLease]) -> Iterable[list[HeldLease]]:
-        """Group copies into commands. A group's copies are in one shard, and their leases span the same shards."""
+        """Group lease copies into commands.
+
+        A group's copies are in one shard, and their leases span the same shards.
+        """
         groups: defaultdict[tuple[int, frozenset[int], int], list[HeldLease]] = defaultdict(list)
         for held in due:
             size = held.group_size or RENEWED_TOGETHER_MAX
@@ -261,7 +267,7 @@ class LeaseKeeper:
         return [each[at : at + size] for (*_, size), each in groups.items() for at in range(0, len(each), size)]
 
     async def _renew(self, due: list[HeldLease], now: float) -> bool:
-        """Renew copies with one command. Those that the response does not settle stay due (rule 5).
+        """Renew lease copies with one command. Those for which the response is inconclusive stay due.
 
         Return whether they may be sent again immediately.
         """
@@ -298,7 +304,7 @@ class LeaseKeeper:
         return bool(reply.renew.remaining_ms) and not awaits_guess
 
     def _follow(self, held: HeldLease, shards: Sequence[int], *, is_alone: bool) -> bool:
-        """Add copies or guesses for the shards that a response names (rules 6 and 7).
+        """Track known or presumed copies of a lease in the shards that a response names (rules 6 and 7).
 
         Return whether all shards of this lease are now known.
         """
@@ -320,7 +326,10 @@ class LeaseKeeper:
         return held.key == highest or self._router.shard_of(held.key) == response.header.shard
 
     def _end(self, held: HeldLease) -> None:
-        """Handle a copy that its shard does not know. The lease is lost only if that copy was confirmed to exist."""
+        """Handle a lease copy that its shard does not know.
+
+        The lease is lost only if that copy was confirmed to exist.
+        """
         if held.is_confirmed:
             self.lose(held)
         else:

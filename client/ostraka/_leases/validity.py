@@ -42,13 +42,13 @@ class HeldLease:
     """A key in the shard that has this copy."""
     ttl: float
     primary: HeldLease | None = None
-    """The primary copy, or None if this is the primary."""
+    """The copy that represents the whole lease, or None if this is that primary copy."""
     secondaries: list[HeldLease] = field(default_factory=list)
-    """For a primary: the copies in other shards."""
+    """For the primary copy of a lease: the copies in other shards."""
     guesses: dict[HeldLease, None] = field(default_factory=dict)
-    """For a primary that is being renewed: the copies that may exist (rule 6 of `keepalive.py`)."""
+    """For the primary copy of a renewed lease: the copies that may exist (rule 6 of `keepalive.py`)."""
     shards: tuple[int, frozenset[int]] | None = None
-    """For a primary: a value of `Router.layout_changes`, and the shards of all copies in that layout."""
+    """For the primary copy: a value of `Router.layout_changes`, and the shards of all copies in that layout."""
     group_size: int = 0
     """The maximum number of leases in this copy's next renewal (rule 7 of `keepalive.py`), or 0 for no maximum."""
     on_lost: Callable[[], object] = lambda: None
@@ -65,24 +65,24 @@ class HeldLease:
     """The time of the next renewal."""
     pending_ttls: tuple[PendingTtl, ...] = ()
     settled_at: float = -inf
-    """The last time at which a pending TTL was known to be settled."""
+    """The last time at which it became known that a requested TTL can no longer take effect."""
 
     def copies(self) -> tuple[HeldLease, ...]:
-        """Return this copy and its secondary copies."""
+        """Return this copy of the lease and its copies in other shards."""
         return self, *self.secondaries
 
     @property
     def name(self) -> Name:
-        """The identity of this copy within the client."""
+        """The identity of this copy of the lease within the client."""
         return self.id, self.key
 
     @property
     def is_guess(self) -> bool:
-        """Whether this copy is only one of its primary's guesses."""
+        """Whether this copy of the lease is only presumed to exist, because its shard resulted from a split."""
         return self.primary is not None and self in self.primary.guesses
 
     def is_valid(self, now: float) -> bool:
-        """Return whether this copy and all its secondary copies are certain to be alive at the time `now`."""
+        """Return whether the lease is certain to be alive at the time `now`, here and in its secondary copies."""
         if self.secondaries and min(part.valid_until for part in self.secondaries) <= now:
             return False
         return not self.is_lost and self.valid_until > now
@@ -102,7 +102,7 @@ class HeldLease:
         self.due_at = min(self.due_at, due_at) if added else due_at
 
     def expect(self, new: PendingTtl, now: float) -> None:
-        """Record that a new TTL is about to be sent (rule 2)."""
+        """Record that a new TTL is about to be sent, which may shorten the lease's validity."""
         self.pending_ttls += (new,)
         self.valid_until = min(self.valid_until, now + new.seconds * (1 - DRIFT))
         self.due_at = min(self.due_at, now + new.seconds * RENEW_AFTER_SHARE)

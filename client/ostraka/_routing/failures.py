@@ -50,7 +50,7 @@ class Failures:
         self.add(address, failed)
 
     def add(self, address: str, failed: TransportError) -> None:
-        """Record another attempt."""
+        """Record another failed attempt of the call."""
         self.count += 1
         self.address, self.error = address, failed.error
         cause = failed.error
@@ -75,7 +75,7 @@ class Failures:
         return bool(self._causes)
 
     def as_timeout(self, timeout: float, unreachable: dict[str, str]) -> OstrakaError:
-        """Return the exception. `unreachable` has the reason for each node if none of them can be reached."""
+        """Return the exception for the timed-out call. `unreachable` has each node's error if none can be reached."""
         address, cause = self._best_cause(unreachable)
         error = Error()
         error.CopyFrom(cause)

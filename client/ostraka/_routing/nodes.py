@@ -179,7 +179,7 @@ class Nodes:
             ejection.is_probed = False
 
     def eject_if_silent(self, endpoint: Endpoint, now: float) -> None:
-        """Apply rule 4 to an endpoint whose read has timed out or was served by another node."""
+        """Eject an endpoint whose read timed out or was served elsewhere, if it is silent (rule 4 of this module)."""
         if endpoint.silence(now) < SILENT_S or endpoint.address in self._ejections:
             return
         ejected = sum(member in self._ejections for member in self._members)
@@ -214,7 +214,7 @@ class Nodes:
         return Endpoint(address, self._weights.get(address, DEFAULT_WEIGHT))
 
     def _update_candidates(self) -> None:
-        """Recompute the endpoints from which the policy chooses (rules 1 and 3)."""
+        """Recompute the endpoints from which the policy chooses (rules 1 and 3 of this module)."""
         members = [self._all[address] for address in self._members]
         near = [each for each in members if each.zone == self._zone] if self._zone else []
         seeds = [self._all[address] for address in self._seeds]

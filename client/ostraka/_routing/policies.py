@@ -30,7 +30,7 @@ SPEED_MAX: Final = 2.0
 FREE_MIN: Final = 0.05
 """The spare capacity that is assumed for a saturated endpoint."""
 SILENCE_MIN_S: Final = 0.1
-"""Shorter silences are ignored, because the client itself may have been busy."""
+"""The shortest time without a response that counts against an endpoint. The client itself may have been busy."""
 SIMILAR_RATIO: Final = 1.5
 """Two endpoints count as equally fast if their expected waits differ by less than this factor."""
 

@@ -67,7 +67,10 @@ class Portal:
 
 
 class _Link:
-    """The state of a portal. The loop thread references it from the first call until the client is closed."""
+    """The state of one synchronous client's `Portal`.
+
+    The loop thread references it from the first call until the client is closed.
+    """
 
     def __init__(self, close_client: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """`close_client` ends all calls of the client. It runs once on the loop, unless no call was ever made."""
@@ -123,7 +126,7 @@ class _Link:
             return closing
 
     def _entered(self) -> LoopThread:
-        """Return the thread to which a call can be submitted. Raises the exceptions of rule 4."""
+        """Return the thread to which a call can be submitted. Raises ClientClosed or RuntimeError."""
         if self._closed:
             raise ClientClosed("close() was called")
         if self._thread is None:
@@ -182,7 +185,7 @@ class Call(Generic[Result]):
 
 
 class LoopThread:
-    """A thread that runs an event loop from its creation until the last portal has left."""
+    """A thread that runs an event loop from its creation until the last synchronous client has closed."""
 
     def __init__(self) -> None:
         self.portals: set[_Link] = set()
@@ -210,7 +213,7 @@ class LoopThread:
             self._loop.call_soon_threadsafe(call.cancel)
 
     def leave(self, portal: _Link) -> None:
-        """Remove a portal, and stop the thread if it was the last one. This runs on the loop."""
+        """Remove a closed client, and stop the thread if it was the last one. This runs on the loop."""
         global _shared
         with _lock:
             self.portals.discard(portal)
@@ -220,7 +223,7 @@ class LoopThread:
                     _shared = None
 
     def join(self) -> None:
-        """Wait for the thread to end, if the last portal has left."""
+        """Wait for the thread to end, if the last client has closed."""
         if not self.portals:
             self._thread.join()
 
@@ -229,7 +232,7 @@ class LoopThread:
             runner.run(self._serve())
 
     async def _serve(self) -> None:
-        """Wait until the last portal has left, and then let the remaining tasks finish.
+        """Wait until the last client has closed, and then let the remaining tasks finish.
 
         These are calls whose responses have just arrived, and gRPC's tasks, which would otherwise deliver their last
         events to a closed loop and log an error.
@@ -252,7 +255,7 @@ _inherited: LoopThread | None = None
 
 
 def _enter(portal: _Link) -> LoopThread:
-    """Register a portal, and return the thread, which runs until all portals have left."""
+    """Register a client, and return the loop thread, which runs until all clients have closed."""
     global _shared
     process.mark_used()
     with _lock:

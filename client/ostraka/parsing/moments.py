@@ -113,7 +113,7 @@ def _with_colons(time: re.Match[str]) -> str:
 
 
 def _problem(text: str) -> str:
-    """Explain why `text` is not a valid time."""
+    """Explain why `text` is not a valid time, as the rest of a sentence that starts with `text`."""
     if re.match(r"\d\d?([/.-])\d\d?\1\d\d(\d\d)?\b", text):
         return "is ambiguous, because it could start with the day or the month"
     if re.fullmatch(r"\d{4}", text):

@@ -16,7 +16,7 @@ from typing import Final
 HANDSHAKE_PAUSE_MIN_S: Final = 1.0
 HANDSHAKE_PAUSE_MAX_S: Final = 5.0
 REMEMBERED_S: Final = 10.0
-"""The time for which rule 1 applies an error, because the name may since have moved to another IP address."""
+"""How long the error of one IP address is preferred to those of others. The name may move to another address."""
 
 _IP_ADDRESS: Final = re.compile(r"last error: \w+: (ipv[46]:\S+): ")
 _NOT_ACCEPTED: Final = "Failed to connect to remote host"
@@ -34,7 +34,7 @@ class ConnectFailures:
         self._pause_s = HANDSHAKE_PAUSE_MIN_S
 
     def record(self, details: str, now: float) -> str:
-        """Record a failure, and return the description to report for it (rule 1)."""
+        """Record a failure to connect, and return the most informative description to report for it."""
         found = _IP_ADDRESS.search(details)
         if found is None:
             return details
@@ -49,5 +49,5 @@ class ConnectFailures:
         return details
 
     def paused_by(self, now: float) -> str | None:
-        """Return the failure because of which no connection should be attempted now, if there is one (rule 2)."""
+        """Return the failure because of which no connection should be attempted now, if there is one."""
         return self._details if now < self._paused_until else None

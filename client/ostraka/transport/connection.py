@@ -116,11 +116,11 @@ class Connection:
 
     @property
     def takes_calls(self) -> bool:
-        """Whether the stream has neither ended nor been asked to retire."""
+        """Whether the stream is still open, and the node has not asked the client to replace it."""
         return self._end_error is None and not self._retiring
 
     async def call(self, command: bytes, timeout: float, *, forwarded: bool = False, elsewhere: bool = False) -> Reply:
-        """Send a serialized `ostraka.v1.Command`, and return the reply within `timeout` seconds (rule 1).
+        """Send a serialized `ostraka.v1.Command`, and return the reply within `timeout` seconds.
 
         The reply's `id` is specific to this stream. With `forwarded`, the node returns NOT_LEADER instead of forwarding
         the call. With `elsewhere`, it returns NO_LEADER instead of waiting long for a leader, because the caller can
@@ -153,7 +153,7 @@ class Connection:
         return pending
 
     def withdraw(self, pending: Pending) -> None:
-        """Stop waiting for a call's reply (rule 3). This has no effect if the reply has already arrived."""
+        """Stop waiting for a call's reply. This has no effect if the reply has already arrived."""
         if self._unanswered.pop(pending.id, None) is not None and pending.sent:
             self._withdrawn.append(pending.id)
             self._wake.set()
@@ -213,7 +213,7 @@ class Connection:
             self._end(to_wire(Status.UNAVAILABLE, "the node retired this connection because of its age"))
 
     def _end(self, error: Error) -> None:
-        """End the connection (rule 4). Only the first reason counts."""
+        """End the connection permanently, and fail its calls. Only the first reason counts."""
         if self._end_error is not None:
             return
         self._end_error = error
@@ -249,7 +249,7 @@ class Connection:
             self._end(to_wire(Status.INTERNAL, "the connection ended unexpectedly"))
 
     async def _connect(self) -> Stream:
-        """Open the stream (rule 7). Raises TransportError."""
+        """Open the stream. Raises TransportError."""
         self._check_connecting_later(CONNECT_TIMEOUT_S)
         try:
             return await self._transport.open(self.address)

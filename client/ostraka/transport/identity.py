@@ -23,7 +23,7 @@ IDENTIFY_TIMEOUT_S: Final = 3.0
 
 _PERMISSION_DENIED: Final = 7
 _NOT_OFFERED: Final = frozenset((Status.UNIMPLEMENTED, _PERMISSION_DENIED))
-"""No node responds with these. A proxy that hides the Cluster service does, and its streams cannot be checked."""
+"""The status codes of a proxy that hides the Cluster service, whose streams cannot be checked. No node uses them."""
 
 
 class OtherCluster(TransportError):

@@ -76,7 +76,7 @@ class Call:
         self.parsed = parsed
         spec, request = request_in(parsed)
         self.spec = spec
-        """The command's entry in the table."""
+        """The command's description in `commands/table.py`."""
         self.request: Message = request
         """The request inside the command, to be passed to the functions of `spec`. For its fields, use `parsed`."""
         self.size = 1 if spec.size is None else spec.size(request)
@@ -110,12 +110,12 @@ class Call:
 
     @property
     def read_options(self) -> GetRequest | RangeRequest:
-        """The request of a command whose entry has `has_read_options`."""
+        """The request of a command whose `spec` has `has_read_options`."""
         return cast("GetRequest | RangeRequest", self.request)
 
     @property
     def shard_number(self) -> int:
-        """The shard that the request names, if its entry has `Routing.SHARD_NUMBER`."""
+        """The shard that the request names, if its `spec` has `Routing.SHARD_NUMBER`."""
         return cast(_NamesShard, self.request).shard
 
     @property

@@ -97,7 +97,7 @@ class DeadlineQueue(Generic[V]):
         return calls
 
     def drop(self, call: Call) -> None:
-        """Remove a call that is in this queue, and notify the owner. `Call.answer` calls this."""
+        """Remove a call that is in this queue, and notify the owner. `Call.respond` calls this."""
         value = self.remove(call)
         if self._on_drop is not None:
             self._on_drop(call, value)

@@ -81,7 +81,10 @@ LEASE_READERS: Mapping[CommandSpec[Any], Callable[[Reply, Any, Lessor, int], Res
     LOCKS: _read_locks,
     WAIT: _read_lock_status,
 }
-"""The handlers of the reads of leases and locks. Each fills in the response at a group time and returns its header."""
+"""The handlers of the reads of leases and locks.
+
+Each fills in the response as of a group time (the clock for leases), and returns its header.
+"""
 
 
 def fill_leases(kvs: Iterable[KeyValue], lessor: Lessor) -> None:

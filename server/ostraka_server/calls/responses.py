@@ -88,7 +88,7 @@ class ReplyBuilder:
         return reply
 
     def to_lease_read(self, call: Call, machine: Machine, ballot_round: int, time_ms: int, now: float) -> Reply:
-        """Build the reply to a read of leases or locks. `time_ms` is the current group time, if it is known."""
+        """Build the reply to a read of leases or locks. `time_ms` is the time on the clock for leases, if known."""
         reply = Reply()
         time_ms = max(time_ms, machine.lessor.leases.time_ms)
         header = LEASE_READERS[call.spec](reply, call.request, machine.lessor, time_ms)

@@ -53,9 +53,9 @@ class BatchResult(NamedTuple):
 
 
 class StagedResult(NamedTuple):
-    """The result of staging a part of a cross-shard transaction.
+    """The result of staging (preparing) one shard's part of a cross-shard transaction.
 
-    A `slot` of 0 means that a check did not have the expected outcome, so nothing was executed or claimed.
+    A `slot` of 0 means that a check did not have the expected outcome, so nothing was executed or prepared.
     """
 
     revision: int
@@ -69,8 +69,8 @@ class StagedResult(NamedTuple):
 class CommitResult(NamedTuple):
     """The result of committing a cross-shard transaction.
 
-    It has the attempt that committed, the results of the anchor's part, and the coordinator's record of the other
-    parts.
+    It has the attempt that committed, the results in the deciding shard, and the coordinator's record of the other
+    shards' parts.
     """
 
     revision: int
@@ -80,7 +80,10 @@ class CommitResult(NamedTuple):
 
 
 class OutcomeResult(NamedTuple):
-    """The committed parts of an attempt. `staged` is empty if the attempt did not commit and never will."""
+    """The outcome of a cross-shard transaction attempt.
+
+    `staged` lists the shards' parts that were committed. It is empty if the attempt did not commit and never will.
+    """
 
     revision: int
     staged: Sequence[Staged]

@@ -39,7 +39,7 @@ class Span(NamedTuple):
     reads: bool = False
     writes: bool = False
     isolated: bool = False
-    """Whether the access conflicts with the claims of cross-shard transactions.
+    """Whether the access conflicts with the claims (intents) of cross-shard transactions.
 
     Reading history does not, and neither does an access to a lease or lock that cannot end it or change its holder.
     """
@@ -135,7 +135,10 @@ def of_renew(request: RenewRequest) -> Iterator[Span]:
 
 
 def of_revoke(request: RevokeRequest) -> Iterator[Span]:
-    """Yield the lease. The keys and the lock that end with it depend on the state (see `Machine.claims_of`)."""
+    """Yield the span of the lease that is revoked.
+
+    The keys and the lock that end with it depend on the state (see `Machine.claims_of`).
+    """
     yield from _if_named(KEYS, request.key)
     yield _single(LEASES, request.lease.to_bytes(8), writes=True, isolated=True)
 
@@ -164,7 +167,7 @@ def of_wait(request: lock.WaitRequest) -> Iterator[Span]:
 
 
 def of_token_floor(request: lock.TokenFloorRequest) -> Iterator[Span]:
-    """Yield the name that selects the shard. The floor applies to all locks of that shard."""
+    """Yield the lock name that selects the shard. The fencing token floor applies to all locks of that shard."""
     return _if_named(LOCKS, request.name)
 
 

@@ -22,20 +22,26 @@ class Routing(Enum):
     """The rule that selects the shard of a request."""
 
     KEYS = auto()
-    """By its bounds. A request without bounds concerns every shard, except a transaction, which any shard can run."""
+    """A request is routed by its key range.
+
+    One without a range concerns every shard, except a transaction, which any shard can run.
+    """
 
     PLACEMENT_KEY = auto()
-    """By a key that only selects the shard. The key may be omitted while there is only one shard."""
+    """A request is routed by a key that only selects the shard.
+
+    The key may be omitted while there is only one shard.
+    """
 
     SHARD_NUMBER = auto()
-    """By the `shard` field of the request, where 0 means the only shard."""
+    """A request is routed by its `shard` field, where 0 means the only shard."""
 
 
 class CrossShard(Enum):
     """The policy for a request that concerns several shards."""
 
     REJECT = auto()
-    """It is invalid."""
+    """A request that spans shards is invalid."""
 
     MERGE = auto()
     """Each shard reads its part, and the responses are merged."""
@@ -44,10 +50,10 @@ class CrossShard(Enum):
     """Every shard executes the same request."""
 
     TRANSACTION = auto()
-    """It runs as a cross-shard transaction."""
+    """A request that spans shards runs as a cross-shard transaction."""
 
     REPLAN = auto()
-    """A node addressed it to a shard that has been split since. It fails with WRONG_SHARD, and the node starts over."""
+    """The request was meant for a shard that has since been split. It fails with WRONG_SHARD, and is planned again."""
 
 
 def always(request: object) -> bool:
@@ -80,11 +86,11 @@ class CommandSpec(Generic[R]):
     """Whether the request may delete an unbounded number of keys, and therefore needs a log entry of its own."""
 
     check: Callable[[R], Rejected | None] = lambda request: None
-    """Checks the shape. This also runs at apply, so it is part of the entry format."""
+    """Checks that the request is well-formed. This also runs when it is applied, so all releases must agree on it."""
     check_limits: Callable[[R, Limits], Rejected | None] = lambda request, limits: None
     """Checks the configured limits, and any other rule that only the gateway enforces."""
     limits_first: bool = False
-    """Whether the limits are checked before the shape, because they bound the cost of checking it."""
+    """Whether `check_limits` runs before `check`, because the limits bound the cost of `check`."""
     level: Level = Level.FIRST
     """The lowest feature level at which a shard accepts the command."""
     feature: str = ""

@@ -227,7 +227,7 @@ def _batch_written_keys(request: BatchRequest) -> list[bytes]:
 
 
 def _check_batch(request: BatchRequest) -> Rejected | None:
-    """Check the number and kinds of the commands. The shape of each is checked when it is executed."""
+    """Check the number and kinds of the commands. Each one is validated when it is executed."""
     if not 0 < len(request.commands) <= KEYS_TOGETHER_MAX:
         return invalid(f"a batch must have 1 to {KEYS_TOGETHER_MAX} commands; got {len(request.commands)}")
     for command in request.commands:

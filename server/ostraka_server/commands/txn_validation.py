@@ -1,4 +1,6 @@
-"""Inspects a TxnRequest and validates its structure. Like all shape rules, this is part of the entry format.
+"""Inspects a TxnRequest and validates its structure.
+
+Replicas also run this validation when they apply a transaction, so its rules must be the same in every release.
 
 As in etcd, a transaction never changes a key twice, which is why one revision suffices for all its writes. A branch,
 including its nested transactions, may put a key at most once and must not also delete it. Two deletes may overlap, and

@@ -1,7 +1,8 @@
 """The checks of individual requests. The command table says which check belongs to which command.
 
-A `check_` function enforces shape rules, which hold under any configuration. They also run at apply, so they are part
-of the entry format. A `limit_` function runs only at the gateway. Each function returns an error or None.
+A `check_` function enforces the rules for a well-formed request, which hold under any configuration. Replicas also run
+these checks when they apply a request, so they must be the same in every release. A `limit_` function runs only at the
+gateway. Each function returns an error or None.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ TTL_MS_MIN = 100
 TTL_MS_MAX = 366 * 24 * 3600 * 1000
 
 TOKEN_FLOOR_LIMIT = 1 << 63
-"""A floor must be lower than this, which leaves room for tokens in 64 bits."""
+"""A fencing token floor must be lower than this, which leaves room for tokens in 64 bits."""
 
 _STRENGTHS = frozenset(Strength.values())
 
@@ -104,7 +105,7 @@ def check_range(request: kv.RangeRequest) -> Rejected | None:
 
 
 def check_keys(request: kv.GetsRequest | kv.PutsRequest) -> Rejected | None:
-    """One invalid key fails the whole request."""
+    """Check the keys of a batched request. One invalid key fails the whole request."""
     keys = request.keys
     if not 0 < len(keys) <= KEYS_TOGETHER_MAX:
         return invalid(f"the request must have 1 to {KEYS_TOGETHER_MAX} keys; got {len(keys)}")
@@ -173,7 +174,7 @@ def check_leased_put(request: kv.LeasedPutRequest) -> Rejected | None:
 
 
 def check_fenced(request: FencedRequest) -> Rejected | None:
-    """Check the fences. The shape of the write is checked when it is executed."""
+    """Check the locks and fencing tokens of a fenced write. The write itself is validated when it is executed."""
     if not 0 < len(request.fences) <= FENCES_MAX:
         return invalid(f"a fenced write must have 1 to {FENCES_MAX} fences; got {len(request.fences)}")
     if not all(fence.name and fence.token for fence in request.fences):
@@ -253,7 +254,10 @@ def limit_put(request: kv.PutRequest, limits: Limits) -> Rejected | None:
 
 
 def limit_range(request: kv.RangeRequest | kv.DeleteRequest | kv.Compare, limits: Limits) -> Rejected | None:
-    """The bounds of a range may be one byte longer than a key, so that a page can start right after any key."""
+    """Check the sizes of a range's bounds.
+
+    They may be one byte longer than a key, so that a page can start right after any key.
+    """
     end = len(request.range_end)
     return _limit_bytes(max(len(request.key), end), 0, limits, key_allowance=1 if end else 0)
 
@@ -271,7 +275,10 @@ def limit_compact(request: kv.CompactRequest, limits: Limits) -> Rejected | None
 
 
 def limit_transaction(request: kv.TxnRequest, limits: Limits) -> Rejected | None:
-    """Check the sizes, and reject positions. Logs may contain positions in transactions, and apply ignores them."""
+    """Check the sizes in a transaction, and reject ranges that set `position`.
+
+    Existing log entries may contain such ranges, and replicas ignore the field when they apply them.
+    """
     if (count := operations(request)) > limits.txn_operations_max:
         return _too_large(
             f"{count} compares or operations in one list exceed txn_operations_max "

@@ -31,7 +31,7 @@ MIN_CALLS_OF_ANY_SIZE = 2
 """This many calls are accepted however large they are, so that one can be received while another is synced."""
 
 BURST = 4
-"""A burst may be this many times larger than the sustained limit."""
+"""A burst of calls may be this many times larger than the sustained limit."""
 
 WINDOW_S = 0.5
 """The interval over which the completion rate is measured. It is also the longest burst, and the time without
@@ -153,7 +153,7 @@ class Admission:
         self._shards[shard].parked += calls
 
     def _is_short(self, calls: int, size: int) -> bool:
-        """Return whether a queue of this length needs no limit."""
+        """Return whether a queue of calls is so short that its delay is not limited."""
         return (calls < MIN_CALLS and size < MIN_BYTES) or calls < max(self._target_calls, MIN_CALLS_OF_ANY_SIZE)
 
     def _is_congested(self, now: float) -> bool:
@@ -184,7 +184,7 @@ class Tally:
     def __init__(self) -> None:
         # Known series start at 0, because Prometheus misses the first event of a counter that appears with value 1.
         self.operations: Counter[tuple[str, int]] = Counter({(operation, 0): 0 for operation in OPERATIONS})
-        """By operation and gRPC status code."""
+        """The number of completed calls by operation and gRPC status code."""
         self.errors: Counter[Reason.ValueType] = Counter(dict.fromkeys(_REASONS, 0))
         """The calls that failed, by the reason of the error."""
         self.seconds = {operation: seconds() for operation in OPERATIONS}

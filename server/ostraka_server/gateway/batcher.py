@@ -11,8 +11,9 @@ the same for callers that send one request per RPC.
 3. No request stays in the queue for longer than `STALLED_S`, or `DEADLINE_SHARE` of its timeout.
 4. Requests share a batch only if their deadlines differ by at most `DEADLINE_SHARE` of their remaining time. The batch
    has the earliest of these deadlines, so no put starts after its own deadline.
-5. A batch never waits for a leader or for a claim; it is rejected instead. After a rejection, which may concern only
-   one of the requests, each request is sent separately, outside the queue. Any other error applies to all of them.
+5. A batch never waits for a leader or for a cross-shard transaction; it is rejected instead. After a rejection, which
+   may concern only one of the requests, each request is sent separately, outside the queue. Any other error applies to
+   all of them.
 """
 
 from __future__ import annotations
@@ -94,7 +95,7 @@ class _Caller:
     result: asyncio.Future[Any]
     """The response, a Reply with an error, or None if the request has to be sent separately."""
     on_cancel: Callable[[], None] | None = None
-    """Set once the request has been sent."""
+    """Called if the caller is cancelled. It is set once the request has been sent."""
 
 
 class _Queue:
@@ -194,7 +195,7 @@ def _combine_puts(requests: Sequence[PutRequest]) -> Command:
 
 
 def _separate_puts(requests: Sequence[PutRequest], reply: Reply) -> Sequence[PutResponse]:
-    """The puts of a batch have consecutive revisions, and the reply has the last one."""
+    """Return a response for each put of a batch. Their revisions are consecutive, and the reply has the last one."""
     header, responses = reply.put.header, []
     last = header.revision
     for revision in range(last - len(requests) + 1, last + 1):

@@ -31,7 +31,10 @@ from ostraka_server.shard.group import Group
 from ostraka_server.wire.replica_pb2 import Request
 
 PARKED_RETRY_S = 0.05
-"""Parked calls are routed again whenever their shard's descriptor changes, and at this interval if it has a route."""
+"""The interval at which waiting (parked) calls are routed again if their shard has a known leader or relay.
+
+They are also routed again whenever the shard's descriptor changes.
+"""
 
 LAYOUT_LAG_S = 1.0
 """How long a call that names an unknown shard waits for it. A client may learn of a split before this node does."""
@@ -61,7 +64,7 @@ class Transactions(Protocol):
         """Start a transaction whose first shard this node leads."""
 
     def may_commit(self, attempt: Attempt, anchor: Group) -> bool:
-        """Return whether the attempt may still commit after an entry that this node proposes now."""
+        """Return whether a transaction attempt may still commit after an entry that this node proposes now."""
 
 
 class Scatter(Protocol):
@@ -194,7 +197,8 @@ class Gateway:
     def serve(self, request: Request, on_reply: OnReply) -> Call | None:
         """Execute another node's request, like `submit`.
 
-        A step of two-phase commit bypasses admission control, because rejecting it would keep keys claimed for longer.
+        A step of two-phase commit bypasses admission control, because rejecting it would keep the transaction's keys
+        blocked for longer.
         """
         if not request.internal or self.backend is None:
             return self.submit(request.command, request.timeout_ms, on_reply, forwarded=True, relayed=request.relay)
@@ -270,7 +274,7 @@ class Gateway:
     def reroute(self, group: int, call: Call) -> None:
         """Route a call again after `group` has definitely not applied it.
 
-        The call moves immediately if its keys now belong to another shard. Otherwise it is parked.
+        The call moves immediately if its keys now belong to another shard. Otherwise it waits for a leader.
         """
         call.expire(self._clock.now())
         if group == SYSTEM_GROUP:  # Calls to the system group cannot be routed by key.
@@ -351,7 +355,7 @@ class Gateway:
     # Parking
 
     def _park(self, group: int, call: Call, *, needs_leader: bool) -> None:
-        """Keep a call until it is worth routing again, or reject it if its caller is better off elsewhere."""
+        """Keep a call until it is worth routing again, or reject it if its caller should try another node."""
         now, until = self._clock.now(), self._wait_for_leader_until(call) if needs_leader else inf
         if call.is_long_poll and self.rejection is not None:
             call.respond(self.rejection)
@@ -386,7 +390,7 @@ class Gateway:
             self._clock.call_at(self._clock.now() + PARKED_RETRY_S, self._retry_parked)
 
     def _retry_parked(self) -> None:
-        """Retry the calls that may get further now. Those of a leaderless shard cost no CPU time while they wait."""
+        """Route the waiting calls again if that may now succeed. Those of a leaderless shard cost no CPU time."""
         self._is_retry_scheduled = False
         for group in list(self._parked):
             if self._backend.shards.has_route(group) or self._table.descriptor(group) is None:

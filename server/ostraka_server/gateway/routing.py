@@ -130,7 +130,7 @@ class ShardDescriptor:
     shard: Shard
     """The shard's numbers and key range."""
     epoch: int = 0
-    """The epoch to which `replicas` applies, or 0 if only the key range is known."""
+    """The membership version (epoch) to which `replicas` applies, or 0 if only the key range is known."""
     replicas: tuple[str, ...] = ()
     """The names of the nodes that have a replica."""
     leader: str | None = None

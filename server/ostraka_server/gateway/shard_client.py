@@ -178,7 +178,7 @@ class ShardClient:
             self._router.reroute(sent.group, call)
 
     def _cancel(self, call: Call, sent: _InFlight) -> None:
-        """Cancel the remote request of a call that has been cancelled or has timed out (rule 3)."""
+        """Cancel the remote request of a call that has been cancelled or has timed out."""
         was_sent = sent.cancel()
         if not call.is_done:
             call.respond(errors.deadline(surely_not_done=not was_sent))
@@ -189,7 +189,7 @@ class ShardClient:
             self._clock.call_at(self._clock.now() + CHECK_INTERVAL_S, self._abandon_stranded)
 
     def _abandon_stranded(self) -> None:
-        """Stop waiting for nodes that are unlikely to respond (rule 4). A slow leader or an election is no reason."""
+        """Stop waiting for nodes that no longer lead or cannot be reached. A slow leader is still waited for."""
         self._is_check_scheduled, now = False, self._clock.now()
         for call, sent in self._in_flight.items():
             leader = self.table.leader_of(sent.group)

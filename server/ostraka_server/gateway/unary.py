@@ -23,7 +23,10 @@ from ostraka_server.calls.conditions import is_timeout
 from ostraka_server.gateway.gateway import Gateway
 
 LEAVE_QUEUE_S = 0.3
-"""The time before the caller's deadline that `acquire` reserves for leaving the queue, up to half of the timeout."""
+"""The time before the caller's deadline that `acquire` reserves for leaving the lock's queue.
+
+It is at most half of the timeout.
+"""
 
 
 async def execute(gateway: Gateway, command: Command, timeout_s: float | None) -> Reply:

@@ -47,10 +47,10 @@ class Handler(Protocol):
     """Decides which peers to accept, and receives their messages. See `handshake.Handshake`."""
 
     def hello(self) -> Hello:
-        """Return this node's current Hello."""
+        """Return this node's current handshake message."""
 
     def on_hello(self, hello: Hello) -> str:
-        """Accept a peer's Hello and return the peer's name. Raises PeerRejected to reject it."""
+        """Accept a peer's handshake message and return the peer's name. Raises PeerRejected to reject it."""
 
     def takes_part(self, node: str) -> bool:
         """Return whether replica messages may be sent to the node."""
@@ -150,7 +150,7 @@ class _Incoming(_Connection):
     def __init__(self, peers: Peers) -> None:
         super().__init__(peers)
         self.node: str | None = None
-        """The peer's name, once its Hello has been accepted."""
+        """The peer's name, once its handshake has been accepted."""
         self.sends_reports = False
         self._rpc = RpcServer(peers.serve, self)
 
@@ -194,7 +194,7 @@ class Peers:
         self.handler = handler
         self.serve = serve
         self.report_listeners: list[Callable[[str, Report], None]] = []
-        """Called with each report from a node whose Hello was accepted."""
+        """Called with each report from a node whose handshake was accepted."""
         self.incoming: dict[_Incoming, None] = {}  # A set would have no deterministic order.
         self.refused = 0
         self.log_limiter = Told(clock)
@@ -224,11 +224,11 @@ class Peers:
         return node in self._links
 
     def hears(self, node: str) -> bool:
-        """Return whether there is a connection from `node` whose Hello was accepted."""
+        """Return whether there is a connection from `node` whose handshake was accepted."""
         return any(incoming.node == node for incoming in self.incoming)
 
     def sends_reports(self, node: str) -> bool:
-        """Return whether `node` is connected and runs a release that sends reports."""
+        """Return whether `node` is connected and runs a release that sends status reports (`status/reporter.py`)."""
         return any(incoming.node == node and incoming.sends_reports for incoming in self.incoming)
 
     @property
@@ -238,12 +238,12 @@ class Peers:
         return {node: link.unsent_bytes if link else 0 for node, link in links}
 
     def say_hello(self) -> None:
-        """Send a new Hello to every connected node, because its contents have changed."""
+        """Send a new handshake message to every connected node, because its contents have changed."""
         for node, link in self._links.items():
             link.write(self._hello(node))
 
     def send_report(self, report: Report) -> None:
-        """Send a report to every connected node. Older releases ignore it."""
+        """Send a status report to every connected node. Older releases ignore it."""
         frame = encode(Frame(report=report))
         for link in self._links.values():
             link.write(frame)

@@ -16,7 +16,10 @@ from google.protobuf.message import DecodeError
 from ostraka_server.wire.replica_pb2 import Frame
 
 FRAME_BYTES_MAX = 64 << 20
-"""This exceeds the largest promise and the largest entry. A header with a greater length is malformed."""
+"""The maximum size of a frame.
+
+It exceeds the largest Paxos promise and the largest log entry. A header with a greater length is malformed.
+"""
 
 _DESCRIPTION = struct.Struct(">II")
 _CRC = struct.Struct(">I")

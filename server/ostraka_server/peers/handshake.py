@@ -1,4 +1,4 @@
-"""The exchange of Hellos, which decides whether this node may serve and which peers it accepts.
+"""The exchange of Hello messages, which decides whether this node may serve and which peers it accepts.
 
 A Hello identifies its sender, and reports the progress of the cluster's formation and of the other nodes' logs.
 
@@ -72,7 +72,7 @@ class Handshake:
         self._log: AcceptorLog | None = None
         self._deliver: Deliver = lambda node, messages: None
         self.known: dict[str, wire.Hello] = {}
-        """The latest Hello of each peer."""
+        """The latest handshake message (Hello) of each peer."""
         self.formed = asyncio.Event()
         """Set once the cluster has been formed."""
         self._on_refused = on_refused
@@ -81,16 +81,16 @@ class Handshake:
 
     @property
     def announcement(self) -> Announcement:
-        """The state of the formation that this node has durably recorded."""
+        """The state of the cluster's formation that this node has durably recorded."""
         return self._record.announcement
 
     @property
     def missing(self) -> list[str]:
-        """The nodes that the formation is waiting for. The list is empty once the cluster has been formed."""
+        """The nodes without which the cluster cannot be formed. The list is empty once it has been formed."""
         return [] if self._formation.started else self._formation.missing
 
     def form(self) -> None:
-        """Make the next step of the formation durable, and then announce it."""
+        """Make the next step of the cluster's formation durable, and then announce it."""
         step = self._formation.announcement
         if step != self._record.announcement:
             if step.stage is Stage.STARTED:
@@ -124,14 +124,14 @@ class Handshake:
             runner.close()
 
     def close(self) -> None:
-        """Save the observed positions one last time, and unlock the data directory. This blocks."""
+        """Save the observed positions of the other nodes' logs, and unlock the data directory. This blocks."""
         self._storage.save_seen_logs(self._rollback_guard.seen)
         self._record.close()
 
     # The methods of `connections.Handler`
 
     def hello(self) -> wire.Hello:
-        """Return this node's current Hello."""
+        """Return this node's current handshake message."""
         announcement, config = self.announcement, self._config
         return wire.Hello(
             format=WIRE_FORMAT,

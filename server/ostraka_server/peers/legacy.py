@@ -38,13 +38,13 @@ RPC_LEVEL = 10
 """A node whose Hello reports at least this feature level understands `rpc.py`."""
 
 ERRAND_TIMEOUT_S = 2.0
-"""An errand that has no reply after this time is considered lost."""
+"""The timeout of an `Errand`, which is a step of two-phase commit that is sent to an older release."""
 
 log = logging.getLogger("ostraka.node")
 
 
 class LegacyAdapter:
-    """Wraps `Peers`: implements `shard_client.Remote`, and removes errands from the incoming replica messages."""
+    """Wraps `Peers` so that requests also reach nodes of older releases. Implements `shard_client.Remote`."""
 
     def __init__(
         self,
@@ -81,7 +81,7 @@ class LegacyAdapter:
         return (self._send_errand if call.spec.internal else self._send_to_client_port)(node, call, self._nonce)
 
     def receive(self, deliver: Deliver, node: str, messages: Sequence[bytes]) -> None:
-        """Handle the errands among the replica messages from a node, and pass the other messages to `deliver`."""
+        """Handle the `Errand` requests among a node's replica messages, and pass the others to `deliver`."""
         if self._levels[node].level < RPC_LEVEL:
             messages = [data for data in messages if not self._handle_errand(node, data)]
         deliver(node, messages)
@@ -122,7 +122,7 @@ class LegacyAdapter:
         return cancel
 
     def _handle_errand(self, node: str, data: bytes) -> bool:
-        """Handle a replica message if it is a valid errand or the reply to one, and return whether it was."""
+        """Handle a replica message if it is a valid `Errand` request or the reply to one, and return whether it was."""
         with suppress(DecodeError):
             message = Message.FromString(data)
             if message.HasField("errand"):
@@ -140,7 +140,10 @@ class LegacyAdapter:
         self._send_message(node, Message(errand_done=ErrandDone(nonce=nonce, reply=reply.SerializeToString())))
 
     def _send_message(self, node: str, message: Message) -> None:
-        """Send an errand or its reply. The receiver routes by keys, so the message may name any group that it hosts."""
+        """Send an `Errand` or its reply.
+
+        The receiver routes by keys, so the message may name any group that it hosts.
+        """
         announcement = self._handshake.announcement
         ids = {member.node: dict(member.replicas)[SYSTEM_GROUP] for member in announcement.members}
         message.group, message.sender, message.receiver = SYSTEM_GROUP, ids[announcement.identity.node], ids[node]

@@ -25,7 +25,10 @@ REPORT_EXPIRY_S = 3.5
 """A node that has sent no report for this long is considered silent. Reports are sent every second."""
 
 GRACE_S = 10.0
-"""Longer than all nodes need to notice that one of them has crashed or frozen, and to report that."""
+"""How long a connection problem may last before this node becomes unready.
+
+It is longer than all nodes need to notice that one of them has crashed or frozen, and to report that.
+"""
 
 OLD_PEER_WAIT_S = 60.0
 """Releases that send no reports cannot say which nodes are running. If all linked peers run such a release, a starting
@@ -47,7 +50,7 @@ class _Received:
 
 
 class Links:
-    """Tracks the links of one node."""
+    """Tracks the links of one node, which are connections on which messages flow in both directions."""
 
     def __init__(
         self, node: str, others: Iterable[str], incarnation: int, connections: Connections, clock: Clock
@@ -120,7 +123,7 @@ class Links:
         return [self._describe(node) for node in unlinked if spare < 0 or self._is_needed(node, linked)]
 
     def _is_needed(self, node: str, linked: Iterable[str]) -> bool:
-        """Whether an unlinked node is running, according to the linked ones."""
+        """Return whether a node that this node cannot reach is running, according to the nodes that it can reach."""
         reports = [report for report in map(self._latest, linked) if report is not None]
         if not reports:
             is_starting = not self._has_joined and self._clock.now() < self._started_at + OLD_PEER_WAIT_S

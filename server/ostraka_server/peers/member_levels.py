@@ -15,7 +15,7 @@ from ostraka_server.wire.replica_pb2 import Hello
 
 
 class Known(NamedTuple):
-    """The highest level that a node supports, and the time on this node's clock at which it first reported that."""
+    """The highest feature level that a node supports, and when it first reported that, on this node's clock."""
 
     level: int
     since: float
@@ -27,15 +27,15 @@ class MemberLevels:
     def __init__(self, node: str, clock: Clock) -> None:
         self._clock = clock
         self.known = {node: Known(HIGHEST, clock.now())}
-        """The supported level of this node, and of each peer that has sent a Hello to this process."""
+        """The feature level that this node supports, and that of each peer that has connected to this process."""
         self.cluster: int = Level.FIRST
-        """The highest level that a group is known to have."""
+        """The highest feature level that a group is known to have."""
         self.outdated: frozenset[str] = frozenset()
-        """The nodes that do not support the cluster's level."""
+        """The nodes that do not support the cluster's feature level."""
         self.formed_with: int = Level.FIRST
-        """The highest level that all nodes supported at the formation, if this process took part in it."""
+        """The highest feature level that all nodes supported when this process formed the cluster, if it did."""
         self.asked = 0
-        """The highest level to which an operator has asked to raise all groups. Every Hello propagates it."""
+        """The highest feature level that an operator has requested. Every handshake message propagates it."""
 
     def hear(self, node: str, hello: Hello) -> None:
         """Record the levels in a peer's Hello. A Hello without levels comes from the release of the first level.
@@ -52,7 +52,7 @@ class MemberLevels:
         self.check(node)
 
     def notice(self, level: int) -> None:
-        """Record that a group has reached this level."""
+        """Record that a group has reached this feature level."""
         self.cluster = max(level, self.cluster)
         self.outdated = frozenset(node for node, known in self.known.items() if known.level < self.cluster)
 

@@ -94,7 +94,7 @@ class RpcClient:
                 raise MalformedFrame("a response is malformed: check that the peer is an Ostraka node") from error
 
     def close(self) -> None:
-        """Fail all requests, because the connection has ended (rules 1 and 2)."""
+        """Fail all requests, because the connection has ended."""
         for id_ in list(self._pending):
             self._deliver(id_, errors.connection_lost(self._node, surely_not_done=id_ in self._unsent))
 
@@ -169,7 +169,7 @@ class RpcServer:
             self._cancel(id_)
 
     def close(self) -> None:
-        """Cancel all requests, because the connection has ended (rule 1)."""
+        """Cancel all requests, because the connection has ended."""
         for id_ in list(self._calls):
             self._cancel(id_)
 

@@ -84,7 +84,7 @@ def bytes_of(document: dict[str, object], name: str, *, is_base64: bool) -> byte
 
 
 def _surrogate_problem(text: str, at: int) -> str:
-    """Explain a lone surrogate, which is either an invalid UTF-8 byte (see `input_text`) or an unpaired escape."""
+    """Explain a lone surrogate, which is either an invalid UTF-8 byte (see `encoding.py`) or an unpaired escape."""
     code = ord(text[at])
     if 0xDC80 <= code <= 0xDCFF:
         near = text[max(0, at - 10) : at + 10].encode("utf-8", "surrogateescape").decode("utf-8", "backslashreplace")

@@ -20,7 +20,10 @@ if TYPE_CHECKING:
 SUFFIX: Final = ".token-floor"
 
 MARGIN: Final = 1 << 40
-"""Covers the tokens that the source issues after the dump. At 50,000 writes/s per shard, it lasts 250 days."""
+"""The margin added to a token floor, for the fencing tokens that the source cluster issues after the dump.
+
+At 50,000 writes/s per shard, it lasts 250 days.
+"""
 
 EXACT_IN_A_DOUBLE: Final = 1 << 53
 
@@ -44,12 +47,12 @@ def from_option(text: str) -> int:
 
 
 def legacy_floor(unix_ms: int) -> int:
-    """Return a floor above all tokens of every cluster that was formed at feature level 9 until this time."""
+    """Return a floor above all fencing tokens of every cluster that was formed at feature level 9 until this time."""
     return (max(0, unix_ms - _START_OF_2026_MS) // _HOUR_MS + 1) << _LEGACY_REVISION_BITS
 
 
 async def of_cluster(client: Client) -> int:
-    """Return a floor above the tokens that the cluster has issued, or 0 if it has issued none."""
+    """Return a floor above the fencing tokens that the cluster has issued, or 0 if it has issued none."""
     try:
         locks = await client.locks()
     except NotUpgraded:  # The cluster has never had locks.
@@ -59,12 +62,12 @@ async def of_cluster(client: Client) -> int:
 
 
 def file_of(dump: Path) -> Path:
-    """Return the path of the file that holds the floor of a dump."""
+    """Return the path of the file that holds the fencing token floor of a dump."""
     return dump.with_name(dump.name + SUFFIX)
 
 
 def read(dump: Path) -> int | None:
-    """Return the floor that is stored next to a dump, or None if there is none. Raises ClickException."""
+    """Return the fencing token floor that is stored next to a dump, or None if there is none. Raises ClickException."""
     file = file_of(dump)
     try:
         floor = _parsed(file.read_text("utf-8-sig", errors="replace").strip())
@@ -78,7 +81,10 @@ def read(dump: Path) -> int | None:
 
 
 async def apply(client: Client, floor: int, *, required: bool) -> None:
-    """Raise the cluster's floor. If it is not `required`, a cluster below feature level 10 only causes a warning."""
+    """Raise the cluster's fencing token floor.
+
+    If it is not `required`, a cluster below feature level 10 only causes a warning.
+    """
     try:
         await client.raise_token_floor(floor)
     except NotUpgraded as error:

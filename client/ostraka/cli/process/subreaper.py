@@ -12,7 +12,7 @@ The supervisor reports to its parent on a pipe, one line for each event:
     exited CODE    The command itself has exited, with this shell-style exit code.
     ended 0        No process of the tree is left.
 
-This module imports only the standard library, because it runs without site-packages.
+This module and its imports must not need any third-party package, because it runs without site-packages.
 """
 
 from __future__ import annotations

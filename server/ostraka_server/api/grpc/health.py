@@ -1,9 +1,9 @@
 """The service grpc.health.v1: for this node, for each of its services, and for each shard (`shard-<number>`).
 
 A shard is SERVING if this node's replica reaches a quorum. The node and its services are SERVING if at least one shard
-is SERVING and the node is healthy: it has finished starting, and its links work (`peers/links.py`). One shard that has
-lost its quorum must not take every node out of rotation, but a node that is cut off must leave it. Nothing is SERVING
-before the cluster is formed or while the node is stopping.
+is SERVING and the node is healthy: it has finished starting, and its connections to the other nodes work
+(`peers/links.py`). One shard that has lost its quorum must not take every node out of rotation, but a node that is cut
+off must leave it. Nothing is SERVING before the cluster is formed or while the node is stopping.
 
 The servicer of grpcio-health-checking is not used. When one of its Watch RPCs ends, the other watchers of that service
 stop receiving updates. It also needs every status to be pushed into it, whereas this one computes them on demand.

@@ -45,7 +45,7 @@ class MethodStats:
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
-        """unary, client_stream, server_stream or bidi_stream."""
+        """The kind of method: unary, client_stream, server_stream or bidi_stream."""
         self.started = 0
         self.handled: Counter[int] = Counter()
         """The number of completed RPCs by status code."""

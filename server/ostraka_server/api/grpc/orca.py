@@ -16,10 +16,13 @@ from ostraka_server.api.grpc.context import Context
 
 TRAILER = "endpoint-load-metrics-bin"
 TRAILERS_MAX = 50
-"""The number of RPCs that carry the same report. Sending it with every RPC would cost 10 % of a node's throughput."""
+"""The number of RPCs that carry the same load report.
+
+Sending it with every RPC would cost 10 % of a node's throughput.
+"""
 SERVICE = "xds.service.orca.v3.OpenRcaService"
 INTERVAL_MIN_S, INTERVAL_S, INTERVAL_MAX_S = 0.1, 1.0, 60.0
-"""The minimum, default and maximum interval between two reports on a stream."""
+"""The minimum, default and maximum interval between two load reports on a stream."""
 
 
 class Load(Protocol):
@@ -27,21 +30,21 @@ class Load(Protocol):
 
     @property
     def number(self) -> int:
-        """The sequence number of the latest report."""
+        """The sequence number of the latest load report."""
 
     def report(self) -> bytes:
         """Return a serialized `LoadReport`."""
 
 
 class Trailers:
-    """Attaches each new report to the first `TRAILERS_MAX` unary RPCs that complete after it was measured."""
+    """Attaches each new load report to the first `TRAILERS_MAX` unary RPCs that complete after it was measured."""
 
     def __init__(self, load: Load) -> None:
         self._load = load
         self._number = self._sent = 0
 
     def add_to(self, context: Context) -> None:
-        """Call this just before a unary RPC returns its response."""
+        """Attach the load report to a unary RPC if it is due. Call this just before the RPC returns its response."""
         report = self._load.report()
         if self._load.number != self._number:
             self._number, self._sent = self._load.number, 0
@@ -58,7 +61,7 @@ class LoadService:
         self._clock = clock
 
     async def stream(self, request: LoadReportRequest, context: Context) -> None:
-        """Send reports at the requested interval until the client cancels the RPC."""
+        """Send load reports at the requested interval until the client cancels the RPC."""
         wanted = request.report_interval
         interval = wanted.seconds + wanted.nanos / 1e9 or INTERVAL_S
         interval = min(INTERVAL_MAX_S, max(INTERVAL_MIN_S, interval))

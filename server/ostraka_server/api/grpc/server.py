@@ -87,7 +87,7 @@ def _credentials(certificates: Certificates) -> grpc.ServerCredentials:
     used = current.get()
 
     def changed() -> grpc.ServerCertificateConfiguration | None:
-        """gRPC calls this for each connection. None keeps the current configuration, which is much cheaper."""
+        """Return the new TLS configuration, or None if it is unchanged. gRPC calls this for each connection."""
         nonlocal used
         before, used = used, current.get()
         return None if used is before else used

@@ -26,7 +26,7 @@ def healthy() -> Page:
 
 
 def readiness(missing: Sequence[str]) -> Page:
-    """Return 200 if nothing is missing, or 503 with the reasons."""
+    """Return 200 if the node is ready, or 503 with the reasons."""
     status = HTTPStatus.SERVICE_UNAVAILABLE if missing else HTTPStatus.OK
     return _json(status, {"ready": not missing, "missing": missing})
 

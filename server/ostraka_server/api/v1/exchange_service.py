@@ -50,7 +50,7 @@ control passes the delay on to the client.
 """
 
 RETIRE_AGE_FACTORS = 1.1, 1.2
-"""A stream is asked to retire at a random age between these multiples of `connection_age_ms`.
+"""A client is asked to replace (retire) a stream at a random age between these multiples of `connection_age_ms`.
 
 By then gRPC allows no new RPCs on its connection (`api/grpc/server.py`), so the next stream gets a new connection.
 """
@@ -60,7 +60,7 @@ class ExchangeService:
     """Implements `ostraka.v1.Exchange`."""
 
     def __init__(self, gateway: Gateway, limits: Limits, clock: Clock, random: Random, load: Load) -> None:
-        """`random` varies the age at which streams retire."""
+        """`random` varies the age at which clients are asked to replace their streams."""
         self._gateway = gateway
         self._load = load
         self._limits = limits
@@ -70,7 +70,7 @@ class ExchangeService:
         self.streams = 0
         """The number of open streams."""
         self.streams_cut = 0
-        """The number of streams that were terminated because their client did not read or did not retire them."""
+        """The number of streams that were terminated because their client did not read them or replace them in time."""
         self.replies_dropped = 0
         """The number of replies to reads that were replaced by an overload error."""
         self.unsent_bytes = 0
@@ -235,7 +235,7 @@ class _Stream:
         self._has_output.set()
 
     def expire(self) -> None:
-        """Terminate the stream because its client has not retired it."""
+        """Terminate the stream because its client has not moved to a new one in time."""
         self._terminate(errors.stream_expired(self._limits.connection_age_grace_ms))
 
     def close(self) -> None:
