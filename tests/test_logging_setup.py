@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 import pytest
 
-from ostraka_server.logging_setup import AGAIN_S, Told, configure, fields
+from ostraka_server.logging_setup import AGAIN_S, LogLimiter, configure, fields
 from tests.api.cluster import ManualClock
 
 log = logging.getLogger("ostraka.test")
@@ -109,7 +109,7 @@ def test_a_field_cannot_take_the_place_of_what_every_line_has() -> None:
 
 def test_what_happens_again_and_again_is_said_once_a_minute() -> None:
     clock = ManualClock()
-    told = Told(clock)
+    told = LogLimiter(clock)
     assert [told.is_due("db1", "expired"), told.is_due("db1", "expired"), told.is_due("db2", "expired")] == [
         True,
         False,

@@ -39,7 +39,7 @@ def configure(level: str, format: Literal["console", "json"], stream: TextIO | N
     logging.getLogger("ostraka").setLevel(level.upper())
 
 
-class Told:
+class LogLimiter:
     """Rate-limits log messages, so that a recurring event is logged once every `AGAIN_S` seconds."""
 
     def __init__(self, clock: Clock) -> None:

@@ -112,7 +112,7 @@ async def test_a_leader_takes_the_call_and_has_the_group_turned(clock: VirtualCl
 async def test_without_a_leader_only_callers_with_another_node_are_sent_away(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     redirected: list[Reply] = []
-    entrance.gateway.submit(put().SerializeToString(), 4000, redirected.append, elsewhere=True)
+    entrance.gateway.submit(put().SerializeToString(), 4000, redirected.append, prefers_other_node=True)
     parked = entrance.submit(put(), 4000)
     await clock.sleep(WAIT_S - 0.01)
     assert not redirected
@@ -128,7 +128,7 @@ async def test_without_a_leader_only_callers_with_another_node_are_sent_away(clo
 async def test_a_write_that_could_go_elsewhere_waits_out_a_leader_transfer(clock: VirtualClock) -> None:
     entrance = Entrance(clock)
     replies: list[Reply] = []
-    entrance.gateway.submit(put().SerializeToString(), 4000, replies.append, elsewhere=True)
+    entrance.gateway.submit(put().SerializeToString(), 4000, replies.append, prefers_other_node=True)
     await clock.sleep(WAIT_S / 2)
     entrance.led_by_2()
     await clock.sleep(2 * WAIT_S)

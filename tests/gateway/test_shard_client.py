@@ -85,7 +85,7 @@ async def test_after_a_lost_connection_only_reads_and_unsent_writes_are_sent_aga
 async def test_a_call_waits_for_a_connection_unless_its_caller_can_try_another_node(clock: VirtualClock) -> None:
     node = Node(clock)
     node.others.disconnected = {"n2"}
-    waiting, redirected = node.submit(put()), node.submit(put(), elsewhere=True)
+    waiting, redirected = node.submit(put()), node.submit(put(), prefers_other_node=True)
     await clock.sleep(1.0)
     assert outcome(redirected) == (Reason.NO_LEADER, True)
     node.others.disconnected = set()

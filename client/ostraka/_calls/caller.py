@@ -237,7 +237,7 @@ class Caller:
             is_leaderless = attempt.node_lacks_leader and reply.error.detail.reason == DEADLINE
             raise (TimeoutWithoutLeader if is_leaderless else TransportError)(reply.error)
         header = getattr(reply, result).header
-        self.router.answered(key, header.shard, header.node)
+        self.router.record_leader_response(key, header.shard, header.node)
         self._reached(address)
         return reply
 
@@ -294,12 +294,12 @@ class Caller:
                 self._nodes.eject_if_silent(node, now)
             if reply.error.detail.reason == NO_LEADER:  # The node has responded, although slowly.
                 node.answered(now, now - began)
-                self.router.lacks_leader(node, key, now)
+                self.router.record_no_leader(node, key, now)
             else:
                 node.failed()
             raise TransportError(reply.error)
         (node.answered if is_own else node.outrun)(now, now - began)
-        self.router.read(key, getattr(reply, result).header.shard)
+        self.router.record_read(key, getattr(reply, result).header.shard)
         if is_own:
             self._reached(node.address)
         return reply

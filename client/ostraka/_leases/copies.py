@@ -186,7 +186,7 @@ class LeaseCall:
             return None
         held.ttl = held.ttl if add else ttl_ms / 1000 or held.ttl  # Future renewals use this TTL.
         with self._keeper.rescheduling(held):
-            held.answered(sent_at, left, settled, self._clock.now(), added=add)
+            held.record_write(sent_at, left, settled, self._clock.now(), added=add)
         return left
 
     async def _revoke(self, held: HeldLease) -> bool:

@@ -10,7 +10,7 @@
    only if it comes from that lease's own shard. A response that renews a lease counts only once the layout contains all
    shards that the response names.
 6. After a series of splits, each copy names only the next one, and following that chain would take longer than the TTL.
-   All descendants of a newly named shard are therefore guessed to have copies, and are renewed immediately. A wrong
+   All descendants of a newly named shard are therefore presumed to have copies, and are renewed immediately. A wrong
    guess never loses a lease.
 7. A response does not say for which of its leases it names a shard. If it covers several leases, the shard is a guess
    for each of them, and they stay due. They are renewed in ever smaller groups until the guess is confirmed or a lease
@@ -114,10 +114,10 @@ class LeaseKeeper:
 
     def drop(self, held: HeldLease) -> None:
         """Stop renewing or watching a lease, without reporting a loss."""
-        for each in (held, *held.secondaries, *held.guesses):
+        for each in (held, *held.secondaries, *held.presumed_copies):
             if self._is_kept(each):
                 del self._held[each.name]
-        held.guesses.clear()
+        held.presumed_copies.clear()
         self._unwatch(held)
 
     def forget(self, copy: HeldLease) -> None:
@@ -153,22 +153,22 @@ class LeaseKeeper:
         if shard in (known := self._shards_of(primary)):
             return False
         primary.shards = self._router.layout_changes, known | {shard}
-        if (guess := self._held.get((primary.id, key))) is not None and guess in primary.guesses:
-            del primary.guesses[guess]
-            primary.secondaries.append(guess)
+        if (presumed := self._held.get((primary.id, key))) is not None and presumed in primary.presumed_copies:
+            del primary.presumed_copies[presumed]
+            primary.secondaries.append(presumed)
             return False
         primary.secondaries.append(copy := self._secondary(held, key))
         if self._is_kept(primary):
             self.keep(copy)
         return True
 
-    def _guess(self, held: HeldLease, keys: Iterable[bytes]) -> None:
+    def _presume(self, held: HeldLease, keys: Iterable[bytes]) -> None:
         primary = held.primary or held
         for key in keys if self._is_kept(primary) else ():
             if self._router.shard_of(key) not in self._shards_of(primary) and (primary.id, key) not in self._held:
-                guess = self._secondary(held, key)
-                primary.guesses[guess] = None
-                self.keep(guess)
+                presumed = self._secondary(held, key)
+                primary.presumed_copies[presumed] = None
+                self.keep(presumed)
 
     def _secondary(self, held: HeldLease, key: bytes) -> HeldLease:
         """Create a lease's copy for another shard that is due now, and is valid for as long as `held`."""
@@ -205,7 +205,7 @@ class LeaseKeeper:
         for held in due:
             if not self._is_kept(held):
                 continue
-            if held.is_valid(now) and not held.is_guess:
+            if held.is_valid(now) and not held.is_presumed:
                 self._enqueue(held)
             else:
                 self.lose(held)
@@ -287,21 +287,21 @@ class LeaseKeeper:
             return False
         shard, others = self._router.shard_of(key), list(reply.renew.shards)
         alive = sum(map(bool, reply.renew.remaining_ms))
-        awaits_guess = False
+        awaits_confirmation = False
         for held, left_ms in zip(due, reply.renew.remaining_ms, strict=False):
             if left_ms and self._router.shard_of(held.key) == shard:
                 held.is_confirmed = True
-                if held.is_guess:
+                if held.is_presumed:
                     self._add(held, held.key)
                 if self._follow(held, others, is_alone=alive == 1):
                     held.group_size = 0
                     held.renewed(sent_at, left_ms / 1000)
                 else:
-                    awaits_guess |= not held.group_size
+                    awaits_confirmation |= not held.group_size
                     held.group_size = ceil(len(due) / SPLIT_FACTOR)
             elif self._is_answered_for(held, key, reply.renew) and self._is_kept(held):  # A released lease is not lost.
                 self._end(held)
-        return bool(reply.renew.remaining_ms) and not awaits_guess
+        return bool(reply.renew.remaining_ms) and not awaits_confirmation
 
     def _follow(self, held: HeldLease, shards: Sequence[int], *, is_alone: bool) -> bool:
         """Track known or presumed copies of a lease in the shards that a response names (rules 6 and 7).
@@ -310,11 +310,11 @@ class LeaseKeeper:
         """
         if is_alone:
             for new in self.name_shards(held, shards):
-                self._guess(held, self._router.descendants(new))
+                self._presume(held, self._router.descendants(new))
             return True
         unknown = [shard for shard in shards if shard not in self._shards_of(held.primary or held)]
         for new in unknown:
-            self._guess(held, [self._caller.key_in(new) or SMALLEST_KEY, *self._router.descendants(new)])
+            self._presume(held, [self._caller.key_in(new) or SMALLEST_KEY, *self._router.descendants(new)])
         return not unknown
 
     def _is_answered_for(self, held: HeldLease, highest: bytes, response: RenewResponse) -> bool:
@@ -338,8 +338,8 @@ class LeaseKeeper:
     def lose(self, held: HeldLease) -> None:
         """Stop renewing a lease, and report its loss once."""
         primary = held.primary or held
-        if held.is_guess:
-            del primary.guesses[held]
+        if held.is_presumed:
+            del primary.presumed_copies[held]
             return self.drop(held)
         self.drop(primary)
         if not primary.is_lost:

@@ -45,7 +45,7 @@ class HeldLease:
     """The copy that represents the whole lease, or None if this is that primary copy."""
     secondaries: list[HeldLease] = field(default_factory=list)
     """For the primary copy of a lease: the copies in other shards."""
-    guesses: dict[HeldLease, None] = field(default_factory=dict)
+    presumed_copies: dict[HeldLease, None] = field(default_factory=dict)
     """For the primary copy of a renewed lease: the copies that may exist (rule 6 of `keepalive.py`)."""
     shards: tuple[int, frozenset[int]] | None = None
     """For the primary copy: a value of `Router.layout_changes`, and the shards of all copies in that layout."""
@@ -77,9 +77,9 @@ class HeldLease:
         return self.id, self.key
 
     @property
-    def is_guess(self) -> bool:
+    def is_presumed(self) -> bool:
         """Whether this copy of the lease is only presumed to exist, because its shard resulted from a split."""
-        return self.primary is not None and self in self.primary.guesses
+        return self.primary is not None and self in self.primary.presumed_copies
 
     def is_valid(self, now: float) -> bool:
         """Return whether the lease is certain to be alive at the time `now`, here and in its secondary copies."""
@@ -87,18 +87,18 @@ class HeldLease:
             return False
         return not self.is_lost and self.valid_until > now
 
-    def renewed(self, sent_at: float, left: float, *, added: bool = False) -> None:
-        """Record that a request which was sent at `sent_at` found `left` seconds remaining.
+    def renewed(self, sent_at: float, remaining_s: float, *, added: bool = False) -> None:
+        """Record that a request which was sent at `sent_at` found `remaining_s` seconds remaining.
 
         If the request only `added` time, which may be very little, the next renewal is not postponed.
         """
-        if left and sent_at < self.settled_at:
+        if remaining_s and sent_at < self.settled_at:
             return
         for new in self.pending_ttls:
-            left = min(left, new.seconds)
+            remaining_s = min(remaining_s, new.seconds)
         self.is_confirmed, self.renewed_at = True, sent_at
-        self.valid_until = sent_at + left * (1 - DRIFT)
-        due_at = sent_at + min(self.ttl, left) * RENEW_AFTER_SHARE
+        self.valid_until = sent_at + remaining_s * (1 - DRIFT)
+        due_at = sent_at + min(self.ttl, remaining_s) * RENEW_AFTER_SHARE
         self.due_at = min(self.due_at, due_at) if added else due_at
 
     def expect(self, new: PendingTtl, now: float) -> None:
@@ -107,12 +107,12 @@ class HeldLease:
         self.valid_until = min(self.valid_until, now + new.seconds * (1 - DRIFT))
         self.due_at = min(self.due_at, now + new.seconds * RENEW_AFTER_SHARE)
 
-    def answered(
-        self, sent_at: float, left: float, settled: Collection[PendingTtl], now: float, *, added: bool
+    def record_write(
+        self, sent_at: float, remaining_s: float, settled: Collection[PendingTtl], now: float, *, added: bool
     ) -> None:
         """Like `renewed`, for a write after which the TTLs in `settled` can no longer take effect."""
         self.pending_ttls = tuple(new for new in self.pending_ttls if new not in settled)
-        self.renewed(sent_at, left, added=added)
+        self.renewed(sent_at, remaining_s, added=added)
         if settled:
             self.settled_at = now
 

@@ -87,7 +87,7 @@ class Router:
                 return self.nodes.another((node,)) or node
         return node
 
-    def lacks_leader(self, node: Endpoint, key: bytes, now: float) -> None:
+    def record_no_leader(self, node: Endpoint, key: bytes, now: float) -> None:
         """Record that a node knows no leader for the key's shard. It may still be able to serve other shards."""
         if self.is_sharded:
             self._avoided[self.shard_of(key)] = node, now + AVOIDED_S
@@ -145,7 +145,7 @@ class Router:
         for address in self.nodes.seeds:
             self.nodes.reached(address)
 
-    def answered(self, key: bytes, shard: int, node: str) -> None:
+    def record_leader_response(self, key: bytes, shard: int, node: str) -> None:
         """Record a response from the leader `node` of the key's shard, to which the call may have been forwarded."""
         address = self._addresses.get(node)
         if address is None or shard != self.shard_of(key):
@@ -154,7 +154,7 @@ class Router:
             shard = shard if self._layout else SYSTEM_SHARD
             self._leaders[shard] = self._last_leaders[shard] = address
 
-    def read(self, key: bytes, shard: int) -> None:
+    def record_read(self, key: bytes, shard: int) -> None:
         """Record that a replica of `shard` has served a read of `key`."""
         if shard != self.shard_of(key):
             self.stale = True

@@ -126,7 +126,7 @@ def encode_result(to: Answer, result: Result | OperationResult) -> None:
         rejected = to.refused
         rejected.reason, rejected.message, rejected.compact_revision, rejected.token = result
     else:
-        assert isinstance(result, AnswerLost), f"{result} is no answer to a write"
+        assert isinstance(result, AnswerLost), f"{result} is not the result of a write"
         to.lost.SetInParent()
 
 

@@ -163,22 +163,22 @@ class Gateway:
         *,
         forwarded: bool = False,
         relayed: bool = False,
-        elsewhere: bool = False,
+        prefers_other_node: bool = False,
         shared: bool = False,
     ) -> Call | None:
         """Execute a serialized Command. Return its call, or None if it was rejected.
 
-        `on_reply` is called exactly once, possibly before this method returns. `elsewhere` means that the caller
-        prefers trying another node to waiting for a leader here. See `Call` for the other flags.
+        `on_reply` is called exactly once, possibly before this method returns. `prefers_other_node` means that the
+        caller would rather try another node than wait for a leader here. See `Call` for the other flags.
         """
         if (rejection := self.precheck(1, len(command))) is not None:
             on_reply(rejection)
             return None
         if (call := self._parse(command, timeout_ms, on_reply, forwarded=forwarded, admitted=True)) is None:
             return None
-        call.is_relayed, call.can_redirect = relayed, elsewhere and not call.spec.any_replica
+        call.is_relayed, call.can_redirect = relayed, prefers_other_node and not call.spec.any_replica
         call.is_shared |= shared
-        if call.is_local_read or (elsewhere and call.spec.any_replica):
+        if call.is_local_read or (prefers_other_node and call.spec.any_replica):
             call.waits_until = min(call.deadline, call.received_at + self._limits.read_point_wait_ms / 1000)
         if (problem := call.spec.validate(call.request, self._limits)) is not None:
             rejection = (

@@ -19,7 +19,7 @@ from ostraka.clock import Clock
 from ostraka_server.calls.call import Call
 from ostraka_server.config import Address
 from ostraka_server.gateway.shard_client import Cancel, OnReply
-from ostraka_server.logging_setup import Told, fields
+from ostraka_server.logging_setup import LogLimiter, fields
 from ostraka_server.paxos.formation import PeerRejected
 from ostraka_server.peers.frames import FrameReader, MalformedFrame, encode
 from ostraka_server.peers.rpc import RpcClient, RpcServer, Serve
@@ -197,7 +197,7 @@ class Peers:
         """Called with each report from a node whose handshake was accepted."""
         self.incoming: dict[_Incoming, None] = {}  # A set would have no deterministic order.
         self.refused = 0
-        self.log_limiter = Told(clock)
+        self.log_limiter = LogLimiter(clock)
         self.frames_sent = 0
         self.frames_received = 0
         self.frames_dropped = 0

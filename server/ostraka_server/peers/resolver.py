@@ -17,7 +17,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 
 from ostraka.clock import Clock
-from ostraka_server.logging_setup import Told, fields
+from ostraka_server.logging_setup import LogLimiter, fields
 from ostraka_server.shard.transfer import within
 
 SLOW_LOOKUP_S = 1.0
@@ -38,7 +38,7 @@ class Resolver:
     def __init__(self, clock: Clock, lookup: Callable[[str], Sequence[str]] = look_up) -> None:
         self._clock = clock
         self._lookup = lookup
-        self._log_limiter = Told(clock)
+        self._log_limiter = LogLimiter(clock)
         self._in_flight: dict[str, asyncio.Event] = {}
         self._addresses: dict[str, Sequence[str]] = {}
         self._errors: dict[str, str] = {}

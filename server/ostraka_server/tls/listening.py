@@ -17,7 +17,7 @@ from typing import Final, Protocol
 from ostraka.clock import BootClock
 from ostraka.tls import MadeOfFiles
 from ostraka_server.config import Address
-from ostraka_server.logging_setup import Told, fields
+from ostraka_server.logging_setup import LogLimiter, fields
 
 HANDSHAKE_TIMEOUT_S: Final = 5.0
 HANDSHAKES_MAX: Final = 64
@@ -78,7 +78,7 @@ class _SecureServer:
         self.sockets = tuple(sockets)
         self._make = make
         self._contexts = contexts
-        self._told = Told(BootClock())
+        self._log_limiter = LogLimiter(BootClock())
         self._handshakes: set[asyncio.Task[None]] = set()
         for each in sockets:
             each.setblocking(False)
@@ -115,7 +115,7 @@ class _SecureServer:
                 self._make, accepted, ssl=self._contexts.get(), ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
             )
         except ssl.SSLError as error:
-            if self._told.is_due(str(peer[0]), why := reason(error)):
+            if self._log_limiter.is_due(str(peer[0]), why := reason(error)):
                 log.warning("TLS handshake failed", extra=fields(peer=str(peer), why=why))
         except OSError:
             accepted.close()  # The peer closed the connection, as a TCP health check does.

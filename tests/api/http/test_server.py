@@ -71,7 +71,7 @@ def test_other_requests_are_answered_by_what_is_wrong_with_them(request_line: st
 
 
 def test_not_found_says_what_there_is() -> None:
-    assert server().respond(b"GET / HTTP/1.1").endswith(b"Not Found: here are /readyz\n")
+    assert server().respond(b"GET / HTTP/1.1").endswith(b"Not Found: the available paths are /readyz\n")
 
 
 @given(st.binary())

@@ -72,9 +72,9 @@ def test_without_a_key_every_node_takes_its_turn() -> None:
 
 def test_an_answer_tells_who_leads() -> None:
     router = informed()
-    router.answered(b"k", 1, "n3")
+    router.record_leader_response(b"k", 1, "n3")
     assert picks(router, 2) == ["a3:1", "a3:1"]
-    router.answered(b"k", 1, "n9")
+    router.record_leader_response(b"k", 1, "n9")
     assert router.stale  # a node nobody told us of
 
 

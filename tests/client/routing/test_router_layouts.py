@@ -39,9 +39,9 @@ def test_an_older_layout_that_comes_later_is_not_believed_and_another_node_is_as
 
 def test_an_answer_of_another_shard_than_expected_makes_the_layout_stale() -> None:
     router = knowing((1, WHOLE))
-    router.answered(b"a", 1, "n1")
+    router.record_leader_response(b"a", 1, "n1")
     assert not router.stale
-    router.answered(b"z", 2, "n2")
+    router.record_leader_response(b"z", 2, "n2")
     assert router.stale
     router.update(MEMBERS, SPLIT, 2)
     assert router.pick(b"z", 0.0) == "a2:1"

@@ -248,7 +248,7 @@ def test_a_lease_that_is_revoked_while_its_shards_are_guessed_is_let_go(first_is
             await holder.put(key, "", lease=lease)
         for key in "hpw":
             await other.split(key)
-        while not any(each.is_guess for each in holder._leasing.keeper._held.values()):
+        while not any(each.is_presumed for each in holder._leasing.keeper._held.values()):
             await cluster.sleep(0.0005)
         with nullcontext() if first_is_led else without_a_leader(1), suppress(OutcomeUnknown):
             await lease.revoke()

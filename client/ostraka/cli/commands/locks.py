@@ -72,7 +72,7 @@ class WrappingCommand(click.Command):
 
 def _check_name(context: click.Context, parameter: click.Parameter, name: str) -> str:
     if not name:  # The likely cause is an unset shell variable.
-        raise click.BadParameter("the name must not be empty")
+        raise click.BadParameter("the name of a lock or election must not be empty")
     return name
 
 

@@ -85,7 +85,11 @@ class HttpServer:
         if method not in _METHODS:
             return _response(_plain(HTTPStatus.METHOD_NOT_ALLOWED), allow=", ".join(_METHODS))
         make = self._pages.get(target.partition("?")[0])
-        page = make() if make is not None else _plain(HTTPStatus.NOT_FOUND, f"here are {', '.join(self._pages)}")
+        page = (
+            make()
+            if make is not None
+            else _plain(HTTPStatus.NOT_FOUND, f"the available paths are {', '.join(self._pages)}")
+        )
         encode = partial(_response, with_body=method == "GET")
         if isinstance(page, Page):
             return encode(page)

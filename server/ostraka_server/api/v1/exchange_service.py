@@ -254,7 +254,7 @@ class _Stream:
             return self._reject(call_id, errors.overloaded(f"this stream's calls_per_stream_max ({limit})"))
         on_reply = partial(self._on_reply, call_id)
         submitted = self._gateway.submit(
-            call.command, call.timeout_ms, on_reply, forwarded=call.forwarded, elsewhere=call.elsewhere
+            call.command, call.timeout_ms, on_reply, forwarded=call.forwarded, prefers_other_node=call.elsewhere
         )
         if submitted is not None and not submitted.is_done:
             self._calls[call_id] = submitted
