@@ -35,7 +35,7 @@ def name_of(attempt: Attempt) -> bytes:
 
 @dataclass(slots=True, eq=False)
 class Stage:
-    """One shard's part of a cross-shard transaction, staged (prepared) by the entry at `slot` of `group`'s log."""
+    """A shard's part of a cross-shard transaction, staged (prepared) by the entry at `slot` of `group`'s log."""
 
     attempt: Attempt
     group: int
@@ -59,7 +59,7 @@ class Commit:
 
 
 class Staging:
-    """One shard's staged (prepared) transaction parts and commit records. Implements `records.Part`."""
+    """Holds a shard's staged (prepared) transaction parts and commit records. Implements `records.Part`."""
 
     def __init__(self, key_range: KeyRange) -> None:
         self.claims = Claims()

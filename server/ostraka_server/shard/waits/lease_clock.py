@@ -20,7 +20,7 @@ ROUNDING_S = 1e-6
 
 
 class LeaseClock:
-    """One replica's clock for expiring leases, called the group time. It runs only while that replica is the leader."""
+    """The clock by which leases expire, called the group time. It runs only while this replica is the leader."""
 
     def __init__(self, tick_s: float) -> None:
         self.ballot: Ballot | None = None
