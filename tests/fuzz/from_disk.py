@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import os
 from collections.abc import Callable
 from pathlib import Path
@@ -101,7 +102,7 @@ def decoders(directory: Path) -> list[Decoder]:
         Decoder(
             "identity of a directory", ("disk.directory.data_directory:_load",),
             _in_file(node / "identity.json", lambda _: _open(node)),
-            [(node / "identity.json").read_bytes()], (DirectoryRefused,), share=4,
+            _with_other_spacing((node / "identity.json").read_bytes()), (DirectoryRefused,), share=4,
         ),
         Decoder(
             "configuration file", ("config.settings:_load",), _in_file(directory / "node.toml", _configured),
@@ -124,6 +125,11 @@ def decoders(directory: Path) -> list[Decoder]:
             (ValueError,), share=2,
         ),
     ]  # fmt: skip
+
+
+def _with_other_spacing(text: bytes) -> list[bytes]:
+    """Return a JSON file and a widely indented copy. Only an edit of white space leaves its checksum valid."""
+    return [text, json.dumps(json.loads(text), indent=32).replace("\n", "\r\n").encode()]
 
 
 def _in_file(file: Path, read: Callable[[Path], object]) -> Callable[[bytes], None]:

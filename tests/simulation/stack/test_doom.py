@@ -35,6 +35,6 @@ def test_some_die_again_in_their_next_life() -> None:
 @pytest.mark.parametrize("loses_power", [False, True])
 def test_a_cluster_survives_a_death_at_any_moment(loses_power: bool) -> None:
     found = moments(range(3), loses_power=loses_power)
-    assert {"before Driver._sync", "within Driver._sync: sync", "after Driver._sync"} <= found.keys()
+    assert {"before Driver._flush_log", "within Driver._flush_log: sync", "after Driver._flush_log"} <= found.keys()
     some = dict(Random(0).sample(sorted(found.items()), 10))
     assert sweep(some, loses_power=loses_power).passed
