@@ -92,8 +92,8 @@ class AdminClient:
         """Discard the history before a revision. The revision itself stays readable.
 
         Args:
-            revision: A revision, or a position that covers all keys, such as the result of `position()`. A cluster
-                with several shards needs a position.
+            revision: A revision, or a position (one revision per shard) that covers all keys, such as the result of
+                `position()`. A cluster with several shards needs a position.
             timeout: The time limit in seconds. The default is the client's timeout.
 
         Raises:
@@ -214,7 +214,10 @@ class AdminClient:
             return (await self._caller.call_any(FINISH_UPGRADE, request, write=True, timeout=seconds)).feature_level
 
     async def _shards_of(self, position: Position, deadline: float) -> list[tuple[int, bytes, int]]:
-        """Return the number, first key and revision of each shard. Raises ValueError if the position omits one."""
+        """Return the number, first key and revision of each shard.
+
+        Raises ValueError if the position (one revision per shard) omits a shard.
+        """
         wanted = {part.start for part in position.wire.parts[1:]}
         while True:  # The node that responds may not know the newest shards yet.
             request, left = cluster_pb2.ShardsRequest(), deadline - self._clock.now()

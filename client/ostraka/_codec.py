@@ -274,12 +274,15 @@ def _revision_of(revision: int | Position, key: bytes) -> int:
 
 
 def position_range(request: RangeRequest) -> tuple[bytes, bytes]:
-    """Return the request's range in the form that `Position` uses, in which an unbounded end is empty."""
+    """Return the request's key range in the form that `Position` uses, in which an unbounded end is empty."""
     return request.key, b"" if request.range_end == END_OF_KEYS else request.range_end
 
 
 def single_revision(request: RangeRequest) -> int:
-    """Return the one revision that the request's position has for its whole range, or 0 if there is none."""
+    """Return the revision that a request's position (one revision per shard) has for its whole key range.
+
+    Return 0 if there is no such single revision.
+    """
     try:
         return Position(request.position).revision_of_range(*position_range(request)) or 0
     except ValueError:  # The position does not cover the range, which the server reports.

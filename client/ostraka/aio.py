@@ -583,7 +583,7 @@ class Client(AdminClient, ClientFactories):
                 closed while it renews the lease.
 
         Returns:
-            The lease. It is not granted until you enter its block or call `grant`.
+            The lease. It is not granted until you enter its `with` block or call `grant`.
 
         Raises:
             ValueError: `ttl` is out of range.

@@ -25,12 +25,12 @@ class Election:
         async with client.election("scheduler", value="host-1") as election:
             await client.put("scheduler/last-run", "12:00", fence=election.lock)
 
-    Entering the block campaigns, and leaving it resigns. If the block raises an exception, a failure to resign is
-    logged instead of raised.
+    Entering the `with` block campaigns, and leaving it resigns. If the block raises an exception, a failure to resign
+    is logged instead of raised.
     """
 
     def __init__(self, leasing: Leasing, lock: Lock, value: bytes | str) -> None:
-        """Use `Client.election` instead."""
+        """Create a participant in a leader election. Applications use `Client.election` instead."""
         self._leasing = leasing
         self.lock = lock
         """The lock that the leader holds. Pass it as `fence=`, or read its `token`."""

@@ -81,7 +81,7 @@ class Lock:
         on_lost: Lost | None,
         sleep: float | None = None,
     ) -> None:
-        """Use `Client.lock` instead."""
+        """Create a handle for a named lock without acquiring it. Applications use `Client.lock` instead."""
         self._leasing = leasing
         self._name = as_bytes(name)
         if not self._name:
@@ -395,7 +395,7 @@ class Lock:
     # -- releasing
 
     async def _leave(self, site: CallSite) -> None:
-        """Release the hold of the block that is being left, which another thread or task may have entered."""
+        """Release the lock for the `with` block that is being left, which another thread or task may have entered."""
         newest_first, own = self._blocks[::-1], self._find()
         hold = (
             next((each for each in newest_first if each.site.frame == site.frame), None)
@@ -449,10 +449,12 @@ class Lock:
 
 
 class _Acquisition:
-    """The requests of one call of `acquire`.
+    """The requests of one call of `Lock.acquire`.
 
-    Each attempt uses a new owner id, because the cluster may be about to remove an owner that has been absent. If an
-    attempt may have left its id in the queue or holding the lock, that id is released before the next attempt."""
+    Each attempt uses a new owner id (the id of the lock's holder or waiter), because the cluster may be about to remove
+    an owner that has been absent. If an attempt may have left its id in the queue or holding the lock, that id is
+    released before the next attempt.
+    """
 
     def __init__(self, lock: Lock, label: str, limit: float, *, queues: bool) -> None:
         self._lock = lock

@@ -1,4 +1,4 @@
-"""Positions, which identify a snapshot of keys in several shards."""
+"""Positions, which identify a snapshot of keys in several shards by one revision per shard."""
 
 from __future__ import annotations
 
@@ -32,12 +32,15 @@ class Position:
     __slots__ = ("_wire",)
 
     def __init__(self, wire: Wire) -> None:
-        """Wrap the protocol message `wire`. Applications obtain positions from the client or from `parse`."""
+        """Create a position (one revision per shard) from the protocol message `wire`.
+
+        Applications obtain positions from the client or from `parse`.
+        """
         self._wire = wire
 
     @classmethod
     def at(cls, revision: int, start: bytes, end: bytes) -> Self:
-        """Return the position of a key range that was read from a single shard.
+        """Return the position (one revision per shard) of a key range that was read from a single shard.
 
         Args:
             revision: The shard's revision.
@@ -48,7 +51,7 @@ class Position:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Return the position whose text form, as produced by `str(position)`, is `text`.
+        """Return the position (one revision per shard) whose text form, as produced by `str(position)`, is `text`.
 
         Raises:
             ValueError: `text` is not a position, or it was truncated or altered.
@@ -89,7 +92,7 @@ class Position:
         """Return the revision at which the shard that contains `key` was read.
 
         Raises:
-            ValueError: `key` is outside the range that the position covers.
+            ValueError: `key` is outside the range that this position (one revision per shard) covers.
         """
         parts, end = self._wire.parts, self._wire.end
         if key < parts[0].start or (end and key >= end):

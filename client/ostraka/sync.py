@@ -4,8 +4,8 @@
         client.put("greeting", "hello")
         found = client.get("greeting")
 
-`ostraka.aio.Client` is the only implementation. Its methods appear here with the same arguments, types and
-documentation, and block the calling thread.
+`ostraka.aio.Client` is the only implementation. Its methods appear in this module's client with the same arguments,
+types and documentation, and block the calling thread.
 """
 
 from __future__ import annotations

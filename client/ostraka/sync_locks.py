@@ -102,9 +102,10 @@ class _Resource(Wrapper[Inner]):
             return repr(self._inner)
 
     def _block_is_open(self) -> Callable[[], bool]:
-        """Return a function that checks whether the block that is being entered can still be left.
+        """Return a function that checks whether the `with` block that is being entered can still be left.
 
-        Without a `with` statement, as in an ExitStack, that is the case for as long as this object is reachable."""
+        Without a `with` statement, as in an ExitStack, that is the case for as long as this object is reachable.
+        """
         bound = vars(_latest).pop("exit", lambda: None)()
         anchor = weakref.ref(bound if bound is not None and bound.args[0] is self else self)
         return lambda: anchor() is not None

@@ -57,7 +57,7 @@ class Transaction(Wrapper[transactions.Transaction]):
 
 
 def transact(portal: Portal, attempts: transactions.Attempts, function: Callable[[Transaction], Result]) -> Result:
-    """Run `function` in the calling thread until its transaction commits, like `Attempts.run`."""
+    """Run `function` in the calling thread until its transaction commits, retrying after conflicts."""
     check_not_generator(function)
     try:
         while True:

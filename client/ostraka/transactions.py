@@ -72,14 +72,17 @@ class Transaction:
             found = await tx.get("counter")
             tx.put("counter", str(int(found.value) + 1))
 
-    Leaving the block commits, and raises `Aborted` if anything that was read has changed. An exception in the block
-    discards all writes. Reads can come from different points in time until the commit has validated them.
+    Leaving the `with` block commits, and raises `Aborted` if anything that was read has changed. An exception in the
+    block discards all writes. Reads can come from different points in time until the commit has validated them.
     """
 
     def __init__(
         self, client: _Store, fence: Fence | Iterable[Fence] | None, timeout: Callable[[], float | None]
     ) -> None:
-        """Use `Client.transaction` instead. `timeout` returns the timeout of the next call."""
+        """Create an empty transaction. Applications use `Client.transaction` instead.
+
+        `timeout` returns the timeout of the next call.
+        """
         self._client = client
         self._fence = fence
         self._timeout = timeout
@@ -360,7 +363,7 @@ class RetryQueue:
 
 
 class Attempts:
-    """The attempts to commit one transaction function."""
+    """Runs a transaction function repeatedly until its transaction commits. Each run is one attempt."""
 
     def __init__(
         self, client: _Store, queue: RetryQueue, clock: Clock, fence: Fence | Iterable[Fence] | None, timeout: float
@@ -395,14 +398,14 @@ class Attempts:
             await self.end()
 
     def transaction(self) -> Transaction:
-        """Return the transaction for the next attempt, which is active in the calling thread or task."""
+        """Return the transaction for the next run of a transaction function, active in the calling thread or task."""
         self.seal()
         self._current = Transaction(self._client, self._fence, self._left)
         self._current._enter()
         return self._current
 
     def seal(self) -> None:
-        """End the transaction of the current attempt."""
+        """End the transaction of the current run of a transaction function."""
         if self._current is not None:
             self._current._seal()
             self._current = None
@@ -417,7 +420,7 @@ class Attempts:
         raise Aborted(f"the transaction conflicted with other writes {self._conflicts} times in {self._timeout:g} s")
 
     async def pause(self) -> None:
-        """Wait before the next attempt. Raises Aborted if the timeout has expired."""
+        """Wait before a transaction is retried. Raises Aborted if the timeout has expired."""
         self._conflicts += 1
         if self._is_at_head:
             await self._queue.back_off(self._conflicts, self._left())
@@ -426,7 +429,7 @@ class Attempts:
         self._left()
 
     async def end(self) -> None:
-        """Leave the retry queue after the last attempt."""
+        """Leave the retry queue after the last attempt to commit a transaction."""
         if self._is_at_head:
             self._is_at_head = False
             self._queue.leave()

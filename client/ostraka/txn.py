@@ -306,7 +306,10 @@ class Count(Operation[int]):
 
 
 def _put_revision(revision: int | Position | None, request: kv_pb2.RangeRequest) -> None:
-    """Set the request's revision. A position is converted to its revision for the range, or raises ValueError."""
+    """Set the request's revision.
+
+    A position (one revision per shard) is converted to its revision for the key range, or raises ValueError.
+    """
     if isinstance(revision, Position):
         revision = revision.revision_of_range(*position_range(request))
         if revision is None:

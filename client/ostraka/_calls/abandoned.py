@@ -2,7 +2,7 @@
 
 The nodes reject that copy once a later write of the same session has reported that its sequence number has ended. No
 write reports this while a lower number is still in flight, and neither does a write in another session, for example
-after a split. The next write to the same key therefore looks here first.
+after a split. The next write to the same key therefore checks these records first.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ Rules:
    batch continues for the other calls, and the writer delays later writes to the shard until it has ended. If all
    calls of a batch are cancelled, the batch is cancelled too.
 6. A batch of writes is routed by its lowest key, as it is on the nodes. Its shard may have been split, and the session
-   must belong to the part that responds.
+   must belong to the resulting shard that responds.
 """
 
 from __future__ import annotations
@@ -201,8 +201,11 @@ class _Queue(Generic[Request, Result]):
         clock: Clock,
         writer: Writer | None,
     ) -> None:
-        """`send` executes a batch within a timeout, and returns the results in order. If it returns only the first
-        results, the remaining calls are sent again. `writer` is None for a queue of reads."""
+        """Create a queue that combines calls into batches.
+
+        `send` executes a batch within a timeout, and returns the results in order. If it returns only the first
+        results, the remaining calls are sent again. `writer` is None for a queue of reads.
+        """
         self._background = Background()
         self._send = send
         self._caller = caller
@@ -237,7 +240,7 @@ class _Queue(Generic[Request, Result]):
         await self._background.ended()
 
     def _cancel(self, batch: _Batch[Request, Result], key: bytes) -> None:
-        """Handle a cancelled call (rule 5 of this module). A batch that has not been sent leaves the call out."""
+        """Handle a cancelled call. An unsent batch leaves it out, and a sent batch continues for its other calls."""
         if batch.sent_at < math.inf:
             if self._writer is not None:
                 self._writer.abandon(batch.task, key)

@@ -1,8 +1,8 @@
 """Sends calls to nodes, and retries them until they succeed, are rejected, are in doubt or time out.
 
 The router makes the decisions, and this module executes them. It owns the connections, waits between attempts, and
-refreshes the members and the layout when the router finds them stale. It never resends a key write that may have been
-applied, because only the writer can do that safely. `failover.py` ends attempts that wait at the wrong node.
+refreshes the members and the shard layout when the router finds them stale. It never resends a key write that may have
+been applied, because only the writer can do that safely. `failover.py` ends attempts that wait at the wrong node.
 """
 
 from __future__ import annotations
@@ -58,7 +58,10 @@ class Caller:
     """
 
     def __init__(self, router: Router, transport: Transport, clock: Clock, *, hedge: bool = False) -> None:
-        """If `hedge` is true, reads are hedged at the p95 latency instead of after a second (`hedging.py`)."""
+        """Create the object that sends and retries a client's calls.
+
+        If `hedge` is true, reads are hedged at the p95 latency instead of after a second (`hedging.py`).
+        """
         self.router = router
         self._nodes = router.nodes
         self._any_cluster = transport
@@ -162,7 +165,7 @@ class Caller:
         return key
 
     async def refresh(self, until: float, *, if_stale: bool = False) -> bool:
-        """Refresh the layout, and return whether that has succeeded by the time `until`.
+        """Refresh the client's copy of the shard layout, and return whether that has succeeded by the time `until`.
 
         With `if_stale`, refresh it only if a response has contradicted it.
         """
@@ -173,7 +176,7 @@ class Caller:
         return not self.router.stale
 
     async def wait_for_first_refresh(self, until: float) -> None:
-        """Wait until the first request for the layout has succeeded or failed, but no longer than `until`."""
+        """Wait until the first request for the shard layout has succeeded or failed, but no longer than `until`."""
         self._check_usable()
         if not (refreshing := self._discovery.first_refresh()).done():
             await self.pause(until, refreshing)
@@ -336,7 +339,7 @@ class Caller:
     def _pause_after(
         self, failures: Failures, key: bytes | None, now: float, *, write: bool, timeout: float, deadline: float
     ) -> float:
-        """Return the number of seconds to wait before the next attempt. Raises OstrakaError if there is none."""
+        """Return the number of seconds to wait before a failed call is retried. Raises OstrakaError if it is not."""
         error, address, attempt = failures.error, failures.address, failures.count
         step = self.router.after_failure(error, address, key, write=write, attempt=attempt, now=now)
         if key is None and error.detail.reason == NO_LEADER and not self._nodes.is_ejected(address):

@@ -25,7 +25,7 @@ from ostraka.v1.kv_pb2 import GetRequest
 
 REFRESH_TIMEOUT_S: Final = 1.0
 REFRESH_PAUSE_S: Final = 0.2
-"""The minimum time between two refreshes of the layout, however many calls fail."""
+"""The minimum time between two refreshes of the shard layout, however many calls fail."""
 PROBE_TIMEOUT_S: Final = 1.0
 PROBED_SHARDS_MAX: Final = 8
 
@@ -71,7 +71,7 @@ class Discovery:
         await self._background.cancel()
 
     async def _refresh_router(self) -> None:
-        """Request the members and the layout from one node after another, until one responds."""
+        """Request the members and the shard layout from one node after another, until one responds."""
         first = self.first_refresh()
         if (replacement := await self._ask_for_layout()) is not None:
             await self._move_to(replacement)

@@ -1,4 +1,4 @@
-"""Failover: abandons attempts that wait at a frozen, deposed or cut-off node, so that they are retried elsewhere.
+"""Failover: abandons call attempts that wait at a frozen, deposed or cut-off node, so that they are retried elsewhere.
 
 A timeout cannot distinguish a frozen leader from a slow one, and resending to a slow leader only adds load. So when
 an attempt is overdue, the client asks its node for the shard leaders. If that node does not respond, or knows no

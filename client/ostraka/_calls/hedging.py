@@ -55,7 +55,10 @@ class HedgedReads:
         early: bool,
         probe: Callable[[str], None],
     ) -> None:
-        """`early` enables hedging at the p95 latency. `probe` starts a health check of the node at an address."""
+        """Create the component that also sends slow reads to a second node (hedging).
+
+        `early` enables hedging at the p95 latency. `probe` starts a health check of the node at an address.
+        """
         self._nodes = nodes
         self._connections = connections
         self._clock = clock
@@ -111,7 +114,10 @@ class HedgedReads:
             self._schedule(min(read.due for read in self._in_flight.values()))
 
     def _hedge(self, pending: Pending, read: _Read, now: float) -> bool:
-        """Hedge an overdue read if rules 2 and 3 of this module allow it, and return whether they did."""
+        """Also send an overdue read to another node (hedge it), and return whether it was sent.
+
+        Unless its nodes are ejected as unhealthy, the read must be small and within the budget for hedged reads.
+        """
         is_ejected = all(self._nodes.is_ejected(each.address) for each in read.tried)
         if not is_ejected and not read.is_small:
             self._probe(read.node.address)

@@ -1,7 +1,8 @@
 """Range scans, which read the keys of a range page by page, all at the same revision.
 
-The first page is read with the caller's options. Its response contains the revision that was read, or the position if
-the range spans several shards. Later pages request that revision, so any node that has reached it can serve them.
+The first page is read with the caller's options. Its response contains the revision that was read, or the position (one
+revision per shard) if the range spans several shards. Later pages request that revision, so any node that has reached
+it can serve them.
 """
 
 from __future__ import annotations
@@ -44,7 +45,10 @@ class Scan(AsyncIterator[KeyValue]):
         limit: int | None,
         page_size: int = PAGE_KEYS,
     ) -> None:
-        """Use `Client.range` instead. `read` sends one request. The scan modifies `request` as it advances."""
+        """Create an iterator over a key range. Applications use `Client.range` instead.
+
+        `read` sends one request. The scan modifies `request` as it advances.
+        """
         self._read = read
         self._request = request
         self._request.without_count = True

@@ -1,7 +1,7 @@
 """Runs one step in each of several shards, and reports a partial failure truthfully.
 
 The nodes combine reads and transactions across shards. This module serves the few calls that they do not combine:
-compactions, token floors, and the copies of a lease.
+compactions, token floors, and the calls for a lease that has copies on several shards.
 """
 
 from __future__ import annotations

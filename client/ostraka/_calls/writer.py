@@ -197,7 +197,7 @@ class Session:
 
     @property
     def is_full(self) -> bool:
-        """Whether the sequence numbers in use have reached their maximum span."""
+        """Whether the lowest and the highest sequence number in use are as far apart as a session allows."""
         return self._next - self._lowest >= SPAN_MAX
 
     @property
@@ -320,7 +320,7 @@ class Sessions:
             command.register.client = client
             try:
                 reply = await self._caller.call(command.SerializeToString(), key, write=True, timeout=left)
-            except OutcomeUnknown as unknown:  # See rule 1.
+            except OutcomeUnknown as unknown:  # A client id is never registered twice (rule 1).
                 why = unknown.why
                 again_at = self._clock.now() + REGISTER_PAUSE_S
                 if again_at >= deadline:

@@ -1,8 +1,8 @@
 """Records where a program acquires or releases a lock, in order to follow `with` blocks across threads and tasks.
 
-A thread does not identify a block. FastAPI, for example, enters a generator's block on one pool thread, runs other
-requests on that thread, and leaves the block on another. A block is identified by the stack frame that contains it.
-Frames are recorded by identity and never referenced, because a reference would keep their local variables alive.
+A thread does not identify a `with` block. FastAPI, for example, enters a generator's block on one pool thread, runs
+other requests on that thread, and leaves the block on another. A block is identified by the stack frame that contains
+it. Frames are recorded by identity and never referenced, because a reference would keep their local variables alive.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ class CallSite:
     """One call that acquires or releases a lock or lease. Create it directly in the public method."""
 
     def __init__(self, *, is_block: bool = False, is_open: Callable[[], bool] | None = None) -> None:
-        """`is_block` is true for a call that enters a block. `is_open` returns whether that block can still be left."""
+        """Record the place in the program that is acquiring or releasing a lock or lease.
+
+        `is_block` is true if the call enters a `with` block. `is_open` returns whether that block can still be left.
+        """
         self.is_block = is_block
         self.is_open = is_open
         self.keeps_alive: object = None
@@ -46,15 +49,16 @@ class CallSite:
             frame = frame.f_back
 
     def encloses(self, other: CallSite) -> bool:
-        """Return whether `other` is called from inside the block that this call entered.
+        """Return whether `other` is called from inside the `with` block that this call entered.
 
         The function that entered the block must be on the other call's stack, and must have moved on since. If it is
-        at the same instruction again, it is the loop of a worker thread that has started an unrelated job."""
+        at the same instruction again, it is the loop of a worker thread that has started an unrelated job.
+        """
         return other._stack.get(self._scope, self._entered_at) != self._entered_at
 
 
 def _scope_of(frame: FrameType) -> FrameType:
-    """Return the frame on whose behalf `frame` enters a block, skipping wrappers such as `contextmanager`."""
+    """Return the frame on whose behalf `frame` enters a `with` block, skipping wrappers like `contextmanager`."""
     while (outer := frame.f_back) is not None:
         if not (frame.f_code.co_name in _ENTERING or (_is_generator(frame) and outer.f_code.co_name in _ENTERING)):
             break

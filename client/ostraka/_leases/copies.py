@@ -73,7 +73,7 @@ class LeaseCall:
         return any(await scatter(self._revoke, held.copies, lambda _: change, key=_KEY))
 
     async def find(self, lease: int) -> HeldLease | None:
-        """Search all shards for the copies of a lease that was granted elsewhere. Return None if there is none."""
+        """Search all shards for a lease that this client knows only by its id. Return None if no shard has it."""
         starts: Sequence[bytes] = ()
         while starts != self._starts():
             starts = self._starts()
@@ -116,7 +116,7 @@ class LeaseCall:
         return keys
 
     async def _copy_once(self, lease: HeldLease | int, keys: Mapping[int, bytes]) -> None:
-        """Like `_copy_to`, but wait for other calls that are already copying the lease to a shard."""
+        """Copy a lease to the shards of these keys, or wait for other calls that are already copying it there."""
         copying, layout = self._keeper.copying, self._router.layout_changes
         others = {shard: other for shard in keys if (other := copying.get((lease, shard, layout))) is not None}
         mine = {shard: key for shard, key in keys.items() if shard not in others}
@@ -167,7 +167,10 @@ class LeaseCall:
         return (await self._write(Command(renew=request), key)).renew
 
     async def _renew(self, held: HeldLease, ttl_ms: int, *, add: bool) -> float | None:
-        """Renew a lease in one shard, and return the seconds left, or None if an unconfirmed copy does not exist."""
+        """Renew a lease in one shard, and return the seconds left.
+
+        Return None if the shard was only presumed to have a copy of the lease and has none.
+        """
         request, sent_at = RenewRequest(key=held.key, leases=[held.id], ttl_ms=ttl_ms, add=add), self._clock.now()
         settled = [new for new in held.pending_ttls if new.is_abandoned]  # This write fences them off.
         new = PendingTtl(ttl_ms / 1000)

@@ -1,14 +1,14 @@
 """Renews a client's leases in the background, many in one command, and detects when one is lost.
 
-1. A lease is lost when it is no longer valid (`validity.py`), or when a shard that had a copy no longer knows it.
-2. A renewal without a response counts as not applied, and is retried until rule 1 ends the lease. Only one attempt is
+1. A lease is lost when it is no longer valid (`validity.py`), or when a shard that had a copy of it no longer knows it.
+2. A renewal without a response counts as not applied, and is retried until the lease is lost. Only one attempt is
    in flight, with all the remaining time. Extra attempts on a timer would multiply the load on a leader that is already
    slow. If the leader is frozen, `_calls/failover.py` ends the attempt, and the next one goes elsewhere.
 3. A lease that the program can no longer release is not renewed, and is reported lost.
 4. A lease with keys in several shards is renewed in each of them. It is lost if any copy is lost.
 5. Leases that are renewed together may have been separated by a split. A response that does not know a lease counts
-   only if it comes from that lease's own shard. A response that renews a lease counts only once the layout contains all
-   shards that the response names.
+   only if it comes from that lease's own shard. A response that renews a lease counts only once the shard layout
+   contains all shards that the response names.
 6. After a series of splits, each copy names only the next one, and following that chain would take longer than the TTL.
    All descendants of a newly named shard are therefore presumed to have copies, and are renewed immediately. A wrong
    guess never loses a lease.
@@ -42,7 +42,7 @@ EARLY_SHARE: Final = 0.5
 EARLY_GROUP_MAX: Final = 100
 """No lease joins early if this number of leases is already being renewed."""
 SPLIT_FACTOR: Final = 10
-"""The number of smaller groups into which a group of leases is divided for renewal (rule 7 of this module)."""
+"""The number of smaller groups into which a group of leases is divided if its renewal names a new shard."""
 RETRY_PAUSE_S: Final = 0.05
 """The minimum time between two attempts to renew a lease."""
 RENEWED_TOGETHER_MAX: Final = 1000
@@ -71,7 +71,7 @@ class LeaseKeeper:
         self._wake = asyncio.Event()
         self._wakes_at = inf
         self.copying: dict[tuple[HeldLease | int, int, int], asyncio.Future[bool]] = {}
-        """The copy operations in flight (rule 6 of `copies.py`), by lease, shard and `Router.layout_changes`. Each
+        """The running operations that copy a lease to a shard, by lease, shard and `Router.layout_changes`. Each
         future's result is whether the operation succeeded."""
 
     @property
@@ -104,7 +104,7 @@ class LeaseKeeper:
 
     @contextmanager
     def rescheduling(self, held: HeldLease) -> Iterator[None]:
-        """Update the schedule after a block that may change when a lease is due or expires."""
+        """Update the renewal schedule after a `with` block that may change when a lease is due or expires."""
         due_at = held.due_at
         yield
         if held.due_at != due_at and self._is_kept(held):
@@ -134,7 +134,7 @@ class LeaseKeeper:
         return held.shards[1]
 
     def knows_shards(self, response: RenewResponse | RevokeResponse) -> bool:
-        """Return whether the layout contains all shards that a response names. If not, start a refresh."""
+        """Return whether the known shard layout contains all shards that a response names. If not, start a refresh."""
         named = (response.header.shard, *response.shards) if response.shards else ()
         return all(self._caller.key_in(shard) is not None for shard in named)
 
@@ -144,7 +144,10 @@ class LeaseKeeper:
             self._add(held, key)
 
     def name_shards(self, held: HeldLease, shards: Sequence[int]) -> Sequence[int]:
-        """Like `extend`, for the numbers of known shards. Return those in which the lease was not expected."""
+        """Record that the shards with these numbers may have copies of a lease.
+
+        Return the shards in which the lease was not expected.
+        """
         return [shard for shard in shards if self._add(held, self._caller.key_in(shard) or SMALLEST_KEY)]
 
     def _add(self, held: HeldLease, key: bytes) -> bool:
@@ -198,7 +201,7 @@ class LeaseKeeper:
                 self._background.start(self._renew_and_requeue(due, now))
 
     async def _renew_and_requeue(self, due: list[HeldLease], now: float) -> None:
-        """Renew the lease copies that are due, and then schedule each one again or report its loss."""
+        """Renew the due leases in their shards, and then schedule each renewal again or report the lease as lost."""
         if not await self._renew(due, now):
             await self._caller.pause(min(now + RETRY_PAUSE_S, *(held.valid_until for held in due)))
         now = self._clock.now()
@@ -230,7 +233,7 @@ class LeaseKeeper:
         heappush(self._heap, (held.due_at, held.name))
 
     def _first(self) -> HeldLease | None:
-        """Return the lease copy that is due next, and discard the stale entries before it."""
+        """Return the lease (one shard's copy of it) whose renewal is due next, and discard stale queue entries."""
         while self._heap:
             due_at, name = self._heap[0]
             held = self._held.get(name)
@@ -240,7 +243,7 @@ class LeaseKeeper:
         return None
 
     def _take_due(self, now: float) -> list[HeldLease]:
-        """Remove and return the lease copies to renew now: those that are due, and some that will be due soon."""
+        """Remove and return the leases to renew now, as one copy per shard: those that are due, and some due soon."""
         due: list[HeldLease] = []
         while (held := self._first()) is not None:
             early = 1 - EARLY_SHARE if len(due) < EARLY_GROUP_MAX else 0.0
@@ -256,9 +259,9 @@ class LeaseKeeper:
         return due
 
     def _groups(self, due: Iterable[HeldLease]) -> Iterable[list[HeldLease]]:
-        """Group lease copies into commands.
+        """Group the per-shard copies of leases into renewal commands.
 
-        A group's copies are in one shard, and their leases span the same shards.
+        A group's copies are in one shard, and their leases exist on the same set of shards.
         """
         groups: defaultdict[tuple[int, frozenset[int], int], list[HeldLease]] = defaultdict(list)
         for held in due:
@@ -267,9 +270,9 @@ class LeaseKeeper:
         return [each[at : at + size] for (*_, size), each in groups.items() for at in range(0, len(each), size)]
 
     async def _renew(self, due: list[HeldLease], now: float) -> bool:
-        """Renew lease copies with one command. Those for which the response is inconclusive stay due.
+        """Renew one shard's copies of several leases with one command. Return whether they may be resent immediately.
 
-        Return whether they may be sent again immediately.
+        Those for which the response is inconclusive stay due.
         """
         command, key = Command(), max(held.key for held in due)
         command.renew.key = key
@@ -304,7 +307,7 @@ class LeaseKeeper:
         return bool(reply.renew.remaining_ms) and not awaits_confirmation
 
     def _follow(self, held: HeldLease, shards: Sequence[int], *, is_alone: bool) -> bool:
-        """Track known or presumed copies of a lease in the shards that a response names (rules 6 and 7).
+        """Track known or presumed copies of a lease in the shards that a renewal response names.
 
         Return whether all shards of this lease are now known.
         """
@@ -318,15 +321,15 @@ class LeaseKeeper:
         return not unknown
 
     def _is_answered_for(self, held: HeldLease, highest: bytes, response: RenewResponse) -> bool:
-        """Return whether the response to a renewal that was routed by the `highest` key came from the copy's own shard.
+        """Return whether the response to a renewal came from the shard that holds this copy of the lease.
 
-        A split never moves the start of a shard. The shard that has the highest key therefore has all keys from its
-        start up to that key, however old the client's layout is.
+        The renewal was routed by the `highest` key. A split never moves the start of a shard. The shard that has the
+        highest key therefore has all keys from its start up to that key, however old the client's shard layout is.
         """
         return held.key == highest or self._router.shard_of(held.key) == response.header.shard
 
     def _end(self, held: HeldLease) -> None:
-        """Handle a lease copy that its shard does not know.
+        """Handle a shard's response that it has no copy of a lease.
 
         The lease is lost only if that copy was confirmed to exist.
         """

@@ -55,7 +55,7 @@ class Hold:
     is_released: bool = False
 
     def is_in_use(self) -> bool:
-        """Return False if the lock was acquired by a block that has ended without releasing it."""
+        """Return False if the lock was acquired by a `with` block that has ended without releasing it."""
         return self.site.is_open is None or self.site.is_open()
 
 
@@ -175,7 +175,7 @@ async def await_callback(result: Awaitable[object], name: str) -> None:
 
 @contextmanager
 def logging_failure(*, unless: bool) -> Iterator[None]:
-    """Log a failed release at the end of a block instead of raising it, so that the block's own exception survives."""
+    """Log a failed release at the end of a `with` block instead of raising it, to keep the block's own exception."""
     try:
         yield
     except OstrakaError as failure:
@@ -200,12 +200,12 @@ class Lease:
         async with client.lease(ttl=10) as lease:
             await client.put("workers/7", "here", lease=lease)
 
-    Entering the block grants the lease, and leaving it revokes the lease. If the block raises an exception, a failure
-    to revoke is logged instead of raised.
+    Entering the `with` block grants the lease, and leaving it revokes the lease. If the block raises an exception, a
+    failure to revoke is logged instead of raised.
     """
 
     def __init__(self, leasing: Leasing, lease: int | None, ttl: float, on_lost: Lost | None, near: bytes) -> None:
-        """Use `Client.lease` instead."""
+        """Create a lease that is not yet granted. Applications use `Client.lease` instead."""
         self._leasing = leasing
         self._is_foreign = lease is not None
         """Whether the lease was granted elsewhere, and this client has not yet found its shards."""

@@ -31,7 +31,7 @@ class PendingTtl:
 
 @dataclass(slots=True, eq=False, repr=False)
 class HeldLease:
-    """The holder's knowledge of one copy of a lease.
+    """The holder's knowledge of a lease on one shard.
 
     A lease has a copy in each shard that contains its keys. The primary copy represents the whole lease, and lists the
     secondary copies.
@@ -46,11 +46,11 @@ class HeldLease:
     secondaries: list[HeldLease] = field(default_factory=list)
     """For the primary copy of a lease: the copies in other shards."""
     presumed_copies: dict[HeldLease, None] = field(default_factory=dict)
-    """For the primary copy of a renewed lease: the copies that may exist (rule 6 of `keepalive.py`)."""
+    """For the primary copy of a renewed lease: its copies on other shards that may exist."""
     shards: tuple[int, frozenset[int]] | None = None
-    """For the primary copy: a value of `Router.layout_changes`, and the shards of all copies in that layout."""
+    """For a lease's primary copy: a value of `Router.layout_changes`, and the lease's shards at that value."""
     group_size: int = 0
-    """The maximum number of leases in this copy's next renewal (rule 7 of `keepalive.py`), or 0 for no maximum."""
+    """The maximum number of leases in the command that next renews this one, or 0 for no maximum."""
     on_lost: Callable[[], object] = lambda: None
     in_use: Callable[[], bool] = lambda: True
     """Returns whether the program can still release the lease."""
@@ -68,21 +68,24 @@ class HeldLease:
     """The last time at which it became known that a requested TTL can no longer take effect."""
 
     def copies(self) -> tuple[HeldLease, ...]:
-        """Return this copy of the lease and its copies in other shards."""
+        """Return one shard's copy of the lease together with its copies on other shards."""
         return self, *self.secondaries
 
     @property
     def name(self) -> Name:
-        """The identity of this copy of the lease within the client."""
+        """The identity, within the client, of one shard's copy of a lease."""
         return self.id, self.key
 
     @property
     def is_presumed(self) -> bool:
-        """Whether this copy of the lease is only presumed to exist, because its shard resulted from a split."""
+        """Whether a shard is only presumed to have a copy of the lease, because the shard resulted from a split."""
         return self.primary is not None and self in self.primary.presumed_copies
 
     def is_valid(self, now: float) -> bool:
-        """Return whether the lease is certain to be alive at the time `now`, here and in its secondary copies."""
+        """Return whether the lease is certain to be alive at the time `now`, on its own shard and on all others.
+
+        A lease has a copy on each shard that contains its keys, and each copy expires independently.
+        """
         if self.secondaries and min(part.valid_until for part in self.secondaries) <= now:
             return False
         return not self.is_lost and self.valid_until > now
@@ -110,7 +113,10 @@ class HeldLease:
     def record_write(
         self, sent_at: float, remaining_s: float, settled: Collection[PendingTtl], now: float, *, added: bool
     ) -> None:
-        """Like `renewed`, for a write after which the TTLs in `settled` can no longer take effect."""
+        """Record that a write which was sent at `sent_at` found `remaining_s` seconds of the lease remaining.
+
+        After this write, the pending TTL changes in `settled` can no longer take effect.
+        """
         self.pending_ttls = tuple(new for new in self.pending_ttls if new not in settled)
         self.renewed(sent_at, remaining_s, added=added)
         if settled:

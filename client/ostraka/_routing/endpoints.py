@@ -127,7 +127,7 @@ def tls_of(endpoints: str | Iterable[str] | None, ca: File | None, cert: File | 
 
 
 def _settings_from_env(timeout: float | None) -> Settings:
-    """Implement `from_env`. The message of a ValueError names the invalid variable."""
+    """Read the client settings from environment variables. Raises ValueError, which names the invalid variable."""
     variable = "OSTRAKA_ENDPOINTS"
     try:
         written = os.environ.get(variable) or ",".join(LOCAL_ENDPOINTS)
@@ -143,7 +143,7 @@ def _settings_from_env(timeout: float | None) -> Settings:
 
 
 def _settings_from_url(url: str, timeout: float | None) -> Settings:
-    """Implement `from_url`. Raises ValueError if the URL is invalid."""
+    """Parse the client settings in an `ostraka://` or `ostrakas://` URL. Raises ValueError if the URL is invalid."""
     match = _URL.fullmatch(url.strip())
     if match is None or "@" in match["endpoints"]:  # The message omits the URL, which may contain a password.
         raise ValueError("the URL is not of the form ostraka://host:port,host:port/?timeout=SECONDS")

@@ -30,7 +30,7 @@ _ALSO_CONNECTION_LOST: Final[dict[type[OstrakaError], type[OstrakaError]]] = {
 
 
 class TimeoutWithoutLeader(TransportError):
-    """An attempt timed out at a node that had reported no leader for the shard while the attempt waited."""
+    """A request timed out at a node that had reported no leader for the shard while the request waited."""
 
 
 class Failures:

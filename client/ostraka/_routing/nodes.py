@@ -56,7 +56,9 @@ class Nodes:
         zone: str = "",
         stay_in_zone: bool = False,
     ) -> None:
-        """`seeds` has at least one address, and `weights` is indexed by address.
+        """Create the list of endpoints, starting with the configured addresses.
+
+        `seeds` has at least one address, and `weights` is indexed by address.
 
         With `stay_in_zone`, only nodes in `zone` are used as long as one of them is usable.
         """
@@ -179,7 +181,10 @@ class Nodes:
             ejection.is_probed = False
 
     def eject_if_silent(self, endpoint: Endpoint, now: float) -> None:
-        """Eject an endpoint whose read timed out or was served elsewhere, if it is silent (rule 4 of this module)."""
+        """Eject an endpoint whose read timed out or was served elsewhere, if it has been silent while others respond.
+
+        Fewer than half of the members are ever ejected for this reason.
+        """
         if endpoint.silence(now) < SILENT_S or endpoint.address in self._ejections:
             return
         ejected = sum(member in self._ejections for member in self._members)
@@ -205,7 +210,7 @@ class Nodes:
         self.at(address).reported(now, load)
 
     def snapshot(self, now: float) -> list[EndpointState]:
-        """Implement `Balancing.snapshot`. Any thread may call it, because `_all` is copied in one step."""
+        """Return the current state of every known endpoint. Any thread may call this: `_all` is copied in one step."""
         return [self._state(each, now) for each in tuple(self._all.values())]
 
     # -- internals
@@ -214,7 +219,10 @@ class Nodes:
         return Endpoint(address, self._weights.get(address, DEFAULT_WEIGHT))
 
     def _update_candidates(self) -> None:
-        """Recompute the endpoints from which the policy chooses (rules 1 and 3 of this module)."""
+        """Recompute the endpoints from which the balancing policy chooses.
+
+        Members are preferred to the configured addresses. Ejected endpoints are used only if all are ejected.
+        """
         members = [self._all[address] for address in self._members]
         near = [each for each in members if each.zone == self._zone] if self._zone else []
         seeds = [self._all[address] for address in self._seeds]

@@ -23,7 +23,7 @@ class RetryBudget:
     """A token bucket that limits retries to a fraction of the successful calls."""
 
     def __init__(self, burst_max: float = BURST_MAX) -> None:
-        """`burst_max` is the capacity of the bucket, which starts full."""
+        """Create a full token bucket for retries, with the capacity `burst_max`."""
         self._tokens = self._burst_max = burst_max
 
     def earn(self) -> None:
@@ -40,7 +40,7 @@ class RetryBudget:
 
 
 def backoff(rng: random.Random, attempt: int, *, limit: float = BACKOFF_MAX_S) -> float:
-    """Return a random number of seconds to wait after the given attempt, which counts from 1.
+    """Return a random number of seconds to wait before a retry. `attempt` counts the failed tries from 1.
 
     The upper bound doubles with each attempt, up to `limit`. The jitter separates callers that failed together.
     """

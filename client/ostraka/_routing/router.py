@@ -1,8 +1,8 @@
 """Chooses the node for each request, and decides how to react to a failure. This module does no I/O.
 
 The router learns from responses and never polls. It learns leaders from response headers and from redirects. When a
-response contradicts the layout or the members, it sets `stale`, which triggers a refresh. Any of this knowledge can be
-out of date, but a wrong guess only costs a forward or a retry, and never affects correctness.
+response contradicts the shard layout or the members, it sets `stale`, which triggers a refresh. Any of this knowledge
+can be out of date, but a wrong guess only costs a forward or a retry, and never affects correctness.
 
 - A request that needs a leader goes to the known leader of its key's shard. If that node is ejected, it goes to another
   node, which may be able to forward it.
@@ -47,7 +47,7 @@ class Router:
         self.nodes = nodes
         self.budget = RetryBudget()
         self.stale = True
-        """Whether the members and the layout need a refresh."""
+        """Whether the members and the shard layout need a refresh."""
         self.layout_changes = 0
         """The number of times that the list of shards has changed."""
         self._rng = rng
@@ -93,7 +93,7 @@ class Router:
             self._avoided[self.shard_of(key)] = node, now + AVOIDED_S
 
     def shard_of(self, key: bytes) -> int:
-        """Return the number of the key's shard, or `SYSTEM_SHARD` if the layout is not yet known."""
+        """Return the number of the key's shard, or `SYSTEM_SHARD` if the shard layout is not yet known."""
         return self._shards[bisect_right(self._starts, key) - 1]
 
     @property
@@ -103,7 +103,7 @@ class Router:
 
     @property
     def is_sharded(self) -> bool:
-        """Whether the known layout has more than one shard."""
+        """Whether the cluster has more than one shard, as far as the client knows."""
         return len(self._starts) > 1
 
     def key_in(self, shard: int) -> bytes | None:
@@ -111,7 +111,7 @@ class Router:
         return self._starts[self._shards.index(shard)] if shard in self._shards else None
 
     def sample_keys(self, limit: int) -> Sequence[bytes]:
-        """Return the first keys of at most `limit` shards, evenly distributed over the layout."""
+        """Return the first keys of at most `limit` shards, evenly distributed over the list of shards."""
         return self._starts[:: ceil(len(self._starts) / limit)]
 
     def descendants(self, shard: int) -> Sequence[bytes]:
@@ -123,7 +123,10 @@ class Router:
         return self._starts[after : after + len(list(takewhile(shard.__lt__, self._shards[after:])))]
 
     def update(self, members: Iterable[Member], shards: Iterable[Shard], layout: int = 1) -> None:
-        """Adopt the members and shards that a node reports. The shards are ignored if their `layout` is outdated."""
+        """Adopt the members and shards that a node reports.
+
+        `layout` is the version of the shard layout. The shards are ignored if a later version is already known.
+        """
         members = list(members)
         self._addresses = {m.node: m.client_address for m in members if m.client_address}
         self.nodes.learn(members)
@@ -138,7 +141,7 @@ class Router:
         self.stale = layout < self._layout
 
     def forget_cluster(self) -> None:
-        """Forget the members and leaders, and accept the next layout whatever its number: the cluster was replaced."""
+        """Forget the members and leaders because the cluster was replaced, and accept any shard layout version next."""
         self._layout, self.stale = 0, True
         self._addresses, self._leaders, self._last_leaders, self._avoided = {}, {}, {}, {}
         self.nodes.learn(())
@@ -161,13 +164,13 @@ class Router:
 
     @property
     def is_up_to_date(self) -> bool:
-        """Whether the members and the layout need no refresh, and no node is ejected."""
+        """Whether the members and the shard layout need no refresh, and no node is ejected."""
         return not self.stale and self.nodes.all_healthy
 
     def after_failure(
         self, error: Error, address: str, key: bytes | None, *, write: bool, attempt: int, now: float
     ) -> float | OstrakaError:
-        """Learn from an error that `address` returned for the given attempt, which counts from 1.
+        """Learn from an error that `address` returned for a call. `attempt` counts the call's tries from 1.
 
         Return the number of seconds to wait before the next attempt, or the exception that ends the call.
         """

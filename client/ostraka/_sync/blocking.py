@@ -19,7 +19,10 @@ class Wrapper(Generic[Inner]):
     """Wraps an asyncio object, and blocks the calling thread while its methods run."""
 
     def __init__(self, portal: Portal, inner: Inner) -> None:
-        """Use `Client.lock`, `Client.lease`, `Client.election` or `Client.transaction` instead."""
+        """Wrap an asyncio object for synchronous use.
+
+        Applications use `Client.lock`, `Client.lease`, `Client.election` or `Client.transaction` instead.
+        """
         self._portal = portal
         self._inner = inner
 

@@ -73,7 +73,10 @@ class _Link:
     """
 
     def __init__(self, close_client: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """`close_client` ends all calls of the client. It runs once on the loop, unless no call was ever made."""
+        """Create the state that connects a synchronous client to its background event loop.
+
+        `close_client` ends all calls of the client. It runs once on the loop, unless no call was ever made.
+        """
         self._close_client = close_client
         self._lock = threading.RLock()  # A finalizer or signal handler can re-enter on the same thread.
         self._thread: LoopThread | None = None

@@ -98,7 +98,7 @@ class Stamps:
     """Generates strictly increasing timestamps for the tasks of one event loop. It is not thread-safe."""
 
     def __init__(self, now: Callable[[], float]) -> None:
-        """Use the clock `now`, which returns seconds.
+        """Create a source of strictly increasing timestamps from the clock `now`, which returns seconds.
 
         While that clock stands still or goes backwards, each timestamp is the next float after the previous one.
         """

@@ -97,7 +97,7 @@ def _expanded(value: Any, *markers: str) -> Any:
 
 
 class _Revision(click.IntRange):
-    """Parses a revision number, or a position that covers several shards."""
+    """Parses a revision number, or a position (one revision per shard)."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if isinstance(value, str) and value.strip().startswith("@"):

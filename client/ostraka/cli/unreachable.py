@@ -49,10 +49,10 @@ class OutageReport:
 
 @asynccontextmanager
 async def reporting_outages(clock: Clock, check: Callable[[float], Awaitable[object]]) -> AsyncIterator[OutageReport]:
-    """Report outages while the block runs. `check` takes a timeout, and raises the SDK's error during an outage.
+    """Report cluster outages while the `with` block runs.
 
-    The block's own requests cannot provide this information, because a wait for a lock gets no response for a long
-    time even from a healthy cluster.
+    `check` takes a timeout, and raises the SDK's error during an outage. The block's own requests cannot provide this
+    information, because a wait for a lock gets no response for a long time even from a healthy cluster.
     """
     report = OutageReport()
 
@@ -83,7 +83,7 @@ def _print(message: str) -> None:
 
 @contextmanager
 def hint_if_unreachable(endpoints: Sequence[str], timeout: float) -> Iterator[None]:
-    """If the block takes long and none of `endpoints` accepts connections, print the reason for each endpoint.
+    """Print why each endpoint is unreachable, if the `with` block takes long and none accepts connections.
 
     The check runs in a thread, because a DNS lookup can block for longer than the request's timeout.
     """

@@ -1,7 +1,7 @@
 """Reads the subject, validity period and key type of X.509 certificates (RFC 5280, section 4.1).
 
-The SDK does not depend on a cryptography package, and the `ssl` module does not expose key types. Nothing here verifies
-a certificate: that remains the job of the TLS library.
+The SDK does not depend on a cryptography package, and the `ssl` module does not expose key types. This module verifies
+no certificate: that remains the job of the TLS library.
 """
 
 from __future__ import annotations

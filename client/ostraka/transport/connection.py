@@ -134,7 +134,7 @@ class Connection:
             raise
 
     def send(self, command: bytes, deadline: float, *, forwarded: bool = False, elsewhere: bool = False) -> Pending:
-        """Like `call`, but without the cost of a coroutine. Await the `answer` of the returned object.
+        """Send a serialized command without the cost of a coroutine. Await the `answer` of the returned object.
 
         `deadline` is a time on the client's clock.
         """
@@ -346,8 +346,11 @@ class ConnectionPool:
     def __init__(
         self, transport: Transport, clock: Clock, on_load: OnLoad | None = None, on_failure: OnFailure | None = None
     ) -> None:
-        """`on_load` receives the nodes' load reports. `on_failure` receives the cause of a failed connection attempt,
-        unless the previous attempt to that node failed in the same way."""
+        """Create an empty pool of connections to nodes.
+
+        `on_load` receives the nodes' load reports. `on_failure` receives the cause of a failed connection attempt,
+        unless the previous attempt to that node failed in the same way.
+        """
         self._on_failure = on_failure
         self._failures: dict[str, str] = {}
         self._on_load = on_load

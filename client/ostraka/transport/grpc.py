@@ -111,7 +111,7 @@ class GrpcTransport:
     """
 
     def __init__(self, clock: Clock | None = None, tls: Tls | None = None) -> None:
-        """If `tls` is None, connections are unencrypted. Raises CertificateError."""
+        """Create a gRPC transport, which is unencrypted if `tls` is None. Raises CertificateError."""
         self._clock = BootClock() if clock is None else clock
         self._tls = tls
         self._credentials = None if tls is None else _credentials(tls)
@@ -244,7 +244,7 @@ def _error(error: grpc.aio.AioRpcError) -> Error:
 
 
 def _stream_error(error: grpc.aio.AioRpcError) -> Error:
-    """Like `_error`, but report every status that only means a broken stream as UNAVAILABLE."""
+    """Convert a stream's gRPC error to an `Error`. A status that only means a broken stream becomes UNAVAILABLE."""
     mapped = _error(error)
     if mapped.code in _BREAKS and mapped.detail.reason == REASON_UNSPECIFIED:
         mapped.code = Status.UNAVAILABLE

@@ -31,9 +31,9 @@ class Call:
 
     `command` holds the client's original bytes, and `parsed` the decoded command.
     `received_at` and `deadline` are in seconds on the node's clock. After `waits_until` (by default the deadline),
-    the caller should try another node instead of waiting for the leader here. `forwarded` is set if another node's
-    gateway forwarded the call, which is then never forwarded again. `ended` is called with the reply just before the
-    caller receives it.
+    the caller should try another node instead of waiting for the leader on this node. `forwarded` is set if another
+    node's gateway forwarded the call, which is then never forwarded again. `ended` is called with the reply just before
+    the caller receives it.
     """
 
     # Frequently read values are attributes instead of properties, because a node handles tens of thousands of calls per
@@ -98,9 +98,9 @@ class Call:
         self.can_redirect = False
         """Whether the caller can try another node."""
         self.is_relayed = False
-        """Whether a node that cannot reach the leader sent the call here, so that it may be forwarded once more."""
+        """Whether a node that cannot reach the leader relayed the call to this node, which may forward it once more."""
         self.is_cross_shard = False
-        """Whether the request spans shards, according to this node's layout."""
+        """Whether the request spans shards, according to this node's shard layout."""
         self.is_done = False
         """Whether the caller has received its reply or has cancelled the call."""
         self.queue: Queue | None = None

@@ -104,7 +104,7 @@ def named_leader(reply: Reply) -> str:
 
 
 def is_transient(reply: Reply) -> bool:
-    """Return whether the error came from a split, a leader change or a timeout, which a new attempt may not meet."""
+    """Return whether the error came from a split, a leader change or a timeout, which a retry may not meet."""
     detail = reply.error.detail
     return detail.reason in _TRANSIENT or not detail.surely_not_done
 

@@ -189,9 +189,10 @@ def still_claimed() -> Reply:
 
 
 def batch_would_wait() -> Reply:
-    """A command that batches the puts of several callers would keep all of them waiting.
+    """Return the error for a batch of puts that would have to wait for a leader or a cross-shard transaction.
 
-    Only nodes receive this error.
+    The puts come from several callers, and waiting would delay all of them, so each is then sent separately. Only nodes
+    receive this error.
     """
     return Condition.BATCH_WOULD_WAIT.reply(
         "the batched puts would have to wait for a leader or for a cross-shard transaction: send each put separately"

@@ -1,9 +1,9 @@
 """The feature level of every request field that was added after the first release.
 
 An older node skips a field that it does not know. If a leader proposed such a field, old and new replicas would execute
-the same entry differently and diverge. Every field and enum value that a release lacks is therefore listed here, either
-in `GUARDED` or in `IGNORABLE`. A field inside a guarded message needs no entry of its own unless it was added later
-than the message. `tests/upgrade/test_requests.py` compares both tables with the stored releases.
+the same entry differently and diverge. Every field and enum value that a release lacks is therefore listed in this
+module, either in `GUARDED` or in `IGNORABLE`. A field inside a guarded message needs no entry of its own unless it was
+added later than the message. `tests/upgrade/test_requests.py` compares both tables with the stored releases.
 """
 
 from __future__ import annotations

@@ -48,7 +48,10 @@ class Admin:
         addresses: Mapping[str, str],
         clock: Clock,
     ) -> None:
-        """`addresses` has the client address of each node, and `clients` connects to them."""
+        """Create the handler of the administrative RPCs.
+
+        `addresses` has the client address of each node, and `clients` connects to them.
+        """
         self._local = local
         self._table = local.table
         self._splitter = splitter

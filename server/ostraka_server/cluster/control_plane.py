@@ -26,7 +26,10 @@ class ControlPlane:
     def __init__(
         self, config: Config, replicas: Replicas, peers: Peers, levels: MemberLevels, clients: Transport, clock: Clock
     ) -> None:
-        """`clients` connects to the client ports of the other nodes."""
+        """Create the components that change the shard layout, the leaders and the feature level.
+
+        `clients` connects to the client ports of the other nodes.
+        """
         system = replicas.groups[SYSTEM_GROUP]
         addresses = {member.node: str(member.client_address) for member in config.members}
         publisher = LayoutPublisher(system, replicas.local.table, clock)

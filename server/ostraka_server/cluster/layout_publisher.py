@@ -21,11 +21,11 @@ from ostraka_server.shard.transfer import within
 from ostraka_server.values import Row
 
 CHECK_INTERVAL_S = 1.0
-"""The longest time between two checks for an unpublished layout change, and the timeout of publishing it."""
+"""The longest time between two checks for an unpublished shard layout, and the timeout of publishing it."""
 
 
 class LayoutPublisher:
-    """Keeps the layout in the system group up to date with the splits that this node has applied."""
+    """Keeps the shard layout in the system group up to date with the splits that this node has applied."""
 
     def __init__(self, system: Group, table: RoutingTable, clock: Clock) -> None:
         self._system = system
@@ -43,7 +43,7 @@ class LayoutPublisher:
             await within(self._clock, self._clock.now() + CHECK_INTERVAL_S, self._wake_up.wait())
 
     def publish(self) -> None:
-        """Submit a write if the stored layout is out of date and no earlier write is in flight."""
+        """Submit a write if the stored shard layout is out of date and no earlier write is in flight."""
         if self._is_writing or self._system.lost:
             return
         try:
@@ -63,7 +63,10 @@ class LayoutPublisher:
         return next((each.next for each in shards if each.group == group and each.next not in taken), 0)
 
     def _write(self, layout: Layout, previous: Row | None) -> None:
-        """Write the layout only if `previous` is current, because another leader may have reserved shard numbers."""
+        """Store the shard layout if the stored one is still `previous`.
+
+        Another leader may have reserved shard numbers in the meantime.
+        """
         command = Command()
         if self._system.machine.level < Level.SHARDS:  # Every release supports a plain put.
             command.put.key, command.put.value = LAYOUT_KEY, layout.encode()

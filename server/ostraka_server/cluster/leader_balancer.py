@@ -49,7 +49,10 @@ class LeaderBalancer:
         clock: Clock,
         election_timeout_s: float,
     ) -> None:
-        """`addresses` has the client address of each node, and `transport` connects to them."""
+        """Create the balancer that transfers shard leaderships from this node to others.
+
+        `addresses` has the client address of each node, and `transport` connects to them.
+        """
         self._replicas = replicas
         self._table = replicas.local.table
         self._transport = transport

@@ -49,7 +49,10 @@ class Splitter:
         next_number: Callable[[int], int],
         clock: Clock,
     ) -> None:
-        """`next_number` returns the number that is reserved for a group's next child shard, or 0 if there is none."""
+        """Create the component that decides when to split a shard.
+
+        `next_number` returns the number that is reserved for a group's next child shard, or 0 if there is none.
+        """
         self._config = config
         self._hosted = hosted
         self._table = table

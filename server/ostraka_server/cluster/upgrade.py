@@ -105,7 +105,11 @@ class Upgrade:
         return "" if node == self._own or self._peers.hears(node) else "is not connected"
 
     def _raise_if_due(self, group: Group) -> None:
-        """Raise the group's feature level if this node leads it and rules 1 and 2 of this module allow it."""
+        """Raise the feature level of a group that this node leads, if all nodes are connected and support the level.
+
+        This waits for `upgrade.finish_after_ms`, unless the cluster was formed at that level or an operator has
+        finished the upgrade.
+        """
         level = min(known.level for known in self._known)
         if level <= group.machine.level or not group.replica.serving:
             return

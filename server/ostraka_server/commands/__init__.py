@@ -1,1 +1,4 @@
-"""The table of commands, with their spans, validation and results. Start with `spec.py` and DESIGN.md."""
+"""The table of commands: the keys that each reads or writes, its validation and its results.
+
+Start with `spec.py` and DESIGN.md.
+"""

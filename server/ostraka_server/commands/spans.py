@@ -1,6 +1,7 @@
 """The keys, locks and leases that each request touches. The command table says which function describes which command.
 
-These functions accept malformed requests, because the state machine checks ranges and claims before the shape.
+These functions accept malformed requests, because the state machine checks key ranges and claims (transaction intents)
+before the shape.
 """
 
 from __future__ import annotations
@@ -17,7 +18,10 @@ from ostraka_server.commands.bounds import Bounds, after_prefix, enclosing, key_
 
 
 class Namespace(Enum):
-    """The kind of object in a span. A lock belongs to the shard that holds its name. A lease may be in any shard."""
+    """The kind of object that a request accesses: keys, locks or leases.
+
+    A lock belongs to the shard that holds its name. A lease may be in any shard.
+    """
 
     KEYS = "keys"
     LOCKS = "locks"
@@ -28,9 +32,10 @@ KEYS, LOCKS, LEASES = Namespace
 
 
 class Span(NamedTuple):
-    """The range [start, end) of a namespace, with the access that a request needs. An `end` of None means unbounded.
+    """A key span: the range [start, end) of keys, locks or leases that a request reads or writes.
 
-    A span that neither reads nor writes only selects the shard. A lease is named by its id as 8 big-endian bytes.
+    An `end` of None means unbounded. A span that neither reads nor writes only selects the shard. A lease is named by
+    its id as 8 big-endian bytes.
     """
 
     namespace: Namespace
@@ -46,12 +51,15 @@ class Span(NamedTuple):
 
     @property
     def is_single(self) -> bool:
-        """Whether the span contains exactly one key, lock or lease."""
+        """Whether the range that a request accesses contains exactly one key, lock or lease."""
         return self.end == self.start + b"\0"
 
 
 def bounds_of(spans: Iterable[Span]) -> Bounds | None:
-    """Return the smallest key range that contains the keys and lock names of the spans, or None if there are none."""
+    """Return the smallest key range that contains all keys and lock names that a request accesses (its `spans`).
+
+    Return None if there are none.
+    """
     return enclosing((span.start, span.end) for span in spans if span.namespace is not LEASES)
 
 
@@ -98,7 +106,7 @@ def of_puts(request: kv.PutsRequest) -> Iterator[Span]:
 
 
 def of_transaction(request: kv.TxnRequest) -> Iterator[Span]:
-    """Yield the spans of the compares and of both branches, at any depth."""
+    """Yield the key spans (ranges read or written) of a transaction's compares and both branches, at any depth."""
     yield from map(_of_compare, request.compares)
     for operation in (*request.then, *request.otherwise):
         yield from _of_operation(operation)
@@ -135,7 +143,7 @@ def of_renew(request: RenewRequest) -> Iterator[Span]:
 
 
 def of_revoke(request: RevokeRequest) -> Iterator[Span]:
-    """Yield the span of the lease that is revoked.
+    """Yield what a revocation accesses (its span), which is the revoked lease.
 
     The keys and the lock that end with it depend on the state (see `Machine.claims_of`).
     """
@@ -185,7 +193,7 @@ def locks_bounds(request: lock.LocksRequest) -> Bounds | None:
 
 
 def of_part(part: Part) -> Iterator[Span]:
-    """Yield the spans of one shard's part of a cross-shard transaction."""
+    """Yield the key spans (ranges read or written) of one shard's share of a cross-shard transaction."""
     for check in part.checks:
         yield from map(_of_compare, (*check.compares, *check.partial))
     for operation in part.operations:

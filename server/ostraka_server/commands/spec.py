@@ -79,9 +79,9 @@ class CommandSpec(Generic[R]):
     spans: Callable[[R], Iterable[Span]] = lambda request: ()
     """Yields everything that the request reads or writes. The cost is proportional to the size of the request."""
     custom_bounds: Callable[[R], Bounds | None] | None = None
-    """Replaces the derivation of `bounds` from the spans, for speed or because the request declares its range."""
+    """Computes `bounds` (a request's key range) directly, for speed or because the request declares its range."""
     custom_written_keys: Callable[[R], Sequence[bytes]] | None = None
-    """Replaces the derivation of `written_keys` from the spans, for speed."""
+    """Computes `written_keys` directly instead of from the ranges that the request accesses, for speed."""
     deletes_ranges: Callable[[R], bool] = never
     """Whether the request may delete an unbounded number of keys, and therefore needs a log entry of its own."""
 

@@ -275,7 +275,7 @@ def limit_compact(request: kv.CompactRequest, limits: Limits) -> Rejected | None
 
 
 def limit_transaction(request: kv.TxnRequest, limits: Limits) -> Rejected | None:
-    """Check the sizes in a transaction, and reject ranges that set `position`.
+    """Check the sizes in a transaction, and reject ranges that set `position` (one revision per shard).
 
     Existing log entries may contain such ranges, and replicas ignore the field when they apply them.
     """

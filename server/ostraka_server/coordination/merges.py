@@ -97,7 +97,7 @@ async def merge_leases(scatter: Scatter) -> Reply:
 
 
 async def merge_sessions(scatter: Scatter) -> Reply:
-    """Register or close a session in every shard, for a client that does not know the layout.
+    """Register or close a session in every shard, for a client that does not know the shard layout.
 
     The reply is the first error, if there is one. It says "definitely not applied" only if that holds in every shard.
     """

@@ -218,7 +218,7 @@ def _position_boundaries(request: RangeRequest) -> Sequence[bytes]:
 
 
 def _part(request: RangeRequest, keys: Slice) -> RangeRequest:
-    """Return a copy of the request that is restricted to `keys`, with a revision in place of its position."""
+    """Return a copy of the request that is restricted to `keys`, with one revision instead of one per shard."""
     part, restricted = RangeRequest(), clipped(request, keys.start, keys.end)
     assert restricted is not None, "the shard's keys must overlap the requested range"
     part.CopyFrom(restricted)

@@ -63,7 +63,10 @@ class CallTasks:
     """Runs one task per cross-shard call, and cancels the task when the call times out or is cancelled."""
 
     def __init__(self, route: Callable[[Call], None], clock: Clock, may_be_applied: Callable[[Call], bool]) -> None:
-        """`route` routes a call again. `may_be_applied` says whether a call that times out may have had an effect."""
+        """Create the runner that gives each cross-shard call its own task.
+
+        `route` routes a call again. `may_be_applied` says whether a call that times out may have had an effect.
+        """
         self._route = route
         self._background = Background()
         self._running = DeadlineQueue[asyncio.Task[None]](
@@ -104,7 +107,7 @@ class PartFailed(Exception):
 
 
 class ShardSplit(Exception):
-    """A shard was split during the call, so the call has to start again with the new layout."""
+    """A shard was split during the call, so the call has to start again with the new shard layout."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +162,10 @@ class ScatterGather:
     def __init__(
         self, merges: Merges, client: ShardClient, route: Callable[[Call], None], bytes_max: int, clock: Clock
     ) -> None:
-        """`route` routes a call again after a split. `bytes_max` limits the keys and values in a reply."""
+        """Create the component that sends a cross-shard call to its shards and merges their replies.
+
+        `route` routes a call again after a split. `bytes_max` limits the keys and values in a reply.
+        """
         self._merges = merges
         self._scatter = partial(Scatter, bytes_max=bytes_max, client=client, clock=clock)
         self._tasks = CallTasks(route, clock, may_be_applied=lambda call: not call.is_read)

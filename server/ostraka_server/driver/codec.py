@@ -60,7 +60,7 @@ def decode(data: bytes) -> Addressed:
 
 
 def decode_all(data: bytes) -> Sequence[Addressed]:
-    """Like `decode`, but also accept the batches that `encode_beats` creates."""
+    """Return the messages in a serialized `wire.Message`, which may be a batch of the heartbeats of many groups."""
     envelope = _parse(data)
     return _read_beats(envelope) if envelope.HasField("beats") else (_read(envelope),)
 

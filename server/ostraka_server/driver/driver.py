@@ -129,7 +129,7 @@ class Driver:
         self._schedule.request_iteration()
 
     async def truncate_and_wait(self, group: int, base: int) -> None:
-        """Like `truncate`, but return only once the truncation is durable."""
+        """Remove a group's entries through `base` from the log, and return once the truncation is durable."""
         self.truncate(group, base)
         await self._truncations_done.wait()
 

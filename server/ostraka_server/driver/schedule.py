@@ -67,7 +67,7 @@ class Schedule:
         self._consensus_deadlines[group] = group.replica.deadline
 
     def set_timer_for(self, group: Group) -> None:
-        """Like `update`, for a deadline that has moved forward while the driver may be sleeping."""
+        """Read a group's deadlines again and set the driver's timer, which may be sleeping past the new deadline."""
         self.update(group)
         self._set_timer(self._deadlines[group])
 

@@ -137,7 +137,7 @@ class _Queue:
         self._send_by, self._timer = send_by, None if send_by == inf else self._clock.call_at(send_by, self._flush)
 
     def _flush_when_drained(self, batch: list[_Caller], size: int, quiet_iterations: int = 0) -> None:
-        """Send a batch as soon as the front end has no more requests ready (rule 2). `size` is its previous size."""
+        """Send a batch as soon as the gRPC server has no more requests ready. `size` is the batch's previous size."""
         if batch is not self._waiting:  # It has been sent already.
             return
         quiet_iterations = 0 if len(batch) > size else quiet_iterations + 1

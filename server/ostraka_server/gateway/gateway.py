@@ -1,8 +1,8 @@
 """The gateway, where every call enters a node. It admits and validates the call, and finds the shard of its keys.
 
 A call for one shard goes to the shard client. A call that spans shards goes to the transaction coordinator or to
-scatter/gather, whose requests to the individual shards come back here. A call that cannot be sent yet is *parked*. The
-gateway never awaits; replies arrive through the call's callback.
+scatter/gather, whose requests to the individual shards pass through the gateway again. A call that cannot be sent yet
+is *parked*. The gateway never awaits; replies arrive through the call's callback.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class Scatter(Protocol):
 
 
 class Backend(NamedTuple):
-    """The parts that execute calls. They exist only after the cluster has been formed."""
+    """The components of a node that execute calls. They exist only after the cluster has been formed."""
 
     shards: ShardClient
     transactions: Transactions
@@ -169,7 +169,7 @@ class Gateway:
         """Execute a serialized Command. Return its call, or None if it was rejected.
 
         `on_reply` is called exactly once, possibly before this method returns. `prefers_other_node` means that the
-        caller would rather try another node than wait for a leader here. See `Call` for the other flags.
+        caller would rather try another node than wait for a leader on this one. See `Call` for the other flags.
         """
         if (rejection := self.precheck(1, len(command))) is not None:
             on_reply(rejection)
@@ -226,7 +226,7 @@ class Gateway:
         return rejection
 
     def cancel(self, call: Call) -> None:
-        """Cancel a call, here and at the node to which it was forwarded. A write that is still queued is dropped."""
+        """Cancel a call on this node and on the node to which it was forwarded. A queued write is dropped."""
         call.respond(errors.cancelled())
 
     def _parse(
@@ -267,7 +267,7 @@ class Gateway:
     # Routing
 
     def begin(self, call: Call) -> None:
-        """Route a call by its keys. The node's own calls enter here, without admission control."""
+        """Route a call by its keys. The node's own calls enter through this method, without admission control."""
         if not call.is_done:
             self._dispatch(call, self._locate(call))
 
@@ -371,10 +371,10 @@ class Gateway:
             self._schedule_retry()
 
     def _wait_for_leader_until(self, call: Call) -> float:
-        """Return how long a call may wait here although this node cannot reach a leader, and may itself be cut off.
+        """Return how long a call may wait on this node, which cannot reach a leader and may itself be cut off.
 
         A call that can go to another node waits only long enough to bridge a leader transfer. A long poll never waits,
-        because a leader that is unknown here keeps a lock waiter's place in the queue for only a few seconds.
+        because a leader that is unknown to this node keeps a lock waiter's place in the queue for only a few seconds.
         """
         if call.forwarded or call.is_long_poll:
             return -inf

@@ -1,4 +1,4 @@
-"""Connects this node's own replicas to routing: feeds the routing table, and executes the calls that can run here."""
+"""Connects this node's replicas to routing: feeds the routing table, and executes the calls that they can serve."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ class LocalReplicas:
     def __init__(
         self, table: RoutingTable, groups: Mapping[int, Group], write_rejection: Callable[[], Reply | None]
     ) -> None:
-        """`groups` is a live mapping by group number. `write_rejection` returns an error while the disk is full."""
+        """Create the gateway's view of the replicas on this node.
+
+        `groups` is a live mapping by group number. `write_rejection` returns an error while the disk is full.
+        """
         self.table = table
         self.groups = groups
         self._write_rejection = write_rejection

@@ -1,8 +1,8 @@
 """The routing table: which shard holds which keys, and which nodes host and lead each shard.
 
 Everything in the table is a hint. A node that lags sends a request to the wrong place, and the replica that receives it
-has the last word. The system group also stores the layout (`cluster/layout_publisher.py`), but only to allocate each
-shard number once. Routing never waits for it.
+has the last word. The system group also stores the shard layout (`cluster/layout_publisher.py`), but only to allocate
+each shard number once. Routing never waits for it.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ SHARDS_MAX = MAX_GROUPS // 2
 """Each shard uses two group numbers: its own, and one that is reserved for its next child shard."""
 
 LAYOUT_KEY = b"layout"
-"""The key of the stored layout in the system group, whose keys clients cannot access."""
+"""The key of the stored shard layout in the system group, whose keys clients cannot access."""
 
 
 class MalformedLayout(ValueError):
-    """The stored bytes are not a valid layout."""
+    """The stored bytes are not a valid shard layout."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +52,10 @@ class Shard:
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """Shards in key order, which cover every key once. Splits add shards, so a later layout has a higher number."""
+    """The shard layout: all shards in key order, which together cover every key once.
+
+    `number` is the version of the layout. It increases when a split adds a shard.
+    """
 
     number: int
     shards: tuple[Shard, ...]
@@ -75,7 +78,7 @@ class Layout:
         return self.shards[first : max(last, first + 1)]
 
     def encode(self) -> bytes:
-        """Return the value to store under `LAYOUT_KEY`."""
+        """Return the serialized shard layout, which the system group stores under `LAYOUT_KEY`."""
         stored = StoredLayout(number=self.number, allotted=self.allotted)
         for s in self.shards:
             stored.shards.add(shard=s.shard, group=s.group, start=s.start, end=s.end, next=s.next)
@@ -95,10 +98,10 @@ class Layout:
 
 
 def allot(present: Layout, known: Layout) -> Layout:
-    """Merge this node's layout into the stored one, `known`, and reserve a child number for every shard.
+    """Merge this node's shard layout into the stored one, `known`, and reserve shard numbers for future splits.
 
-    Existing reservations are kept. A shard can use its reserved number without asking the system group, so no more
-    numbers are reserved than the log supports groups.
+    Every shard gets one number for its next child. Existing reservations are kept. A shard can use its reserved number
+    without asking the system group, so no more numbers are reserved than the log supports groups.
     """
     highest = max(known.allotted, *(max(each.group, each.next) for each in (*present.shards, *known.shards)))
     by_start = {each.start: each for each in (*known.shards, *present.shards)}  # This node's layout may be older.
@@ -138,7 +141,7 @@ class ShardDescriptor:
 
 
 class RoutingTable:
-    """The descriptors of all groups that a node knows of, and the layout that follows from them.
+    """The descriptors of all groups that a node knows of, and the shard layout that follows from them.
 
     The layout is the union of the shard boundaries in all descriptors, so it only grows.
     """
@@ -181,5 +184,5 @@ class RoutingTable:
         return None if descriptor is None else descriptor.leader
 
     def shard(self, number: int) -> Shard | None:
-        """Return the shard of the layout that has this number, if there is one."""
+        """Return the shard that has this shard number, if the routing table knows one."""
         return next((each for each in self.layout.shards if each.shard == number), None)

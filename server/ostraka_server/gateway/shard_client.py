@@ -3,7 +3,7 @@
 Rule 1. A call is in flight to at most one place. It is routed again only if it definitely had no effect or is a read,
 so a write is never delivered twice.
 Rule 2. A forwarded call is not forwarded again. A relayed call is forwarded once, directly to the leader.
-Rule 3. A call that is cancelled or times out here is also cancelled at the node to which it was sent.
+Rule 3. A call that is cancelled or times out on this node is also cancelled at the node to which it was sent.
 Rule 4. A call does not keep waiting for a node that is no longer the leader, or to which the link has failed.
 """
 
@@ -90,7 +90,10 @@ class ShardClient:
         addresses: Mapping[str, str],
         clock: Clock,
     ) -> None:
-        """`addresses` has each node's client address, for errors that name a leader."""
+        """Create the client through which this node sends requests to shards.
+
+        `addresses` has each node's client address, for errors that name a leader.
+        """
         self.local = local
         self.table = local.table
         self.forwarded_calls = 0

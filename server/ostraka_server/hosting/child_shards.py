@@ -35,7 +35,11 @@ class ChildShards:
     """Starts the child shards of one node."""
 
     def __init__(self, host: Callable[[ChildShard], Awaitable[HostedGroup]], clock: Clock) -> None:
-        """`host` returns the replica of a child shard, and opens it first if necessary (rule 1 in `DESIGN.md`)."""
+        """Create the component that starts the child shards that splits produce on this node.
+
+        `host` returns the replica of a child shard, and opens it first if necessary. The log must record where the
+        child's entries start before that replica promises anything (rule 1 in `DESIGN.md`).
+        """
         self._host = host
         self._clock = clock
         self.uncopied: set[HostedGroup] = set()

@@ -105,7 +105,10 @@ class HostedGroup:
         *,
         compacts: bool,
     ) -> None:
-        """Use `open` instead, which verifies the store first."""
+        """Assemble a replica with its store, flusher and snapshot transfer.
+
+        Callers use `open` instead, which verifies the store first.
+        """
         self._descriptor = descriptor
         self._factory = factory
         self._node = node
@@ -225,7 +228,10 @@ class HostedGroup:
         return not (self.group.applier.borrows_store or self.group.lost)
 
     async def _install(self, image: Image, slot: int) -> bool:
-        """Install a snapshot once all child shards that it names have their own stores (rule 4 in `DESIGN.md`)."""
+        """Install a snapshot once all child shards that it names have their own stores.
+
+        The snapshot replaces the state from which those children can be created (rule 4 in `DESIGN.md`).
+        """
         try:
             records = await self._node.snapshot_runner.run(lambda: records_in(image))
         except StoreError as error:

@@ -57,7 +57,10 @@ class Replicas:
         wall: WallClock,
         random: Random,
     ) -> None:
-        """`transport` carries messages to the replicas of other nodes. Raises LogError if the log cannot be opened."""
+        """Create the host of this node's replicas, with the log, the driver and the threads that they share.
+
+        `transport` carries messages to the replicas of other nodes. Raises LogError if the log cannot be opened.
+        """
         self._members = members
         self._gateway = gateway
         self._storage = storage

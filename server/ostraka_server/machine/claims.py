@@ -34,11 +34,11 @@ class Claim(NamedTuple):
 
     @property
     def is_single(self) -> bool:
-        """Whether the claim contains exactly one key, lease or lock."""
+        """Whether a transaction's claim (intent) covers exactly one key, lease or lock."""
         return len(self.end) == len(self.start) + 1 and self.end[:-1] == self.start and not self.end[-1]
 
     def within(self, start: bytes, end: bytes) -> Claim | None:
-        """Return the part of the claim that belongs to the shard with the keys [start, end), if any.
+        """Return the part of a claim (intent) that belongs to the shard with the keys [start, end), if any.
 
         An `end` of b"" means unbounded. Leases belong to every shard.
         """
@@ -50,7 +50,7 @@ class Claim(NamedTuple):
         return self._replace(start=first, end=last) if first < last else None
 
     def conflicts_with(self, other: Claim) -> bool:
-        """Return whether the claims conflict, that is, whether they overlap and at least one of them writes."""
+        """Return whether two transactions' claims (intents) conflict: they overlap, and at least one of them writes."""
         return (self.writes or other.writes) and self.start < other.end and other.start < self.end
 
 
@@ -74,7 +74,7 @@ def of_lease(lease: int, *, writes: bool) -> Claim:
 
 
 def claims_in(spans: Iterable[Span]) -> Iterator[Claim]:
-    """Yield a claim (intent) for each of `spans` that must be isolated from cross-shard transactions."""
+    """Yield a claim (intent) for each accessed range in `spans` that must be isolated from cross-shard transactions."""
     for namespace, start, end, _, writes, isolated in spans:
         if not isolated:
             continue
@@ -95,7 +95,7 @@ class Claims:
         return bool(self._singles) or bool(self._ranges)
 
     def add(self, holder: bytes, claimed: Iterable[Claim]) -> None:
-        """Record the claims of `holder`, which must not have any yet."""
+        """Record the claims (intents) of the transaction part `holder`, which must not have any yet."""
         ranges = []
         for each in claimed:
             if each.is_single:
@@ -107,7 +107,7 @@ class Claims:
             self._ranges[holder] = ranges
 
     def remove(self, holder: bytes, claimed: Iterable[Claim]) -> None:
-        """Remove the claims of `holder`. `claimed` must be everything that was passed to `add`."""
+        """Remove the claims (intents) of the transaction part `holder`. `claimed` must be all that `add` received."""
         self._ranges.pop(holder, None)
         for each in claimed:
             if each.is_single and each.start in self._singles:
@@ -117,7 +117,10 @@ class Claims:
                     del self._singles[each.start]
 
     def conflict_with(self, wanted: Iterable[Claim], *, ignoring: bytes = b"") -> bool:
-        """Return whether `wanted` conflicts with a claim. Holders whose names start with `ignoring` do not count."""
+        """Return whether `wanted` conflicts with a claim (intent) of a cross-shard transaction.
+
+        Holders whose names start with `ignoring` do not count.
+        """
         return any(
             each.conflicts_with(claim) and not (ignoring and holder.startswith(ignoring))
             for each in wanted

@@ -1,6 +1,6 @@
 """The key range of a shard, and the child shards that were split from it.
 
-Rule 1. The replica that applies a write or serves a read checks key ownership against its state at that time. The
+Rule 1. The replica that applies a write or serves a read checks key ownership against its state at that time. The shard
 layout that was known when the call arrived does not count.
 Rule 2. A split is one entry. The parent keeps the keys below the split key. The child starts from the parent's state
 after that entry, with the same history, sessions, leases and locks.
@@ -45,10 +45,10 @@ def _children(record: Any) -> tuple[ChildShard, ...]:
 
 
 class KeyRange:
-    """The shard's key range and its splits. Implements `records.Part`."""
+    """The shard's key range and its splits. It is saved in checkpoints (`records.Part`)."""
 
     def __init__(self, group: int) -> None:
-        """`group` is the group that the machine belongs to."""
+        """Create the record of the key range and the splits of the shard with the number `group`."""
         self.group = group
         self.start = self.end = b""
         """The key range. An `end` of b"" means unbounded."""

@@ -1,4 +1,4 @@
-"""The deterministic state machine of one shard. Nothing here awaits, reads a clock or draws a random number.
+"""The deterministic state machine of one shard. It never awaits, reads a clock or draws a random number.
 
 Every result follows from the payloads of slots 1, 2, 3, ... in that order. DESIGN.md lists the invariants.
 """
@@ -56,7 +56,10 @@ class Machine:
     """Applies the decided entries of one shard, starting from the checkpoint `base` with the state `state`."""
 
     def __init__(self, base: Base, state: MachineState, *, group: int = 1, cache: Cache | None = None) -> None:
-        """`base` is the group's own checkpoint or, directly after a split, the checkpoint of its parent."""
+        """Create the state machine of one shard from a checkpoint.
+
+        `base` is the group's own checkpoint or, directly after a split, the checkpoint of its parent.
+        """
         self._layers = Layers(base, cache or Cache())
         self.key_range = KeyRange(group)
         """The shard's key range. Callers must not modify it."""

@@ -9,8 +9,8 @@ Rule 3. A sequence that was already executed returns the saved result and has no
 Rule 4. A sequence `SESSION_WINDOW` or more above `answered_below` fails with INVALID, which bounds the table.
 Rule 5. Any other write is executed, and its result is saved even if it is an error (but see `is_final`).
 
-All limits here are part of the entry format, because all replicas must evict the same clients and drop the same
-results. DESIGN.md explains why a client id must never be registered twice.
+All limits in this module are part of the entry format, because all replicas must evict the same clients and drop the
+same results. DESIGN.md explains why a client id must never be registered twice.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class Session:
 
 
 class Sessions:
-    """The sessions of one shard, least recently used first. Implements `records.Part`."""
+    """The client sessions of one shard, least recently used first. They are saved in checkpoints (`records.Part`)."""
 
     def __init__(self) -> None:
         self._table: OrderedDict[int, Session] = OrderedDict()
@@ -95,7 +95,7 @@ class Sessions:
         self._uses = self._recorded = 0
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
-        """See `Part.load`."""
+        """Load the client sessions from the records of a checkpoint."""
         stored = [(int.from_bytes(name), decode_session(data)) for name, data in named(records, PREFIX)]
         for client, record in sorted(stored, key=lambda each: each[1].used):
             session = self._table[client] = Session(record.used)
@@ -131,7 +131,7 @@ class Sessions:
             digest.unregistered(client)
 
     def enter(self, client: int, sequence: int, answered_below: int, digest: StateDigest) -> Session | Result:
-        """Check a write against its session, following rules 1 to 4 of this module.
+        """Check a write against its session: the client must be known, and the sequence number new and in range.
 
         Return the saved result or an error, or else the session if the caller must execute the write and `keep` its
         result.
@@ -162,7 +162,7 @@ class Sessions:
             self._evict(digest)
 
     def changed(self) -> dict[bytes, bytes | None]:
-        """See `Part.changed`."""
+        """Return the session records that changed since the previous call, with None for a deleted record."""
         changed: dict[bytes, bytes | None] = dict(self._gone)
         for client, session in reversed(self._table.items()):
             if session.used <= self._recorded:

@@ -30,10 +30,10 @@ log = logging.getLogger("ostraka.node")
 
 
 class MachinePorts:
-    """Implements `node.Ports` with real sockets."""
+    """Opens a node's network ports with real sockets. Implements `node.Ports`."""
 
     def __init__(self, node: Node, certificates: Certificates | None = None) -> None:
-        """Without `certificates`, no port uses TLS."""
+        """Create the object that opens a node's network ports. Without `certificates`, no port uses TLS."""
         config, clock = node.config, node.surroundings.clock
         self._node = node
         self._front_ends: dict[str, tuple[FrontEnd, Address]] = {"client": (node.services, config.listen_client)}

@@ -49,7 +49,7 @@ class Ports(Protocol):
         """Start listening. Raises PortTaken."""
 
     def serve(self, serving: Serving) -> None:
-        """Start reporting the health and the metrics of the parts that have just been constructed."""
+        """Start reporting the health and the metrics of the node's components that have just been constructed."""
 
     def retire(self) -> None:
         """Report that the node no longer accepts requests."""
@@ -61,11 +61,14 @@ class Ports(Protocol):
 class Node:
     """One node of a cluster, which can be run once.
 
-    The constructor builds the parts that work before the cluster is formed. `_assemble` builds the others.
+    The constructor builds the components that work before the cluster is formed. `_assemble` builds the others.
     """
 
     def __init__(self, config: Config, surroundings: Surroundings) -> None:
-        """Raises DirectoryRefused if the data directory cannot be used."""
+        """Create a node with the components that work before the initial cluster formation.
+
+        Raises DirectoryRefused if the data directory cannot be used.
+        """
         clock, clients = surroundings.clock, surroundings.clients
         others = {m.node: m for m in config.members if m.node != config.node}
         self.config = config
@@ -98,7 +101,7 @@ class Node:
         self.services = Services(self.gateway, self.status, self.load, config.limits, clock, surroundings.random)
 
     def _assemble(self, replicas: Replicas) -> Serving:
-        """Construct the parts that need the cluster ID or the open replicas, and start accepting requests."""
+        """Construct the components that need the cluster ID or the open replicas, and start accepting requests."""
         clock, clients = self.surroundings.clock, self.surroundings.clients
         return Serving(
             replicas=replicas,

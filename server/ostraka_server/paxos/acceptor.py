@@ -96,7 +96,8 @@ class Acceptor:
     def accept_own(self, entry: Entry, ready: Ready) -> None:
         """Accept an entry that this replica proposes.
 
-        No limit applies here, because the proposal window and the entries adopted at the election bound their number.
+        No limit applies to such entries, because the proposal window and the entries adopted at the election bound
+        their number.
         """
         assert entry.ballot == self.promised and entry.slot > self.decided_through
         self._hold(entry)
@@ -158,7 +159,7 @@ class Acceptor:
         return True
 
     def learn(self, entries: Iterable[Entry], ready: Ready) -> None:
-        """Add decided entries fetched from another replica, skipping those that are already decided here."""
+        """Add decided entries fetched from another replica, skipping those that this replica knows to be decided."""
         for entry in entries:
             if entry.slot <= self.decided_through:
                 continue

@@ -82,9 +82,10 @@ class Formation:
         return sorted(n for n in others if n not in self._heard or self._heard[n].stage < need)
 
     def receive(self, theirs: Announcement) -> bool:
-        """Process another node's announcement, and return whether `announcement` has changed.
+        """Process another node's announcement of its progress in the initial cluster formation.
 
-        Raises PeerRejected if the sender is not a member, and FormationError if this node is not.
+        Return whether this node's own `announcement` has changed. Raises PeerRejected if the sender is not a member,
+        and FormationError if this node is not.
         """
         node = theirs.identity.node
         if node not in self._expected or node == self._own.identity.node:

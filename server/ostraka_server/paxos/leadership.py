@@ -280,7 +280,8 @@ class Leadership:
     def read_index_for(self, ballot: Ballot) -> int | None:
         """Return the read index for a replica that has promised `ballot`, or None if heartbeats must confirm it.
 
-        See rule 5 in `reads.py`.
+        No heartbeats are needed if that replica and the leader form a quorum at the leader's ballot (rule 5 in
+        `reads.py`).
         """
         return self.decided_through if self.serving and self._quorum == 2 and ballot == self.ballot else None
 
@@ -337,7 +338,8 @@ class Leadership:
         if ack.decided_through == self.decided_through and not transfer.asked:
             transfer.asked = True
             ready.before_sync.append(Send(transfer.target, TakeOver(self.ballot)))
-        elif ack.decided_through < self.decided_through and ack.nonce == self.nonce:  # rule 6
+        elif ack.decided_through < self.decided_through and ack.nonce == self.nonce:
+            # Only a response to the latest heartbeat triggers an early one (rule 6).
             self.heartbeat_at = now
 
     # Output

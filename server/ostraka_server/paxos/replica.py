@@ -1,4 +1,4 @@
-"""One replica of one group. Nothing here awaits, reads a clock, or draws a random number of its own.
+"""One replica of one group. It never awaits, reads a clock, or draws a random number of its own.
 
 Every call changes the state and adds to one `Ready`. The driver takes it, and persists, syncs, sends and applies.
 

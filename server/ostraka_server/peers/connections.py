@@ -56,10 +56,13 @@ class Handler(Protocol):
         """Return whether replica messages may be sent to the node."""
 
     def sequence(self, node: str) -> int:
-        """Return the durable position of this node's log, as it is reported to `node`."""
+        """Return the durable sequence number of this node's log, as it is reported to `node`."""
 
     def on_messages(self, node: str, messages: Sequence[bytes], sequence: int) -> None:
-        """Receive replica messages from an accepted peer, with the durable position of its log. Raises PeerRejected."""
+        """Receive replica messages from an accepted peer, with the durable sequence number of its log.
+
+        Raises PeerRejected.
+        """
 
 
 class _Connection(asyncio.Protocol, ABC):
@@ -190,7 +193,10 @@ class Peers:
         clock: Clock,
         sockets: Sockets | None = None,
     ) -> None:
-        """`serve` executes the requests of peers. `addresses` has the replica address of every other node."""
+        """Create the manager of the connections between this node and its peers.
+
+        `serve` executes the requests of peers. `addresses` has the replica address of every other node.
+        """
         self.handler = handler
         self.serve = serve
         self.report_listeners: list[Callable[[str, Report], None]] = []

@@ -1,6 +1,6 @@
 """The exchange of Hello messages, which decides whether this node may serve and which peers it accepts.
 
-A Hello identifies its sender, and reports the progress of the cluster's formation and of the other nodes' logs.
+A Hello identifies its sender, and reports the progress of the initial cluster formation and of the other nodes' logs.
 
 Rule 1: each step of the formation is durable before it is announced (`paxos/formation.py`).
 Rule 2: no message is accepted from a node whose log has been rolled back (`disk/directory/rollback_guard.py`).
@@ -57,10 +57,12 @@ class Handshake:
         on_waiting: Callable[[list[str]], object],
         say_hello: Callable[[], object],
     ) -> None:
-        """Raises DirectoryRefused if the data directory cannot be used.
+        """Create the handshake, which builds this node's Hello message and checks those of its peers.
 
-        `on_refused` receives the error that must stop this node. `on_waiting` receives the nodes that the formation is
-        waiting for. `say_hello` sends a new Hello to all peers.
+        `on_refused` receives the error that must stop this node. `on_waiting` receives the nodes that the initial
+        cluster formation (bootstrap) is waiting for. `say_hello` sends a new Hello to all peers.
+
+        Raises DirectoryRefused if the data directory cannot be used.
         """
         self._config = config
         self._storage = storage
@@ -81,7 +83,7 @@ class Handshake:
 
     @property
     def announcement(self) -> Announcement:
-        """The state of the cluster's formation that this node has durably recorded."""
+        """The state of the initial cluster formation (bootstrap) that this node has durably recorded."""
         return self._record.announcement
 
     @property
@@ -90,7 +92,7 @@ class Handshake:
         return [] if self._formation.started else self._formation.missing
 
     def form(self) -> None:
-        """Make the next step of the cluster's formation durable, and then announce it."""
+        """Make the next step of the initial cluster formation (bootstrap) durable, and then announce it."""
         step = self._formation.announcement
         if step != self._record.announcement:
             if step.stage is Stage.STARTED:
@@ -113,7 +115,7 @@ class Handshake:
             self._check_own_log()
 
     async def run(self) -> None:
-        """Periodically save the observed positions of the other nodes' logs, until cancelled."""
+        """Periodically save the observed sequence numbers of the other nodes' logs, until cancelled."""
         runner = self._storage.runner("seen")  # A sync must not block the event loop.
         try:
             while True:
@@ -124,7 +126,10 @@ class Handshake:
             runner.close()
 
     def close(self) -> None:
-        """Save the observed positions of the other nodes' logs, and unlock the data directory. This blocks."""
+        """Save the observed sequence numbers of the other nodes' logs, and unlock the data directory.
+
+        This blocks the calling thread.
+        """
         self._storage.save_seen_logs(self._rollback_guard.seen)
         self._record.close()
 
@@ -192,7 +197,7 @@ class Handshake:
         return node not in self.levels.outdated
 
     def sequence(self, node: str) -> int:
-        """Return the durable position of this node's log to report to `node`, or 0 before the log is open."""
+        """Return the durable sequence number of this node's log to report to `node`, or 0 before the log is open."""
         if self._log is None:
             return 0
         return self._rollback_guard.sequence_to_report(node, self._log.recovered_sequence, self._log.sequence)

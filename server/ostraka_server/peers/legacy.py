@@ -55,7 +55,10 @@ class LegacyAdapter:
         clock: Clock,
         random: Random,
     ) -> None:
-        """`clients` connects to the client ports, whose `addresses` are keyed by node."""
+        """Create the adapter through which requests also reach nodes of older releases.
+
+        `clients` connects to the client ports, whose `addresses` are keyed by node.
+        """
         self._peers = peers
         self._handshake = handshake
         self._levels = handshake.levels.known

@@ -55,7 +55,10 @@ class Links:
     def __init__(
         self, node: str, others: Iterable[str], incarnation: int, connections: Connections, clock: Clock
     ) -> None:
-        """`incarnation` distinguishes this process from earlier processes of the same node."""
+        """Create the tracker of the peers with which this node exchanges messages in both directions.
+
+        `incarnation` distinguishes this process from earlier processes of the same node.
+        """
         self._node = node
         self._others = tuple(others)
         self._incarnation = incarnation
@@ -92,9 +95,10 @@ class Links:
         return report
 
     def problems(self) -> list[str]:
-        """Return the reasons why the links make this node unready.
+        """Return the reasons why this node's connections to its peers make it unready.
 
-        Call this regularly and after each report, because it also applies rule 4 and updates the relays.
+        Call this regularly and after each report, because it also records whether the node has been ready, times the
+        grace period for problems, and updates the relays.
         """
         linked = [node for node in self._others if self._is_linked(node)]
         self._relays = self._find_relays(linked)

@@ -65,5 +65,5 @@ class MemberLevels:
             )
 
     def form(self) -> None:
-        """Record the formation of the cluster, at which point every member has sent a Hello."""
+        """Record that the initial cluster formation is complete, at which point every member has sent a Hello."""
         self.formed_with = min(known.level for known in self.known.values())

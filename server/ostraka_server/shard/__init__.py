@@ -1,1 +1,1 @@
-"""One replica of a shard. Nothing here awaits on the request path."""
+"""One replica of a shard. Nothing in this package awaits on the request path."""

@@ -75,7 +75,9 @@ class MemoryBudget:
     """Limits the memory for changes that have been applied but not yet flushed to the stores."""
 
     def __init__(self, groups: Callable[[], int] = int, sizes: Callable[[], Iterable[int]] = tuple) -> None:
-        """`groups` returns the number of groups, and `sizes` the unflushed bytes of each.
+        """Create the memory limit for changes that are applied but not yet flushed.
+
+        `groups` returns the number of groups, and `sizes` the unflushed bytes of each.
 
         With the defaults, each group has the whole budget to itself.
         """

@@ -1,6 +1,7 @@
 """One replica of a shard: it receives calls from the gateway, and the driver performs its I/O.
 
-Nothing here awaits. `step` returns the I/O that consensus needs, and the driver calls `finish` when that is done.
+Nothing in this module awaits. `step` returns the I/O that consensus needs, and the driver calls `finish` when that is
+done.
 """
 
 from __future__ import annotations
@@ -46,8 +47,10 @@ class GroupHost(Protocol):
         """Send a message to another replica of the group without waiting for an iteration of the driver."""
 
     def reroute(self, call: Call) -> None:
-        """Take back a call that had no effect here, because the leader changed, the state was lost, or a split moved
-        its keys."""
+        """Take back a call that had no effect on this replica, so that it can be routed again.
+
+        This happens if the leader changed, the state was lost, or a split moved the call's keys.
+        """
 
     def on_store_lost(self) -> None:
         """Request a snapshot, because the store is damaged."""

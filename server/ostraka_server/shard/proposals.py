@@ -57,7 +57,10 @@ class PendingWrites:
     def __init__(
         self, clock: Clock, replaced: Callable[[Call], Iterable[int]], entry_bytes_max: int = ENTRY_BYTES_MAX
     ) -> None:
-        """`replaced` yields the size of each value that a write would currently replace or delete."""
+        """Create an empty queue of the writes that have no outcome yet.
+
+        `replaced` yields the size of each value that a write would currently replace or delete.
+        """
         self._replaced_sizes = replaced
         self._entry_bytes_max = entry_bytes_max
         self._queued = DeadlineQueue[None](clock)

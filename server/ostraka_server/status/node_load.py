@@ -44,7 +44,10 @@ class NodeLoad:
     def __init__(
         self, gateway: Gateway, clock: Clock, cpu_seconds: Callable[[], float], serving: Callable[[], Serving | None]
     ) -> None:
-        """`cpu_seconds` returns the CPU time that the process has used. `serving` returns None until it serves."""
+        """Create the source of this node's load reports.
+
+        `cpu_seconds` returns the CPU time that the process has used. `serving` returns None until the node serves.
+        """
         self.number = 0
         """The sequence number of the latest report."""
         self._gateway = gateway
@@ -103,7 +106,10 @@ class OrcaLoad:
     """
 
     def __init__(self, load: NodeLoad, clock: Clock, unary_rpcs: Callable[[], Mapping[int, int]]) -> None:
-        """`unary_rpcs` returns the number of unary RPCs that the node has completed so far, by status code."""
+        """Create the adapter that converts the node's load to gRPC's ORCA load reports.
+
+        `unary_rpcs` returns the number of unary RPCs that the node has completed so far, by status code.
+        """
         self.number = 0
         """The number of the `NodeLoad` report from which the latest report was made."""
         self._load = load

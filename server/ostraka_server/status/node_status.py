@@ -38,7 +38,10 @@ class NodeStatus:
         clock: Clock,
         serving: Callable[[], Serving | None],
     ) -> None:
-        """`serving` returns None until the cluster is formed and the replicas are open."""
+        """Create a read-only view of the node's state.
+
+        `serving` returns None until the cluster is formed and the replicas are open.
+        """
         self.name = config.node
         self.cluster_name = config.cluster
         self.version = version("ostraka")
@@ -65,7 +68,7 @@ class NodeStatus:
 
     @property
     def ready(self) -> bool:
-        """Whether every group can serve here and the connections to other nodes work. /readyz lists the problems."""
+        """Whether this node can serve every group and its connections to other nodes work. /readyz lists problems."""
         return bool(self.groups) and not shard_problems(self.groups) and not self._links.problems()
 
     def is_healthy(self) -> bool:

@@ -35,7 +35,10 @@ class Overview:
     """The state of the cluster, as seen from one node."""
 
     def __init__(self, status: NodeStatus, clients: Transport, clock: Clock) -> None:
-        """`clients` connects to the client ports of the other nodes."""
+        """Create this node's view of the state of the whole cluster.
+
+        `clients` connects to the client ports of the other nodes.
+        """
         self._status = status
         self._clients = clients
         self._clock = clock

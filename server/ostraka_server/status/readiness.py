@@ -24,8 +24,8 @@ def node_problems(gateway: Gateway, link_problems: Callable[[], Sequence[str]]) 
 def shard_problems(groups: Mapping[int, Group]) -> list[str]:
     """Return one problem for each shard that a node with these groups cannot serve.
 
-    A shard of the stored layout without a local replica counts too, because it needs this node's vote if another node
-    stops.
+    A shard of the stored shard layout without a local replica counts too, because it needs this node's vote if another
+    node stops.
     """
     reasons = {group.shard: why_not_ready(group) for group in groups.values()}
     reasons |= {each.shard: _NOT_HERE for each in published_shards(groups[SYSTEM_GROUP]) if each.group not in groups}

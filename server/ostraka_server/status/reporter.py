@@ -31,7 +31,10 @@ class Reporter:
     """Sends and receives one node's reports of connections and state digests, from the time its groups are open."""
 
     def __init__(self, peers: Peers, links: Links, checks: Mapping[int, DigestCheck], clock: Clock) -> None:
-        """`checks` has an entry for each group, and grows when a shard is split."""
+        """Create the component that exchanges reports of connections and state digests with the other nodes.
+
+        `checks` has a digest check for each group, and grows when a shard is split.
+        """
         self._peers = peers
         self._links = links
         self._checks = checks

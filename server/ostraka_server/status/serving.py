@@ -12,7 +12,7 @@ from ostraka_server.status.reporter import Reporter
 
 @dataclass(frozen=True, slots=True)
 class Serving:
-    """The parts that need the cluster ID or the open replicas. A node has either all of them or none.
+    """The components that need the cluster ID or the open replicas. A node has either all of them or none.
 
     Status, load and metrics must be available earlier, so they take a function that returns this object or None.
     """

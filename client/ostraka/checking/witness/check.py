@@ -79,7 +79,7 @@ class _Check(Generic[Request, Answer]):
         yield from self._real_time()
 
     def _applied(self, place: int, number: int, request: Request, answer: Answer) -> Iterator[WitnessViolation]:
-        """Check the command at position `place` of the applied order against its call and the model (rules 1 and 2)."""
+        """Check that the command at index `place` of the applied order matches its call and the model's result."""
         seen = self._seen[number]
         first = self._places.setdefault(number, place)
         if request != seen.request:
@@ -94,7 +94,7 @@ class _Check(Generic[Request, Answer]):
             )
 
     def _real_time(self) -> Iterator[WitnessViolation]:
-        """Check that the applied order and the reads respect real time (rules 3 and 4 of this module).
+        """Check that the applied order and the reads respect real time: no call precedes one that had already returned.
 
         Each read is assigned the earliest possible state, because a later state would only restrict subsequent calls.
         """

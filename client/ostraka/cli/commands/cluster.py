@@ -1,4 +1,4 @@
-"""The commands for the layout of a cluster: `members`, `shards`, `split` and `transfer-leader`."""
+"""The commands that show or change nodes and shards: `members`, `shards`, `split` and `transfer-leader`."""
 
 from __future__ import annotations
 

@@ -251,7 +251,7 @@ def _show_range(
     sort_by: SortBy = "key",
     descending: bool = False,
 ) -> None:
-    """Print the keys in `span`, or only their number if `count` is set."""
+    """Print the keys in the key range `span`, or only their number if `count` is set."""
     if count:
         if limit or keys_only:
             raise click.UsageError("--count cannot be combined with --limit or --keys-only")

@@ -223,7 +223,7 @@ def _run_with_signals(session: Session, work: Callable[[Client, Signals], Awaita
 async def _holding(
     client: Client, held: Lock, name: str, options: HolderOptions, signals: Signals
 ) -> AsyncIterator[None]:
-    """Hold the lock while the block runs. Raises Failure if it is not acquired in time."""
+    """Hold the lock while the `with` block runs. Raises Failure if it is not acquired in time."""
     wait = options.wait
     async with _reporting_outages(client, held, name) as outage:
         is_acquired = await held.acquire(blocking_timeout=wait)

@@ -69,7 +69,7 @@ class _Header:
     """The header row, which determines the delimiter and the meaning of each column."""
 
     def __init__(self, lines: _Lines) -> None:
-        """Consume lines up to and including the header. Raises BadFile if there is no header."""
+        """Read the CSV header, consuming all lines up to and including it. Raises BadFile if there is no header."""
         self.delimiter, self.spaced, self.ignored = DELIMITERS[0], False, list[str]()
         preamble: dict[int, str] = {}
         for line in filter(str.strip, lines):

@@ -37,7 +37,7 @@ class Input:
     """
 
     def __init__(self, file: BinaryIO) -> None:
-        """Detect the encoding. Raises BadFile if the file is compressed or is an archive."""
+        """Wrap a file and detect its text encoding. Raises BadFile if the file is compressed or is an archive."""
         read = _reader(file)
         head = b""
         while (len(head) < 4 or not head.strip(b" \t\r\n\0")) and len(head) < READ_AHEAD_MAX:

@@ -24,8 +24,8 @@ _OPEN_DESCRIPTOR = re.compile(r"/dev/(stdout|stderr|fd/\d+)|/proc/[\w-]+/fd/\d+"
 def opened(file: Path) -> Iterator[BinaryIO]:
     """Open `file` for writing, or standard output for `-`. Raises ClickException if it cannot be written.
 
-    A regular file is replaced when the block ends, and is left unchanged if the block raises. It keeps its mode and
-    owner, and symbolic links to it remain valid.
+    A regular file is replaced when the `with` block ends, and is left unchanged if the block raises. It keeps its mode
+    and owner, and symbolic links to it remain valid.
     """
     if str(file) == "-":
         yield sys.stdout.buffer
@@ -65,7 +65,7 @@ def _open_for_append(file: Path) -> BinaryIO:
 
 
 def replacing(file: Path, mode: int | None = None) -> AbstractContextManager[BinaryIO]:
-    """Return a context manager for a temporary file that atomically replaces or creates `file` when the block ends.
+    """Return a temporary file that atomically replaces or creates `file` when the `with` block ends.
 
     If `mode` is None, the file keeps its previous mode and owner. Otherwise it gets `mode`, restricted by the umask. On
     Windows it inherits the permissions of its directory instead. Raises OSError if the file cannot be written.
@@ -79,7 +79,10 @@ def replacing(file: Path, mode: int | None = None) -> AbstractContextManager[Bin
 
 @contextmanager
 def _replacing_portably(file: Path, mode: int) -> Iterator[BinaryIO]:
-    """Implement `replacing` without file locks. A temporary file that a killed process left behind is not reused."""
+    """Provide a temporary file that atomically replaces `file` when the `with` block ends, without file locks.
+
+    A temporary file that a killed process left behind is not reused.
+    """
     partial, out = _new_partial(file, mode)
     try:
         with out:  # Windows cannot rename or remove an open file.

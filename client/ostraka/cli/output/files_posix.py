@@ -17,7 +17,7 @@ assert sys.platform != "win32"
 
 @contextmanager
 def replacing(file: Path, mode: int | None = None) -> Iterator[BinaryIO]:
-    """Implement `files.replacing`."""
+    """Provide a temporary file that atomically replaces or creates `file` when the `with` block ends (POSIX only)."""
     partial, descriptor = _open_partial(file)
     with os.fdopen(descriptor, "wb") as out:
         try:

@@ -36,7 +36,10 @@ class ProcessTree:
     """A process and its descendants. A descendant that was seen once is still tracked after its parent exits."""
 
     def __init__(self, root: int, read_table: Callable[[], ProcessTable], *, include_root: bool) -> None:
-        """Track `root`, which must be a child of this process that has not been reaped."""
+        """Track the process `root` and its descendants.
+
+        `root` must be a child of this process that has not been reaped.
+        """
         self._read_table = read_table
         self._known = {process for process in read_table() if process.pid == root}
         self._excluded = set() if include_root else set(self._known)

@@ -30,10 +30,14 @@ UNKNOWN: int = HealthCheckResponse.SERVICE_UNKNOWN
 
 
 class Health:
-    """Implements the Check and Watch methods."""
+    """Implements the Check and Watch methods of the standard gRPC health service."""
 
     def __init__(self, services: Iterable[str], is_healthy: Callable[[], bool] = lambda: True) -> None:
-        """`is_healthy` is `NodeStatus.is_healthy`. Call `refresh` whenever its result may have changed."""
+        """Create the gRPC health service for the node and for the named `services`.
+
+        `is_healthy` returns whether the node may be reported as serving. Call `refresh` whenever its result may have
+        changed.
+        """
         self._is_healthy = is_healthy
         self._was_healthy = False
         self._names = {NODE, *services}

@@ -3,7 +3,7 @@ attaching a load report.
 
 grpcio's own mechanisms are not used:
 
-- It rebuilds a chain of interceptors for every RPC. Here, each method is wrapped once, when it is first called.
+- It rebuilds a chain of interceptors for every RPC. This module wraps each method once, when it is first called.
 - `maximum_concurrent_rpcs` miscounts: each RPC that it rejects raises the effective limit by one.
 - It responds to a malformed request with UNKNOWN and logs a traceback, so any client could flood the log.
 """
@@ -88,7 +88,10 @@ class Interceptor(grpc.GenericRpcHandler):
     """Dispatches the RPCs of one server to its services. Services register with it as they would with the server."""
 
     def __init__(self, rpcs_max: int, clock: Clock, stats: RpcStats, load: Load | None = None) -> None:
-        """`rpcs_max` limits the number of concurrent RPCs. Reports from `load` go into the trailers of unary RPCs."""
+        """Create the dispatcher that counts, limits and checks the RPCs of one gRPC server.
+
+        `rpcs_max` limits the number of concurrent RPCs. Reports from `load` go into the trailers of unary RPCs.
+        """
         self.rpcs_max = rpcs_max
         self.running = 0
         self.clock = clock

@@ -51,7 +51,7 @@ class HttpServer:
         clock: Clock,
         contexts: MadeOfFiles[ssl.SSLContext] | None = None,
     ) -> None:
-        """If `contexts` is given, the server uses HTTPS."""
+        """Create a server for GET and HEAD requests. It uses HTTPS if the TLS `contexts` are given."""
         self.open: set[_Connection] = set()
         self.clock = clock
         self._pages = pages

@@ -22,7 +22,7 @@ from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.unary import acquire, execute, observe
 
 ID_BITS = 63
-"""The size of a lease id or owner id that the node chooses. It fits the signed integers of every language."""
+"""The size of a lease id or lock holder id that the node chooses. It fits every language's signed integers."""
 
 Response = TypeVar("Response")
 
@@ -42,7 +42,7 @@ class _CommandService:
 
 
 class KvService(_CommandService, KVServicer):
-    """Implements `ostraka.v1.KV`."""
+    """Implements `ostraka.v1.KV`, the gRPC service that reads and writes keys."""
 
     def __init__(self, gateway: Gateway, clock: Clock) -> None:
         super().__init__(gateway)
@@ -68,7 +68,7 @@ class KvService(_CommandService, KVServicer):
 
 
 class LeaseService(_CommandService, LeaseServicer):
-    """Implements `ostraka.v1.Lease`."""
+    """Implements `ostraka.v1.Lease`, the gRPC service that grants, renews and revokes leases."""
 
     def __init__(self, gateway: Gateway, random: Random) -> None:
         super().__init__(gateway)
@@ -102,7 +102,7 @@ class LeaseService(_CommandService, LeaseServicer):
 
 
 class LockService(_CommandService, LockServicer):
-    """Implements `ostraka.v1.Lock`."""
+    """Implements `ostraka.v1.Lock`, the gRPC service for distributed locks."""
 
     def __init__(self, gateway: Gateway, clock: Clock, random: Random) -> None:
         super().__init__(gateway)
@@ -148,7 +148,7 @@ class LockService(_CommandService, LockServicer):
 
 
 class SessionService(_CommandService, SessionServicer):
-    """Implements `ostraka.v1.Session`."""
+    """Implements `ostraka.v1.Session`, the gRPC service for the client sessions that deduplicate retried writes."""
 
     async def Register(self, request: session.RegisterRequest, context: Any) -> session.RegisterResponse:
         return (await self._execute(context, Command(register=request))).register

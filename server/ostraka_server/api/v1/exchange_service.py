@@ -57,10 +57,13 @@ By then gRPC allows no new RPCs on its connection (`api/grpc/server.py`), so the
 
 
 class ExchangeService:
-    """Implements `ostraka.v1.Exchange`."""
+    """Implements `ostraka.v1.Exchange`, the gRPC service that carries many commands and replies on one stream."""
 
     def __init__(self, gateway: Gateway, limits: Limits, clock: Clock, random: Random, load: Load) -> None:
-        """`random` varies the age at which clients are asked to replace their streams."""
+        """Create the gRPC service that carries many commands and replies on one stream.
+
+        `random` varies the age at which clients are asked to replace their streams.
+        """
         self._gateway = gateway
         self._load = load
         self._limits = limits

@@ -1,6 +1,7 @@
 """Runs one attempt at a cross-shard transaction with two-phase commit.
 
-It stages (prepares) the parts of the other shards, and then commits in the anchor, the shard with the lowest key.
+It stages (prepares) the other shards' parts of the transaction, and then commits in the anchor, the shard with the
+lowest key.
 """
 
 from __future__ import annotations
@@ -47,9 +48,10 @@ class AttemptRun:
     """Sends the requests of one cross-shard transaction attempt, and records which shards must release their keys."""
 
     def __init__(self, shards: ShardClient, call: Call, plan: Plan, attempt: Attempt, *, waits: bool) -> None:
-        """If `waits` is set, the shards are prepared one after another and wait for conflicting transactions.
+        """Set up one attempt to commit a cross-shard transaction with two-phase commit.
 
-        See rule X10 in `DESIGN.md`.
+        If `waits` is set, the shards are prepared one after another and wait for conflicting transactions. Their fixed
+        order prevents deadlocks (rule X10 in `DESIGN.md`).
         """
         self._shards = shards
         self._call = call
@@ -73,9 +75,10 @@ class AttemptRun:
         """The guessed outcomes of the compares for the transaction's next attempt."""
 
     async def saved_reply(self) -> Reply | None:
-        """Return the reply that the client's session has saved for this write, if any (rule X5 in `DESIGN.md`).
+        """Return the reply that the client's session has saved for this write, if any.
 
-        This sends a commit whose check always fails, so it has no effect.
+        A saved reply takes precedence over any new attempt at the transaction (rule X5 in `DESIGN.md`). This sends a
+        commit whose check always fails, so it has no effect.
         """
         key, check = self.attempt.anchor, Part.Check(compares=[never_true(b"\0")], expected=Part.Check.ALL_HOLD)
         request = CommitRequest(attempt=self.attempt, part=Part(checks=[check]), start=key, end=key + b"\0")
@@ -85,7 +88,7 @@ class AttemptRun:
         return None if reply.HasField("stage") or reply.HasField("error") else reply
 
     async def run(self) -> Reply | Retry:
-        """Return the reply, or the reason why the transaction needs another attempt."""
+        """Run two-phase commit once. Return the reply, or the reason why the transaction must be retried."""
         participants = self._plan.participants
         if self._waits:  # A fixed order, with the anchor last, prevents deadlocks (rule X10).
             for index in reversed(participants):

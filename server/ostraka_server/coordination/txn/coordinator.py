@@ -45,7 +45,10 @@ class Coordinator:
     """Runs attempts at a cross-shard transaction until one of them produces the reply. Each node has one."""
 
     def __init__(self, shards: ShardClient, route: Callable[[Call], None], clock: Clock) -> None:
-        """`route` takes a call back if this node no longer leads its anchor, the shard with its lowest key."""
+        """Create this node's coordinator of cross-shard transactions.
+
+        `route` takes a call back if this node no longer leads the call's anchor, the shard with its lowest key.
+        """
         self._shards = shards
         self._clock = clock
         self._resolver = Resolver(shards, clock)
@@ -71,7 +74,7 @@ class Coordinator:
         return max((each.age_s for each in self.unfinished()), default=0.0)
 
     def may_commit(self, attempt: Attempt, anchor: Group) -> bool:
-        """Return whether a transaction attempt is running here, or belongs to a later leader of its deciding shard.
+        """Return whether a transaction attempt is running on this node, or under a later leader of its deciding shard.
 
         A deposed leader's entry may still be decided, but it does not end a later leader's attempts (rule X4 in
         `DESIGN.md`).
@@ -85,7 +88,7 @@ class Coordinator:
         self._tasks.start(call, partial(self._coordinate, call))
 
     def _may_be_applied(self, call: Call) -> bool:
-        return call in self._latest and self._latest[call].commit_sent  # Rule X11.
+        return call in self._latest and self._latest[call].commit_sent  # No commit, no effect (rule X11).
 
     async def _coordinate(self, call: Call) -> Reply | None:
         """Run the transaction and return its reply, or None if this node no longer leads the shard that decides it."""

@@ -77,7 +77,9 @@ class Plan:
     """The division of one transaction attempt into one part per shard."""
 
     def __init__(self, request: TxnRequest, guesses: Sequence[bool], slices: Sequence[Slice]) -> None:
-        """`slices` has the key range of each shard, starting with the anchor, which decides the transaction.
+        """Divide a cross-shard transaction into one part per shard.
+
+        `slices` has the key range of each shard, starting with the anchor, which decides the transaction.
 
         `guesses` has the expected outcomes of the compares. A missing guess counts as true.
         """
@@ -110,7 +112,7 @@ class Plan:
         return any(condition.compares for condition in self._conditions)
 
     def corrected_guesses(self, index: int, held: Sequence[bool]) -> Sequence[bool]:
-        """Return the guessed outcomes of the compares for the next attempt, given the actual outcomes in one shard."""
+        """Return which compare outcomes to assume when a transaction is retried, given their outcomes in one shard."""
         for number, (holds, check) in enumerate(zip(held, self.parts[index].checks, strict=False)):
             if check.expected == (_SOME_FAIL if holds else _ALL_HOLD):
                 return [*self.guesses[:number], holds]

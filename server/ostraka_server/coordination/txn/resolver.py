@@ -107,7 +107,7 @@ class Resolver:
     def commit(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
         """Start to apply a committed transaction in the other shards, and then to remove its commit record.
 
-        See rule X7 in `DESIGN.md`.
+        The record is removed only once every shard has applied its part (rule X7 in `DESIGN.md`).
         """
         if (name := name_of(attempt)) not in self._resolved:
             self._start_once(name, self._commit(attempt, staged))

@@ -24,7 +24,10 @@ class RollbackGuard:
     """Tracks the log sequence numbers that one node has seen from its peers, and that they have seen from it."""
 
     def __init__(self, node: str, seen: Mapping[str, int]) -> None:
-        """`node` is this node's name. `seen` holds the saved sequence number of each node."""
+        """Create the guard that detects a node whose log has been rolled back to an older state.
+
+        `node` is this node's name. `seen` holds the saved log sequence number of each node.
+        """
         self._node = node
         self._seen = dict(seen)
         self._heard: set[str] = set()

@@ -93,7 +93,10 @@ class FileStorage:
 
 
 def open_log(config: Config, cluster: int, storage: Storage, *, must_exist: bool) -> AcceptorLog:
-    """Open the acceptor log. It is created before formation is recorded as started, and must exist from then on."""
+    """Open the acceptor log.
+
+    It is created before the initial cluster formation is recorded as started, and must exist from then on.
+    """
     return AcceptorLog.open(
         storage.log(),
         f"{cluster:016x}/{config.node}".encode(),

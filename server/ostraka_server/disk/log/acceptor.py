@@ -71,7 +71,7 @@ class AcceptorLog:
     """
 
     def __init__(self, directory: Directory, owner: bytes, config: LogConfig, found: Recovered) -> None:
-        """Wrap a recovered log. Callers use `open` instead."""
+        """Wrap the state of an acceptor log that has been recovered from disk. Callers use `open` instead."""
         self._directory = directory
         self._owner = owner
         self._config = config
@@ -366,7 +366,7 @@ class AcceptorLog:
 
     @contextmanager
     def _fail_on_error(self, doing: str) -> Iterator[None]:
-        """Mark the log as failed if any exception interrupts the block, because the files' content is then unknown."""
+        """Mark the log as failed if an exception interrupts the `with` block: the files' content is then unknown."""
         try:
             yield
         except BaseException as error:

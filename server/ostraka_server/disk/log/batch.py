@@ -42,7 +42,8 @@ class Pending(NamedTuple):
 class Sealed(NamedTuple):
     """An encoded batch of log records, to be written at `manifest.start`. `data` is a whole number of sectors.
 
-    `manifest` describes the batch, and `mark` is the copy of it that is written near the start of the segment.
+    `manifest` is the description of the batch, and `mark` is a second copy of that description, which is written near
+    the start of the segment.
     """
 
     data: bytes

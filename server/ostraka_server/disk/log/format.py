@@ -5,7 +5,8 @@
   protects the header, and a hash in the header protects the payload. A length is therefore trusted only if its header
   is intact, and the payload is hashed only once.
 - A *manifest* describes the content of a batch and links it to the previous batch. It is stored both in the batch's
-  footer and in a mark. Damaged entries can therefore still be identified, and promises survive the loss of one copy.
+  footer and in a *mark* near the start of the segment. Damaged entries can therefore still be identified, and promises
+  survive the loss of one copy.
 """
 
 from __future__ import annotations
@@ -236,12 +237,15 @@ class GroupState(NamedTuple):
 
 
 def pack_state(group: int, state: GroupState) -> bytes:
-    """Encode a group's state for storage in a `Manifest`. Raises struct.error if a number is outside [0, 2**64)."""
+    """Encode a group's state for a `Manifest`, the description of a batch of log records.
+
+    Raises struct.error if a number is outside [0, 2**64).
+    """
     return _STATE.pack(group, *state.promised, *state[1:])
 
 
 def manifest_bytes(groups: int, records: int) -> int:
-    """Return the encoded length of a `Manifest`."""
+    """Return the encoded length of a `Manifest`, the description of a batch of log records."""
     return _BODY_AT + groups * STATE_BYTES + records * HEADER_BYTES
 
 
@@ -311,9 +315,10 @@ def first_manifest(segment: int, oldest: int, sequence: int, chain: bytes, state
 
 
 def unpack_manifest(data: bytes | memoryview, at: int) -> Manifest:
-    """Verify and decode the `Manifest` at the sector-aligned offset `at`. Raises Unreadable with the damaged extent.
+    """Verify and decode the `Manifest` (the description of a batch of log records) at the sector-aligned offset `at`.
 
-    The manifest's head fits in one sector and has its own CRC, so a corrupted body length is never trusted.
+    Raises Unreadable with the damaged extent. The manifest's head fits in one sector and has its own CRC, so a
+    corrupted body length is never trusted.
     """
     head = data[at + _HEAD_AT : at + _BODY_AT]
     stored = data[at + len(MANIFEST_MAGIC) : at + _HEAD_AT]

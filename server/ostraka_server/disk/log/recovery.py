@@ -121,7 +121,10 @@ def _open_segment(directory: Directory, number: int, owner: bytes, opened: ExitS
 
 
 def _read(segment: _OpenSegment, following: Manifest | None) -> _Content:
-    """Return the content of `segment`. `following` is the first `Manifest` of the next segment, if there is one."""
+    """Return the content of a log segment.
+
+    `following` is the first `Manifest` (batch description) of the next segment, if there is one.
+    """
     size = segment.identity.size
     image = Image(segment.file.read(0, size), size, blank_sector(segment.first.chain))
     content = _Content(image, segment.first)
@@ -140,9 +143,9 @@ def _read(segment: _OpenSegment, following: Manifest | None) -> _Content:
 
 
 def _restore_footers(file: File, content: _Content) -> int:
-    """Restore damaged batch footers from their second copies, the marks. Return the number restored.
+    """Restore damaged footers of log batches from their second copies (marks). Return the number restored.
 
-    The marks will soon be overwritten.
+    The second copies will soon be overwritten.
     """
     damaged = {damage.offset for damage in content.named if damage.kind == "footer"}
     footers = [batch for batch in content.batches if batch.footer_at in damaged]
@@ -191,7 +194,7 @@ def _batches_in(
     """Yield the segment's batches of records after `first` in order, each followed by the damage found in it.
 
     The scan ends with batch `through` if a later segment supplies that number, and otherwise where no batch follows. An
-    unreadable batch that no readable `Manifest` describes is yielded as damage of the kind "batch".
+    unreadable batch that no readable `Manifest` (batch description) covers is yielded as damage of the kind "batch".
     """
     last = first
     while through is None or last.sequence < through:
@@ -222,9 +225,9 @@ def _batches_in(
 def _is_torn(image: Image, piece: Unreadable, last: Manifest, listed: Sequence[Manifest]) -> bool:
     """Return whether the unreadable batch of records after `last` is torn or absent, as opposed to damaged.
 
-    It is damaged if any readable `Manifest` says that it was durable. Otherwise it is torn if and only if the
-    unreadable piece overlaps a blank sector, which still has the pattern of unwritten space. A completed sync leaves no
-    sector blank, and corruption never makes a sector blank.
+    It is damaged if any readable `Manifest` (batch description) says that it was durable. Otherwise it is torn if and
+    only if the unreadable piece overlaps a blank sector, which still has the pattern of unwritten space. A completed
+    sync leaves no sector blank, and corruption never makes a sector blank.
     """
     durable = max((manifest.durable for manifest in listed if manifest.sequence > last.sequence), default=0)
     return last.sequence >= durable and (piece.at >= len(image.data) or image.has_blank(piece))
@@ -247,9 +250,10 @@ def _damage(image: Image, batch: Manifest) -> Iterator[Damage]:
 
 
 def _before_next_footer(last: Manifest, listed: Sequence[Manifest]) -> Manifest | None:
-    """Return a substitute `Manifest` from which recovery can resume after a batch that has lost its own, or None.
+    """Return a substitute `Manifest` (batch description) for a batch of log records that has lost its own, or None.
 
-    It is derived from the nearest later footer, and describes the batch before that footer's batch.
+    Recovery can resume from it. It is derived from the nearest later footer, and describes the batch before that
+    footer's batch.
     """
     later = [footer for footer in listed if footer.sequence > last.sequence + 1 and footer.start > last.end]
     if not later:

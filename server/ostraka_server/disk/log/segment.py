@@ -64,9 +64,10 @@ class Segment:
     """
 
     def __init__(self, file: File, size: int, chain: bytes, end: int, blank_ahead: int) -> None:
-        """`chain` is the first value of the segment's hash chain.
+        """Wrap an open log segment file for appending.
 
-        `end` is the end of its last batch, and later bytes are ignored.
+        `chain` is the first value of the segment's hash chain. `end` is the end of its last batch, and later bytes are
+        ignored.
         """
         self.file = file
         self.size = size
@@ -111,7 +112,7 @@ class Segment:
 
 
 def create_segment(directory: Directory, identity: Identity, first: Manifest, blank_ahead: int) -> Segment:
-    """Create a log segment that starts with the `Manifest` `first`.
+    """Create a log segment that starts with `first`, a `Manifest` (the description of a batch of log records).
 
     It is fully durable before it gets its final name.
     """

@@ -79,7 +79,10 @@ class Block:
     """A verified block of old row versions. Its rows are addressed by index and decoded on demand."""
 
     def __init__(self, cells: Sequence[Any], name: str) -> None:
-        """Verify the column values `cells`, read from the store `name`. Raises DamagedStore."""
+        """Load and verify a block of old row versions from its column values `cells` in the store `name`.
+
+        Raises DamagedStore.
+        """
         check(cells, name)
         rows, block = cells[3:5]
         head = _head(rows)
@@ -92,7 +95,7 @@ class Block:
         self._places = range(rows)
 
     def rows(self) -> Iterator[PastFields]:
-        """Return an iterator over all rows of the block."""
+        """Return an iterator over all old row versions in this block of rows."""
         return map(self.row, self._places)
 
     def row(self, place: int) -> PastFields:
@@ -101,7 +104,7 @@ class Block:
         return self._key(place), self._text(len(self._places) + place), *numbers
 
     def find(self, key: bytes, revision: int) -> PastFields | None:
-        """Return the version of `key` that was current at `revision`, or None if it is not in this block."""
+        """Return the version of `key` that was current at `revision`, or None if it is not in this block of rows."""
         place = bisect_right(self._places, (key, revision), key=self._name)
         if place == len(self._places) or self._key(place) != key or self._modified[place] > revision:
             return None
@@ -125,7 +128,7 @@ class Block:
 
 
 def check(cells: Sequence[Any], name: str) -> None:
-    """Verify the CRC of a block from the store `name`. Raises DamagedStore."""
+    """Verify the CRC of a block of old row versions from the store `name`. Raises DamagedStore."""
     try:
         if cells[5] == _crc(*cells[:5]):
             return
@@ -149,7 +152,7 @@ def _packed(rows: Sequence[PastFields]) -> bytes:
 
 @lru_cache(BLOCK_ROWS_MAX)
 def _head(rows: int) -> Struct:
-    """Return the format of a block's header.
+    """Return the format of the header of a block of old row versions.
 
     It holds all create revisions, mod revisions, versions and end revisions, and then all key and value lengths.
     """

@@ -1,7 +1,7 @@
 """Checksums that detect corruption of a store. SQLite itself keeps none.
 
 Rule 1: The CRC of a current row covers its key, revisions, version and the separate CRC of its value. A keys-only read
-can therefore verify a row without reading the value. Old versions are verified per block (see `blocks.py`).
+can therefore verify a row without reading the value. Old versions are verified per block of rows (see `blocks.py`).
 Rule 2: Every transaction updates the row count and the sum of CRCs of each table, which are stored with the state. A
 missing, duplicated or outdated row changes the count or, with probability 1 - 2^-32, the sum.
 """

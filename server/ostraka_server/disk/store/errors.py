@@ -54,7 +54,7 @@ def named(name: str, error: sqlite3.Error | UnicodeDecodeError) -> StoreError:
 
 @contextmanager
 def translating_errors(name: str) -> Iterator[None]:
-    """Translate the SQLite errors that the block raises, using `named`."""
+    """Convert the SQLite errors that the `with` block raises to store errors that name the store."""
     try:
         yield
     except UNDERLYING as error:

@@ -108,7 +108,7 @@ class FileFactory:
     """The unused bytes that are tolerated, because returning space to the file system costs several syncs."""
 
     def __init__(self, path: Path, *, page_bytes: int = PAGE_BYTES) -> None:
-        """`page_bytes` applies only if the file does not exist yet."""
+        """Create a factory of connections to a store's SQLite file. `page_bytes` applies only if the file is new."""
         self._path = path
         self._page_bytes = page_bytes
         self.name = str(path)

@@ -13,9 +13,9 @@ from ostraka_server.values import Row
 
 
 def write_rows(connection: sqlite3.Connection, changes: Mapping[bytes, Row | None], before: Total, name: str) -> Total:
-    """Apply `changes` to the table `kv`, and return its new row count and CRC sum, which were `before`.
+    """Apply `changes` to the SQLite table of current rows, and return the table's new row count and CRC sum.
 
-    Raises DamagedStore.
+    The argument `before` holds the previous count and sum. Raises DamagedStore.
 
     Rows are written in key order, so that adjacent keys are written to their page together.
     """

@@ -163,7 +163,10 @@ _Run = Iterator[tuple[Block, list[int]]]
 def _runs(
     connection: sqlite3.Connection, start: bytes, end: bytes | None, revision: int, name: str, *, descending: bool
 ) -> Iterator[Sequence[_Run]]:
-    """Provide an iterator over the blocks in `[start, end)` for each sorted run that ends after `revision`."""
+    """Provide an iterator over the blocks of old row versions in `[start, end)`, for each sorted run of blocks.
+
+    Only runs that end after `revision` are included.
+    """
     order = "DESC" if descending else "ASC"
     through = "" if end is None else f"AND key <= {_BLOCK_OF_END}"
     query = f"""SELECT {COLUMNS} FROM past WHERE run = :run AND key >= :start {through}

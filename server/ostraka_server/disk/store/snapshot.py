@@ -90,8 +90,8 @@ def take(source: ImageSource) -> Snapshot:
 def copy_for_child(source: ImageSource, group: int, image: Image, owner: Owner) -> None:
     """Durably copy the last checkpoint of `group` into the empty `image` of another group, which `owner` names.
 
-    The source must not be written during the copy. The rows are not verified here, but when they are read. Raises
-    StoreError, OSError.
+    The source must not be written during the copy. The rows are not verified during the copy, but when they are read.
+    Raises StoreError, OSError.
     """
     try:
         connection = image.open()

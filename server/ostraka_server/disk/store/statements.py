@@ -45,7 +45,7 @@ def checked_total(found: tuple[Any, Any], name: str) -> Total:
 
 @contextmanager
 def transaction(connection: sqlite3.Connection) -> Iterator[sqlite3.Connection]:
-    """Run the block in a write transaction. It is committed on success and rolled back on any exception."""
+    """Run the `with` block in a write transaction. It is committed on success and rolled back on any exception."""
     connection.execute("BEGIN IMMEDIATE")
     try:
         yield connection
@@ -57,7 +57,7 @@ def transaction(connection: sqlite3.Connection) -> Iterator[sqlite3.Connection]:
 
 @contextmanager
 def reading(connection: sqlite3.Connection) -> Iterator[None]:
-    """Run the block in a read transaction, so that all its reads see the same checkpoint."""
+    """Run the `with` block in a read transaction, so that all its reads see the same checkpoint."""
     if connection.in_transaction:  # An enclosing block already has a transaction.
         yield
         return

@@ -50,7 +50,7 @@ class Store:
     """
 
     def __init__(self, factory: ConnectionFactory, connections: Connections) -> None:
-        """Wrap open connections. Callers use `open` instead."""
+        """Create a store from its open SQLite connections. Callers use `open` instead."""
         self._factory = factory
         self._name = factory.name
         self._writer, self._reader = connections
@@ -132,7 +132,7 @@ class Store:
     def scan_at(
         self, start: bytes, end: bytes | None, revision: int, *, values: bool, descending: bool = False
     ) -> Iterator[Iterator[Sequence[Row]]]:
-        """Like `scan`, but provide the rows as of `revision`."""
+        """Provide an iterator over batches of the rows in `[start, end)` as they were at `revision`, in key order."""
         where, bounds = _between(start, end)
         bounds["revision"] = revision
         at = f"{where} AND mod_revision <= :revision"
@@ -162,7 +162,7 @@ class Store:
         return row[0] if row is not None and start < row[0] else None
 
     def count_at(self, start: bytes, end: bytes | None, revision: int) -> tuple[int, int]:
-        """Like `count`, but count the keys that existed at `revision`."""
+        """Return the number of keys in `[start, end)` at `revision`, and the applied slot of the checkpoint."""
         where, bounds = _between(start, end)
         query = f"SELECT count(*) FROM kv WHERE {where} AND mod_revision <= :revision"
         with translating_errors(self._name), reading(self._reader):

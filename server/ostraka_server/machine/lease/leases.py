@@ -8,7 +8,7 @@ Rule 4. A key is attached to the lease of the put that wrote its current row, or
 Rule 5. A renewal never shortens the remaining time unless it sets a new TTL.
 Rule 6. A lease created by a put (`of_key`) ends when it has no keys, unless a transaction is about to attach one.
 
-All limits here are part of the entry format, as in `sessions.py`.
+All limits in this module are part of the entry format, as in `sessions.py`.
 """
 
 from __future__ import annotations
@@ -62,10 +62,13 @@ class Lease:
 
 
 class Leases:
-    """The leases of one shard. Implements `records.Part`."""
+    """The leases of one shard. They are saved in checkpoints (`records.Part`)."""
 
     def __init__(self, is_claimed: Callable[[int], bool]) -> None:
-        """`is_claimed` returns whether an unfinished cross-shard transaction puts a key with the given lease."""
+        """Create an empty table of one shard's leases.
+
+        `is_claimed` returns whether an unfinished cross-shard transaction puts a key with the given lease.
+        """
         self._is_claimed = is_claimed
         self.time_ms = 0
         """The group time, which is the clock that expires leases, as of the last log entry that carried it."""
@@ -86,7 +89,7 @@ class Leases:
         """`_touched`, `_touched_keys` and `_ticked` track the lease, key and time records that have changed."""
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
-        """See `Part.load`."""
+        """Load the leases and the time by which they expire from the records of a checkpoint."""
         time = decoded(GroupTime, records.get(TIME, b""))
         self.time_ms, self.generation = time.time_ms, time.generation
         for name, data in named(records, PREFIX):
@@ -103,7 +106,7 @@ class Leases:
             self._attach(self._table[leased.lease], key, leased.size)
 
     def changed(self) -> dict[bytes, bytes | None]:
-        """See `Part.changed`."""
+        """Return the lease records that changed since the previous call, with None for a deleted record."""
         changed: dict[bytes, bytes | None] = {KEY_PREFIX + key: self._attachment(key) for key in self._touched_keys}
         if self._ticked:
             changed[TIME] = GroupTime(time_ms=self.time_ms, generation=self.generation).SerializeToString()

@@ -41,9 +41,9 @@ class Lessor:
     """The leases and locks of one shard."""
 
     def __init__(self, layers: Layers, key_range: KeyRange, claims: Claims) -> None:
-        """`claims` are the intents of cross-shard transactions.
+        """Create the manager of one shard's leases and locks.
 
-        A lease does not end while one of them depends on it.
+        `claims` are the intents of cross-shard transactions. A lease does not end while one of them depends on it.
         """
         self.leases = Leases(self._is_claimed)
         self.overdue = Overdue(self.leases)
@@ -298,7 +298,7 @@ def lock_status(lessor: Lessor, name: bytes, owner: int) -> LockStatus:
 
 
 def position_of(lock: Lock, owner: int) -> int:
-    """Return a waiter's position in the queue, starting at 1."""
+    """Return a waiter's position in a lock's queue, starting at 1."""
     return next(place for place, each in enumerate(lock.queue, 1) if each == owner)
 
 

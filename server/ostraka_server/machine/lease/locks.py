@@ -1,7 +1,7 @@
 """The holders and waiters of locks.
 
-Rule 1. A lock has at most one holder, which holds it through a lease whose id is the owner id. The hold and the lease
-start with the grant and end together.
+Rule 1. A lock has at most one holder, which holds it through a lease whose id is the holder's id (the owner id). The
+hold and the lease start with the grant and end together.
 Rule 2. Waiters get the lock in the order in which their requests were applied. A waiter has no lease yet, so nothing
 can expire while it waits.
 Rule 3. Every change of holder increments the shard's revision, and a fencing token is
@@ -11,7 +11,7 @@ Before feature level 10 that was the generation, in hours. Now it is the base, i
 2^53 for 250 years. A token floor raises the base.
 Rule 4. A free lock and its previous holders are remembered until `FREE_MAX` other locks have been freed.
 
-All limits here are part of the entry format.
+All limits in this module are part of the entry format.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ class LockChange(NamedTuple):
 
 
 class Locks:
-    """The locks of one shard. Implements `records.Part`."""
+    """The locks of one shard. They are saved in checkpoints (`records.Part`)."""
 
     def __init__(self, leases: Leases) -> None:
         self.changes: list[LockChange] = []
@@ -121,7 +121,7 @@ class Locks:
         self._touched: dict[bytes, None] = {}
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
-        """See `Part.load`. The leases must be loaded first."""
+        """Load the locks from the records of a checkpoint. The leases must be loaded first."""
         self.token_base = self._stored_token_base = decoded(TokenBase, records.get(TOKEN_BASE, b"")).base
         for name, data in named(records, PREFIX):
             record, lock = decoded(Record, data), Lock(name)
@@ -140,7 +140,7 @@ class Locks:
         self._free.update((lock.name, None) for lock in sorted(free, key=lambda lock: lock.revision))
 
     def changed(self) -> dict[bytes, bytes | None]:
-        """See `Part.changed`."""
+        """Return the lock records that changed since the previous call, with None for a deleted record."""
         changed = {PREFIX + name: _encoded(self._table.get(name)) for name in self._touched}
         self._touched.clear()
         if self.token_base != self._stored_token_base:
@@ -182,7 +182,7 @@ class Locks:
         return lock.holder.token
 
     def grant(self, name: bytes, contender: Contender, revision: int) -> None:
-        """Grant a lock that is free and has no waiters. The owner id must not be in use as a lease id."""
+        """Grant a lock that is free and has no waiters. The new holder's id must not be in use as a lease id."""
         lock = self._table.setdefault(name, Lock(name))
         self._free.pop(name, None)
         self._hold(lock, contender, revision)
@@ -232,7 +232,10 @@ class Locks:
                 self._touched[forgotten] = None
 
     def remove(self, names: Iterable[bytes]) -> Sequence[int]:
-        """Remove locks that a split has moved to another shard. Return their holders, whose leases are still here."""
+        """Remove locks that a split has moved to another shard.
+
+        Return their holders, whose leases are still in this shard.
+        """
         gone = [self._table.pop(name) for name in names]
         for lock in gone:
             self._free.pop(lock.name, None)

@@ -18,7 +18,10 @@ class Cache:
     """
 
     def __init__(self, bytes_max: int = 16 << 20, grown: Callable[[int], object] = lambda size: None) -> None:
-        """`grown` is called with the number of bytes added, and may call `age`."""
+        """Create an empty cache of rows.
+
+        `grown` is called with the number of bytes added, and may call `age`.
+        """
         self._half = bytes_max // 2
         self._grown = grown
         self._young: dict[bytes, Row | None] = {}

@@ -13,7 +13,7 @@ _NAME = b"compacted"
 
 
 class History:
-    """The compaction revision. Implements `records.Part`."""
+    """Tracks the revision before which history has been compacted. It is saved in checkpoints (`records.Part`)."""
 
     def __init__(self) -> None:
         self.compact_revision = 0

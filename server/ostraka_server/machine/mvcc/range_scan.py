@@ -142,7 +142,10 @@ class RangeScan:
     """
 
     def __init__(self, request: RangeRequest, bytes_max: int) -> None:
-        """The request must be well-formed (`CommandSpec.check`). Its revision is ignored."""
+        """Set up a range read that is executed in steps.
+
+        The request must already have been validated (`CommandSpec.check`). Its revision field is ignored.
+        """
         self._request = request
         self._rest: tuple[bytes, bytes | None] | None = key_bounds(request.key, request.range_end)
         """The part of the range that has been neither scanned nor counted."""

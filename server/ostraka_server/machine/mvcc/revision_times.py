@@ -25,7 +25,7 @@ _RECORD_MS = 1 << 18
 
 
 class RevisionTimes:
-    """The map from times to revisions. Implements `records.Part`."""
+    """The map from times to revisions. It is saved in checkpoints (`records.Part`)."""
 
     def __init__(self) -> None:
         self._times: list[int] = []

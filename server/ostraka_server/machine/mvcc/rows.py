@@ -87,10 +87,10 @@ class Base(Protocol):
     def scan_at(
         self, start: bytes, end: bytes | None, revision: int, *, values: bool, descending: bool = False
     ) -> AbstractContextManager[Iterator[Sequence[Row]]]:
-        """Like `scan`, as of `revision`."""
+        """Provide a lazy iterator over batches of the rows in a key range as they were at `revision`."""
 
     def count_at(self, start: bytes, end: bytes | None, revision: int) -> tuple[int, int]:
-        """Like `count`, but count the keys that existed at `revision`."""
+        """Return the number of keys in `[start, end)` at `revision`, and the applied slot of the checkpoint."""
 
     def records(self) -> Mapping[bytes, bytes]:
         """Return all metadata records (the machine's state other than rows), by name."""

@@ -152,7 +152,10 @@ class _Execution:
         budget: ScanBudget,
         outcomes: Iterable[bool] = (),
     ) -> None:
-        """`outcomes` are the results of the compares, in the order in which `_outcomes` yields them."""
+        """Set up the execution of a transaction's operations.
+
+        `outcomes` are the results of the compares, in the order in which `_outcomes` yields them.
+        """
         self._budget = budget
         self._lessor = lessor
         self._outcomes = iter(outcomes)

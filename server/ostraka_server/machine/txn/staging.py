@@ -59,7 +59,10 @@ class Commit:
 
 
 class Staging:
-    """Holds a shard's staged (prepared) transaction parts and commit records. Implements `records.Part`."""
+    """Holds a shard's prepared parts of cross-shard transactions, and its commit records.
+
+    They are saved in checkpoints (`records.Part`).
+    """
 
     def __init__(self, key_range: KeyRange) -> None:
         self.claims = Claims()
@@ -169,7 +172,7 @@ class Staging:
                 self._changed[COMMIT + name_of(attempt)] = None
 
     def finish_split(self) -> None:
-        """Drop the transaction state (claims, writes, commit records) that belongs to the other shard after a split."""
+        """After a split, drop the transaction state (intents, writes, commit records) of the other shard."""
         start, end = self._key_range.range
         for stage in list(self.stages.values()):
             self.end(stage)

@@ -87,7 +87,10 @@ class Retention:
         needed_from: Callable[[], int | None],
         truncate: Callable[[int, int], None],
     ) -> None:
-        """`needed_from` returns the slot after which a snapshot's receiver needs the entries, or None."""
+        """Create the policy for how much log a group keeps for lagging replicas.
+
+        `needed_from` returns the slot after which a snapshot's receiver needs the entries, or None.
+        """
         self._group = group
         self._log = log
         self._entries_max = entries_max

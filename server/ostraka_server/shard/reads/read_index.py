@@ -243,9 +243,10 @@ class ReadIndex:
     def __init__(
         self, replica: Replica, first_nonce: int, send: Callable[[ReplicaId, ReadIndexMessage], None], clock: Clock
     ) -> None:
-        """`first_nonce` must be random and below 2**62 so that no nonce is reused after a restart.
+        """Create the component that obtains read indexes for the linearizable reads of one replica.
 
-        `send` sends a message to another replica of the group.
+        `first_nonce` must be random and below 2**62 so that no nonce is reused after a restart. `send` sends a message
+        to another replica of the group.
         """
         self.pending = PendingReads(clock, first_nonce)
         self._replica = replica

@@ -72,7 +72,10 @@ class SnapshotSink:
         install: Callable[[Image, int], Awaitable[bool]],
         space: Space,
     ) -> None:
-        """`install` has the contract of `Installer.install`."""
+        """Create the receiver of one group's snapshots.
+
+        `install` installs a received snapshot, and returns False if the replica now leads or needs a later state.
+        """
         self._group = group
         self._store = store
         self._owner = owner

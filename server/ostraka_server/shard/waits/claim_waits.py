@@ -52,7 +52,10 @@ class ClaimWaits:
     """The calls of one replica that are blocked by the claims (intents) of cross-shard transactions."""
 
     def __init__(self, clock: Clock, *, on_blocked: Callable[[], None], wake: Callable[[], None]) -> None:
-        """`on_blocked` is called when a call starts to wait, and `wake` when `take_unblocked` should be called."""
+        """Create the queue of calls that wait for cross-shard transactions to release their keys.
+
+        `on_blocked` is called when a call starts to wait, and `wake` when `take_unblocked` should be called.
+        """
         self._clock = clock
         self._on_blocked = on_blocked
         self._wake = wake

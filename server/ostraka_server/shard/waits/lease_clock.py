@@ -48,7 +48,7 @@ class LeaseClock:
         return 0 if self.ballot is None else self._started_ms + int((now - self._started_at) * 1000)
 
     def stamp(self, now: float) -> int:
-        """Like `ms`, and record that an entry carries this time."""
+        """Return the group time (the clock for leases) at `now`, and record that a log entry carries this time."""
         self._stamped_at = now
         return self.ms(now)
 

@@ -1,10 +1,10 @@
 """Long polls that wait for a lock or for a change of a lock, on the leader of its shard.
 
 Rule 1. Waiting changes no state. A call may be repeated on this or the next leader, and keeps its place in the queue.
-Rule 2. A waiter that has had no call here for `ABSENT_S` is evicted from the lock's queue, because it has crashed, is
-partitioned or has stopped waiting. A new leader gives every waiter that long to return. A waiter that is granted the
-lock while it is absent also has that long to return, or the lock is released. Once that release has been proposed, the
-waiter is never notified that it holds the lock.
+Rule 2. A waiter that has had no call on this leader for `ABSENT_S` is evicted from the lock's queue, because it has
+crashed, is partitioned or has stopped waiting. A new leader gives every waiter that long to return. A waiter that is
+granted the lock while it is absent also has that long to return, or the lock is released. Once that release has been
+proposed, the waiter is never notified that it holds the lock.
 Rule 3. At its deadline, a call receives the current status of the lock, not an error.
 """
 
@@ -33,7 +33,10 @@ class LockWaits:
     """The long polls of one replica, while it is the leader."""
 
     def __init__(self, clock: Clock, status: Callable[[Call], Reply]) -> None:
-        """`status` returns the reply with the current status of a call's lock."""
+        """Create the registry of the long polls that wait for locks on one replica.
+
+        `status` returns the reply with the current status of a call's lock.
+        """
         self._clock = clock
         self._status = status
         self._polls = DeadlineQueue[None](clock, self._on_timeout, self._on_drop)
