@@ -108,7 +108,7 @@ class Coordinator:
 
     async def _retry_until_done(self, call: Call) -> Reply | None:
         request, bounds = as_transaction(call.parsed), call.bounds
-        assert bounds is not None, "a cross-shard transaction must have a key range"
+        assert bounds is not None, "a cross-shard transaction must access at least one key"
         guesses: Sequence[bool] = ()
         waits = False
         while self._clock.now() < call.deadline:

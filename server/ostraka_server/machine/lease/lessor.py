@@ -162,7 +162,7 @@ class Lessor:
         if not self.leases.is_free(lease):
             return Rejected(
                 common_pb2.INVALID,
-                f"lease id {lease} is in use or has just expired: choose a different lease or owner id",
+                f"lease id {lease} is in use or has just expired: choose another id for the lease or lock holder",
             )
         return _TOO_MANY_LEASES if len(self.leases) >= LEASES_MAX else None
 
