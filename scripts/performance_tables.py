@@ -181,7 +181,7 @@ TABLES = {
 def headlines(results: Results) -> str:
     """Render the README's figures, and say what they compare."""
     throughput = Measurements(
-        ("500 callers, 128-byte values", "Ostraka, Python SDK (batched):", "etcd 3.5, Go client (unbatched):"),
+        ("500 callers, 128-byte values", "Ostraka, Python SDK (batched):", "etcd 3.4, Go client (unbatched):"),
         [
             ("etcd-get-500", "Linearizable gets/s", "{ostraka/s}", "{etcd/s}"),
             ("etcd-put-500", "Puts/s", "{ostraka/s}", "{etcd/s}"),
