@@ -2,7 +2,7 @@
 
 Each client submits its calls through a `Portal`.
 
-1. Any number of threads can call concurrently. Calls that are submitted in the same iteration share one frame.
+1. Any number of threads can call concurrently. Calls submitted in the same loop iteration share one gRPC message.
 2. Every call ends within the asyncio client's deadline. This module adds no timeout of its own.
 3. If a thread stops waiting, for example on KeyboardInterrupt, its call is cancelled and withdrawn from the node.
 4. Calls raise ClientClosed after `close`, and in a process that was forked after any client's first call. They raise

@@ -37,7 +37,7 @@ ABSENT = Register(None, 0, False)
 
 
 class Effect(NamedTuple):
-    """An operation to be linearized in [call, before]: a successful one, or a write that may have been applied."""
+    """A successful operation, or a write that may have been applied, with the time interval of its effect."""
 
     operation: Operation
     call: float

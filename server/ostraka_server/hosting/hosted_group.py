@@ -215,7 +215,9 @@ class HostedGroup:
     async def copy_store(self, parent: HostedGroup) -> None:
         """Copy the parent shard's store and switch to the copy. Raises StoreError or OSError."""
         if not self._node.space.has_room(size := parent._factory.size):
-            raise StoreError(f"copying the parent's store of {size} bytes would use the disk reserve: free disk space")
+            raise StoreError(
+                f"copying the parent's store of {size} bytes would leave too little free disk space: add space"
+            )
         number, image = parent.group.id, self._factory.begin()
         with self._node.space.set_aside(size):
             await self._node.snapshot_runner.run(lambda: copy_for_child(parent._factory, number, image, self._owner))

@@ -82,7 +82,7 @@ class StateDigest:
         self._hash.update(_CLIENT.pack(b"-", client))
 
     def numbered(self, client: int, sequence: int, answered_below: int, *, again: bool) -> None:
-        """Hash a write in a session. Its effects follow, unless it is a retry (`again`)."""
+        """Add a write's session and sequence number to the state digest. `again` marks a retry without effects."""
         self._hash.update(_NUMBERED.pack(b"A" if again else b"S", client, sequence, answered_below))
 
     def lease(self, lease: int, deadline_ms: int) -> None:

@@ -129,7 +129,7 @@ class Applier:
 
     @property
     def unread(self) -> tuple[int, int] | None:
-        """The first and last slot of the decided entries that the driver must read from the log for `refill`."""
+        """The first and last slot of the decided entries that must be read from the log before they are applied."""
         return None if self.lost else self._backlog.unread(self.decided_through)
 
     @property

@@ -37,6 +37,9 @@ class Graph:
             edges[target] = edges.get(target, 0) | kind
 
     def auxiliary(self) -> int:
-        """Add an auxiliary node, which replaces many edges between transactions, and return its number."""
+        """Add a node that represents no transaction to the dependency graph, and return its number.
+
+        Routing edges through it connects M transactions to N others with M + N edges instead of M * N.
+        """
         self.out.append({})
         return len(self.out) - 1

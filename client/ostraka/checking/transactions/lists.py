@@ -123,7 +123,9 @@ class _Lists:
         for value, writer in zip(values, writers, strict=True):
             appended = self._writes.values(writer, key)[counts[writer] : counts[writer] + 1]
             if appended and appended[0] != value:
-                reason = f"T1 read {value!r} of {key!r} where T2 had first appended {appended[0]!r}"
+                reason = (
+                    f"T1 read {value!r} in the list {key!r} without T2's earlier append of {appended[0]!r} before it"
+                )
                 yield self._anomaly(Phenomenon.INCOMPATIBLE_ORDER, [reader, writer], reason)
                 return
             counts[writer] += 1

@@ -85,7 +85,9 @@ class _Check(Generic[Request, Answer]):
         if request != seen.request:
             yield self._violation(1, f"appears as {brief(request)} in the decided order, at position {place}", number)
         if first != place:
-            yield self._violation(1, f"took effect twice, at positions {first} and {place}", number)
+            yield self._violation(
+                1, f"took effect twice, at positions {first} and {place} of the decided order", number
+            )
         if seen.outcome is Outcome.FAILED:
             yield self._violation(1, f"was reported as failed but is in the decided order, at position {place}", number)
         if seen.outcome is Outcome.OK and seen.answer != answer:

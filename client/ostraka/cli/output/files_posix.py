@@ -77,7 +77,10 @@ def _is_same_file(path: Path, descriptor: int) -> bool:
 
 
 def _copy_permissions(file: Path, descriptor: int) -> None:
-    """Copy the mode and, if permitted, the owner of `file` to an open file. Use the default mode if it is missing."""
+    """Give an open file the mode and, if permitted, the owner of `file`.
+
+    If `file` does not exist, the open file gets the default mode for new files.
+    """
     try:
         before = file.stat()
     except FileNotFoundError:

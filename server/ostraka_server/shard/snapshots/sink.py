@@ -210,7 +210,7 @@ class SnapshotSink:
         """Log that an offered snapshot does not fit on the disk, but only once, because it is offered repeatedly."""
         if offer.digest != self._too_large:
             self._too_large = offer.digest
-            self._log_failure(f"a snapshot of {offer.size} bytes would use the disk reserve: free disk space")
+            self._log_failure(f"a snapshot of {offer.size} bytes would leave too little free disk space: add space")
 
     def _log_failure(self, why: str) -> None:
         """Log a disk problem. It is not fatal, because the replica can vote without the snapshot."""

@@ -108,7 +108,7 @@ class SnapshotSource:
         await self._remove()
         size = self._store.size
         if not self._space.has_room(size):
-            return self._log_failure(f"a snapshot of {size} bytes would use the disk reserve: free disk space")
+            return self._log_failure(f"a snapshot of {size} bytes would leave too little free disk space: add space")
         self._is_creating = True
         try:
             with self._space.set_aside(size):
