@@ -15,7 +15,6 @@ RUN, DEV = (sources.ROOT / "requirements" / name for name in ("run.txt", "dev.tx
 FILES = [
     sources.ROOT / "pyproject.toml",
     *sorted((sources.ROOT / "requirements").iterdir()),
-    sources.ROOT / "bench" / "etcd" / "requirements.txt",
 ]
 
 
