@@ -1,5 +1,8 @@
 """Awaitable requests, for front ends that have one request per RPC: any command, and the long polls of locks.
 
+A timeout only ends one long poll and is not an error. The leader replies to a long poll at its deadline, so a node that
+has forwarded it usually times out first.
+
 `batcher.py` adds batching for puts and gets.
 """
 
@@ -71,7 +74,7 @@ async def acquire(
             if not reply.HasField("error"):
                 response = reply.acquire
                 response.waited_ms += int((sent_at - began) * 1000)
-            elif _has_timed_out(reply):
+            elif is_timeout(reply):
                 response.waited_ms = int((clock.now() - began) * 1000)
             else:
                 return reply
@@ -99,17 +102,9 @@ async def observe(gateway: Gateway, request: LocksRequest) -> AsyncIterator[Lock
                 yield reply.locks
             seen = max(seen, revision)
             request.after_revision = seen or 1  # Revision 1 precedes the first change of every lock.
-        elif not (request.after_revision and _has_timed_out(reply)):
+        elif not (request.after_revision and is_timeout(reply)):
             yield reply
             return
-
-
-def _has_timed_out(reply: Reply) -> bool:
-    """Return whether a long poll has merely ended.
-
-    The leader replies to a long poll at its deadline, so a node that has forwarded it usually times out first.
-    """
-    return is_timeout(reply)
 
 
 def timeout_ms(timeout_s: float | None) -> int:
