@@ -2,8 +2,8 @@
 
 Those releases forward clients' requests over the client port. This node does the same when it sends to one of them, and
 needs nothing special to receive. Their client port rejects the steps of two-phase commit, so steps travel as `Errand`
-replica messages in both directions. An errand can be lost or repeated, which every step tolerates, and it can be
-neither cancelled nor relayed.
+replica messages in both directions. Such a message can be lost or repeated, which every step tolerates. It cannot be
+cancelled or relayed.
 
 Nothing else in the node knows about these two paths. Delete this module when those releases are no longer supported.
 """
@@ -66,7 +66,7 @@ class LegacyAdapter:
         self._addresses = addresses
         self._clock = clock
         self._connections = ConnectionPool(self._transport, clock, on_failure=_log_failure)
-        self._nonce = random.getrandbits(62)  # A reply to an earlier process must not match a current errand.
+        self._nonce = random.getrandbits(62)  # A reply to an earlier process must not match a current request.
         self._pending: dict[int, OnReply] = {}
 
     async def close(self) -> None:
