@@ -1,4 +1,4 @@
-"""Protocol front ends, which translate requests into commands for the gateway, and the servers that they run on."""
+"""The node's gRPC and HTTP servers, and the services that translate client requests into commands for the shards."""
 
 
 class PortTaken(Exception):

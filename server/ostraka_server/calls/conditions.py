@@ -78,7 +78,10 @@ class Condition(Enum):
         self.code, self.reason, self.retry_after_ms = code, reason, retry_after_ms
 
     def reply(self, message: str, *, surely_not_done: bool = True, **details: Any) -> Reply:
-        """Build the error reply. `details` are further fields of `ErrorDetail`."""
+        """Build the error reply for a call that failed with this condition.
+
+        `details` are further fields of `ErrorDetail`.
+        """
         detail = ErrorDetail(
             reason=self.reason, surely_not_done=surely_not_done, retry_after_ms=self.retry_after_ms, **details
         )
@@ -86,7 +89,7 @@ class Condition(Enum):
 
 
 def should_retry_separately(reply: Reply) -> bool:
-    """Return whether the callers that shared a command should each send their own request after this reply.
+    """Return whether requests that were batched into one command should be retried separately after this error reply.
 
     The error may concern only one of them. Under overload, however, separate requests would only add to the load.
     """
@@ -104,13 +107,13 @@ def named_leader(reply: Reply) -> str:
 
 
 def is_transient(reply: Reply) -> bool:
-    """Return whether the error came from a split, a leader change or a timeout, which a retry may not meet."""
+    """Return whether an error reply was caused by a split, a leader change or a timeout, so that a retry may succeed."""
     detail = reply.error.detail
     return detail.reason in _TRANSIENT or not detail.surely_not_done
 
 
 def is_overloaded(reply: Reply) -> bool:
-    """Return whether the same request may succeed after the reply's `retry_after_ms`, once there is capacity."""
+    """Return whether a reply is an overload error, after which the request may be retried in `retry_after_ms`."""
     return reply.error.detail.reason == Reason.OVERLOADED
 
 

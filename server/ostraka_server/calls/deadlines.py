@@ -16,15 +16,15 @@ from ostraka.clock import Clock, Timer
 from ostraka_server.calls.call import Call
 
 RESOLUTION_S = 0.025
-"""The minimum time between two scans of one queue."""
+"""The minimum time between two scans of a queue for calls that have timed out."""
 
 V = TypeVar("V")
 
 
 class DeadlineQueue(Generic[V]):
-    """The calls that wait for one owner, in the order in which they were added, each with a value of the owner's.
+    """Holds waiting calls in arrival order, each with an arbitrary value, and times them out at their deadlines.
 
-    The owner decides only when a call can continue, and then removes it. Nearly all calls finish long before their
+    The component that owns the queue removes a call when it can continue. Nearly all calls finish long before their
     deadline, so the queue keeps no sorted structure: it sets one timer for the earliest timeout, and scans its calls
     when that timer fires. Adding a call costs one dictionary entry and one comparison.
     """
@@ -97,7 +97,7 @@ class DeadlineQueue(Generic[V]):
         return calls
 
     def drop(self, call: Call) -> None:
-        """Remove a call that is in this queue, and notify the owner. `Call.respond` calls this."""
+        """Remove a call from this queue and run the `on_drop` callback, for example because the call has got its reply."""
         value = self.remove(call)
         if self._on_drop is not None:
             self._on_drop(call, value)

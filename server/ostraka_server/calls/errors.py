@@ -29,7 +29,7 @@ _REJECTIONS = {
 
 
 def rejected(result: Rejected) -> Reply:
-    """Convert an error from validation or from the state machine."""
+    """Convert a `Rejected` result from request validation or from the state machine to an error reply."""
     condition = _REJECTIONS[result.reason]
     return condition.reply(result.message, compact_revision=result.compact_revision, token=result.token)
 
@@ -38,17 +38,17 @@ def rejected(result: Rejected) -> Reply:
 
 
 def invalid(message: str) -> Reply:
-    """The request is malformed and can never succeed."""
+    """Build the error for a request that is malformed and can never succeed."""
     return Condition.INVALID.reply(message)
 
 
 def too_large(message: str) -> Reply:
-    """A limit is exceeded; the message names it."""
+    """Build the error for a request or response that exceeds a size limit. `message` must name that limit."""
     return Condition.TOO_LARGE.reply(message)
 
 
 def several_shards(kind: str, shards: Sequence[int]) -> Reply:
-    """A request that is limited to one shard spans several.
+    """Build the error for a request that spans several shards although its kind is limited to one.
 
     The message names only the first and the last shard, because the request may have no keys in those between.
     """
@@ -58,29 +58,29 @@ def several_shards(kind: str, shards: Sequence[int]) -> Reply:
 
 
 def future_revision(message: str) -> Reply:
-    """This replica has not reached the revision yet."""
+    """Build the error for a read at a revision that this replica has not reached yet."""
     return Condition.FUTURE_REVISION.reply(message)
 
 
 def no_such_shard(shard: int) -> Reply:
-    """The shard layout has no shard with this number."""
+    """Build the error for a request that names a shard that does not exist."""
     return Condition.NO_SUCH_SHARD.reply(f"there is no shard {shard}")
 
 
 def no_such_node(node: str) -> Reply:
-    """The group has no replica on that node."""
+    """Build the error for a request that names a node that has no replica of the requested shard."""
     return Condition.NO_SUCH_NODE.reply(
         f"node {node!r} has no replica of the shard: see `ostraka members` for the node names"
     )
 
 
 def fenced(message: str, token: int) -> Reply:
-    """A fenced write's lock is not held with its token. `token` is the current one, or 0 if the lock is free."""
+    """Build the error for a write with a stale fencing token. `token` is the lock's current one, or 0 if it is free."""
     return Condition.FENCED.reply(message, token=token)
 
 
 def answer_lost() -> Reply:
-    """An earlier attempt of this write was applied, but its response was too large to keep."""
+    """Build the error for a retried write that was already applied, but whose response was too large to save."""
     message = (
         "the write was applied by an earlier attempt, but the keys and values in its response were too large to "
         "keep for a retry: read the keys instead of repeating the write"
@@ -89,7 +89,7 @@ def answer_lost() -> Reply:
 
 
 def deadline(*, surely_not_done: bool) -> Reply:
-    """The call's own deadline passed."""
+    """Build the error for a call whose deadline has passed. `surely_not_done` says that it definitely had no effect."""
     outcome = (
         "the request had no effect" if surely_not_done else "whether the request took or will take effect is unknown"
     )
@@ -97,7 +97,7 @@ def deadline(*, surely_not_done: bool) -> Reply:
 
 
 def cancelled() -> Reply:
-    """The caller cancelled the call."""
+    """Build the error for a call that its client has cancelled. Whether the call took effect is unknown."""
     message = "the caller cancelled the request; whether it took or will take effect is unknown"
     return Condition.CANCELLED.reply(message, surely_not_done=False)
 
@@ -106,21 +106,21 @@ def cancelled() -> Reply:
 
 
 def needs_upgrade(what: str, level: int) -> Reply:
-    """The request uses a feature above the shard's feature level."""
+    """Build the error for a request that uses a feature that is disabled until the cluster's upgrade is finished."""
     return Condition.LEVEL_TOO_LOW.reply(
         f"{what} needs feature level {level}: upgrade every node, then run `ostraka upgrade --finish`"
     )
 
 
 def newer_request(node: str) -> Reply:
-    """The request cannot be executed, and it contains fields that only a newer release defines."""
+    """Build the error for a request that this node cannot execute because it has fields of a newer release."""
     return Condition.RELEASE_TOO_OLD.reply(
         f"the request uses a feature that the release on node {node} does not have: upgrade the node"
     )
 
 
 def upgrade_blocked(level: int, missing: Sequence[str]) -> Reply:
-    """The cluster cannot be raised to the feature level yet."""
+    """Build the error for an upgrade that cannot be finished yet. `missing` lists the unmet conditions."""
     return Condition.UPGRADE_BLOCKED.reply(
         f"the cluster cannot be raised to feature level {level} yet: {'; '.join(missing)}"
     )
@@ -130,18 +130,18 @@ def upgrade_blocked(level: int, missing: Sequence[str]) -> Reply:
 
 
 def wrong_shard(message: str) -> Reply:
-    """The key belongs to another shard. Gateways reroute calls, so callers see this only if they cannot."""
+    """Build the error for a request whose keys belong to another shard. Clients see it only if rerouting fails."""
     return Condition.WRONG_SHARD.reply(message)
 
 
 def not_leader(shard: int, leader: str, address: str) -> Reply:
-    """Another node is the leader. This is returned only for calls that a gateway has already forwarded."""
+    """Build the error that redirects a request to its shard's leader. Only already forwarded calls receive it."""
     message = f"shard {shard} is led by {leader} at {address}: send the request there"
     return Condition.NOT_LEADER.reply(message, leader_node=leader, leader_address=address)
 
 
 def no_leader(shard: int) -> Reply:
-    """No leader is known, and the call has timed out or cannot wait."""
+    """Build the error for a call that has timed out, or cannot wait, while its shard has no known leader."""
     return Condition.NO_LEADER.reply(
         f"this node knows of no leader for shard {shard}; a majority of its replicas may be down or unreachable: "
         "try again"
@@ -149,7 +149,7 @@ def no_leader(shard: int) -> Reply:
 
 
 def no_read_index() -> Reply:
-    """This node cannot get a read index, so the caller should send the read to another node."""
+    """Build the error for a read for which this node cannot get a read index from the shard's leader."""
     return Condition.NO_READ_INDEX.reply(
         "this node cannot confirm with the shard's leader that its data is current, and may be partitioned "
         "from it: send the request to another node"
@@ -157,14 +157,14 @@ def no_read_index() -> Reply:
 
 
 def connection_lost(node: str, *, surely_not_done: bool) -> Reply:
-    """The connection to the node to which the call was forwarded was lost."""
+    """Build the error for a call that was forwarded to the leader `node` over a connection that was then lost."""
     outcome = "the request had no effect" if surely_not_done else "whether the write took effect is unknown"
     message = f"the connection to the leader, node {node}, was lost; {outcome}"
     return Condition.CONNECTION_LOST.reply(message, surely_not_done=surely_not_done)
 
 
 def outcome_unknown(shard: int) -> Reply:
-    """The replica that proposed the write was rebuilt from a snapshot, which does not identify individual writes."""
+    """Build the error for a write whose outcome is unknown because the proposing replica was rebuilt from a snapshot."""
     message = f"the replica of shard {shard} was rebuilt from a snapshot; whether the write took effect is unknown"
     return Condition.REPLICA_REBUILT.reply(message, surely_not_done=False)
 
@@ -173,15 +173,15 @@ def outcome_unknown(shard: int) -> Reply:
 
 
 def claimed(message: str) -> Reply:
-    """The request conflicts with the claims (intents) of a cross-shard transaction.
+    """Build the error for a request that needs keys that an unfinished cross-shard transaction holds.
 
-    Ordinary calls wait for the claims to be released. Only other cross-shard transactions receive this error.
+    Only other cross-shard transactions receive this error. Ordinary calls wait for the keys to be released.
     """
     return Condition.CLAIMED.reply(message)
 
 
 def still_claimed() -> Reply:
-    """A read has waited too long for a cross-shard transaction to finish."""
+    """Build the error for a read that has waited too long for a cross-shard transaction to finish."""
     return Condition.STILL_CLAIMED.reply(
         "an unfinished cross-shard transaction holds keys that this request reads, and one of its shards may "
         "have no leader: try again, and check `ostraka txns`"
@@ -200,7 +200,10 @@ def batch_would_wait() -> Reply:
 
 
 def batch_blocked() -> Reply:
-    """A client's batch has waited too long for a cross-shard transaction. The SDK then sends each call separately."""
+    """Build the error for a client's batch that has waited too long for a cross-shard transaction.
+
+    The SDK then sends each call of the batch separately.
+    """
     return Condition.BATCH_BLOCKED.reply(
         "an unfinished cross-shard transaction holds some of the keys in this batch: send each request separately"
     )
@@ -210,12 +213,12 @@ def batch_blocked() -> Reply:
 
 
 def overloaded(what: str) -> Reply:
-    """A bounded queue is full."""
+    """Build the overload error for a request that is rejected because the queue or limit named by `what` is full."""
     return Condition.QUEUE_FULL.reply(f"{what} is full: try again in {Condition.QUEUE_FULL.retry_after_ms} ms")
 
 
 def disk_low(directory: str, free_bytes: int, needed_bytes: int) -> Reply:
-    """A write would use the reserved disk space that the node needs to keep running."""
+    """Build the error for a write that would use the disk space that the node reserves to keep running."""
     return Condition.DISK_LOW.reply(
         f"the disk of {directory} has {free_bytes} bytes free, but writes need {needed_bytes} "
         "(disk_reserve_bytes plus one log segment): create free space or enlarge the disk, and writes resume "
@@ -224,7 +227,10 @@ def disk_low(directory: str, free_bytes: int, needed_bytes: int) -> Reply:
 
 
 def responses_unread(bytes_max: int) -> Reply:
-    """The client does not read its replies. This ends the stream, and calls in flight may still take effect."""
+    """Build the error that ends a stream whose client does not read its replies.
+
+    Calls in flight may still take effect.
+    """
     message = (
         f"the unread responses on this stream exceed unsent_bytes_per_stream_max ({bytes_max} bytes): read "
         "responses sooner, or request less data at a time"
@@ -233,7 +239,7 @@ def responses_unread(bytes_max: int) -> Reply:
 
 
 def stream_expired(grace_ms: int) -> Reply:
-    """The client keeps using a stream that it was asked to replace. This ends the stream, like `responses_unread`."""
+    """Build the error that ends a stream that its client was asked to replace but has kept open for too long."""
     message = (
         f"the stream was still open connection_age_grace_ms ({grace_ms} ms) after the node asked the client to "
         "retire it: open a new stream"
@@ -242,19 +248,19 @@ def stream_expired(grace_ms: int) -> Reply:
 
 
 def not_ready(missing: str) -> Reply:
-    """The cluster is still being formed."""
+    """Build the error for a request that arrives while a new cluster is still forming and is waiting for `missing`."""
     return Condition.FORMING.reply(
         f"the cluster is still forming and is waiting for {missing}: start every node, then try again"
     )
 
 
 def loading() -> Reply:
-    """The node has just started and is still opening its stores."""
+    """Build the error for a request that arrives while the node is still loading its data after a start."""
     return Condition.LOADING.reply("the node is still loading its data: try again, or use another node")
 
 
 def shutting_down(node: str) -> Reply:
-    """The node is stopping and accepts no new requests."""
+    """Build the error for a request that arrives while the node is shutting down."""
     return Condition.SHUTTING_DOWN.reply(f"node {node} is shutting down: send the request to another node")
 
 
@@ -262,19 +268,19 @@ def shutting_down(node: str) -> Reply:
 
 
 def transfer_busy(shard: int, why: str) -> Reply:
-    """The leader cannot start a transfer of leadership now, but soon will be able to."""
+    """Build the error for a leadership transfer that cannot start now, but may be retried soon."""
     return Condition.TRANSFER_BUSY.reply(f"leadership of shard {shard} cannot be transferred now: {why}")
 
 
 def transfer_failed(shard: int, node: str, why: str, *, surely_not_done: bool) -> Reply:
-    """The target of a transfer did not become the leader in time."""
+    """Build the error for a leadership transfer whose target node did not become the leader in time."""
     outcome = "was abandoned" if surely_not_done else "has an unknown outcome"
     message = f"the transfer of shard {shard} to {node} {outcome}: {why}"
     return Condition.TRANSFER_FAILED.reply(message, surely_not_done=surely_not_done)
 
 
 def no_shard_number(shard: int) -> Reply:
-    """A split has to wait until the system group has allocated a number for the child shard."""
+    """Build the error for a shard split that cannot start because no number has been allocated for the new shard yet."""
     return Condition.NO_SHARD_NUMBER.reply(
         f"shard {shard} cannot be split yet, because no number has been allocated for the new shard: check that "
         "the system group has a leader with free disk space and is at the latest feature level (see `ostraka "
@@ -283,6 +289,6 @@ def no_shard_number(shard: int) -> Reply:
 
 
 def split_interrupted(shard: int) -> Reply:
-    """The node proposed a split, and lost the leadership before the split was decided."""
+    """Build the error for a shard split whose outcome is unknown because the leader changed after proposing it."""
     message = f"the leader of shard {shard} changed; whether the shard was split is unknown: see `ostraka shards`"
     return Condition.SPLIT_INTERRUPTED.reply(message, surely_not_done=False)

@@ -27,13 +27,13 @@ _NUMBERS: Mapping[CommandSpec[Any], Sequence[str]] = {
     RELEASE: ("released",),
     PROCLAIM: (),
 }
-"""The response fields that the numbers of a `NumbersResult` stand for, in order."""
+"""For each lease or lock command, the response fields that receive the numbers in its result, in order."""
 
 
 def fill_numbers(reply: Reply, spec: CommandSpec[Any], request: Any, numbers: Sequence[int]) -> ResponseHeader:
-    """Fill in the response to a lease or lock command, and return its header for the caller to complete.
+    """Copy the `numbers` that a lease or lock command returned into `reply`, and return the reply's unfilled header.
 
-    Raises KeyError if the response to the command does not consist of numbers.
+    Raises KeyError if `spec` is not such a command.
     """
     if spec is RENEW:
         reply.renew.remaining_ms.extend(numbers[: len(request.leases)])

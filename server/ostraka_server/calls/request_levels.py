@@ -1,4 +1,4 @@
-"""The feature level of every request field that was added after the first release.
+"""Records the feature level (cluster version) that each request field added after the first release requires.
 
 An older node skips a field that it does not know. If a leader proposed such a field, old and new replicas would execute
 the same entry differently and diverge. Every field and enum value that a release lacks is therefore listed in this
@@ -21,7 +21,7 @@ from ostraka_server.levels import Level
 
 
 class Feature(NamedTuple):
-    """A part of the API that a shard accepts only from `level` on."""
+    """A part of the API that a shard accepts only once it has been upgraded to the feature level `level`."""
 
     level: Level
     description: str
@@ -41,7 +41,7 @@ GUARDED: Final[Mapping[str, Feature]] = {
         Level.TRANSACTIONS, "a transaction that writes after reading a range", writes_only=True
     ),
 }
-"""Fields and enum values that are rejected below their level, by their full protobuf names.
+"""The request fields and enum values that are rejected until a shard reaches their feature level, by protobuf name.
 
 The level of a whole command comes from the command table.
 """
@@ -90,7 +90,7 @@ def _features_above(message: Message, level: int) -> Iterator[Feature]:
 
 @cache
 def _leads_above(field: FieldDescriptor, level: int) -> bool:
-    """Return whether the field can hold anything that is guarded above `level`. Other fields need no inspection."""
+    """Return whether a protobuf field, or any field nested in it, requires a feature level above `level`."""
     seen, unvisited = {field}, [field]
     while unvisited:
         each = unvisited.pop()

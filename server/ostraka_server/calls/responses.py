@@ -40,7 +40,7 @@ def needs_other_shards(call: Call, result: Result) -> bool:
 
 
 class ReplyBuilder:
-    """Builds the replies of one replica of one shard."""
+    """Builds the API replies of one shard's replica from the results of its state machine."""
 
     def __init__(self, *, cluster: int, shard: int, node: str, range_bytes_max: int) -> None:
         self.cluster = cluster
@@ -98,7 +98,7 @@ class ReplyBuilder:
         return reply
 
     def to_read(self, call: Call, machine: Machine, ballot_round: int) -> Reply:
-        """Execute a read on the machine in a single step, and build its reply."""
+        """Execute a read of keys on a shard's state machine in a single step, and build its reply."""
         reply = Reply()
         header = READERS[call.spec](reply, call.request, machine, self._range_bytes_max)
         if isinstance(header, Rejected):
@@ -147,9 +147,10 @@ def _sequence_reused() -> Reply:
 def _fill_by_request(
     reply: Reply, call: Call, result: results.NumbersResult | results.BatchResult, machine: Machine
 ) -> ResponseHeader:
-    """Fill in a result that can be interpreted only with its request.
+    """Fill `reply` from the result of a lease, lock or batch command, and return the reply's header.
 
-    Raises KeyError or ValueError if the result belongs to a different request.
+    The call's request determines what the result's numbers mean. Raises KeyError or ValueError if the result belongs to
+    a different request.
     """
     if isinstance(result, results.NumbersResult) and call.spec is TOKEN_FLOOR:
         reply.token_floor.end = machine.key_range.end  # A shard that was split off since has inherited the floor.
@@ -186,7 +187,10 @@ def _read_key(reply: Reply, request: GetRequest, machine: Machine, bytes_max: in
 
 
 def _read_keys(reply: Reply, request: GetsRequest, machine: Machine, bytes_max: int) -> ResponseHeader:
-    """Add rows until the response reaches its size limit. `count` is set to the number of keys that were read."""
+    """Read a batch of keys into `reply` until it reaches `bytes_max`.
+
+    Its `count` is the number of keys that were read.
+    """
     response, keys = reply.range, request.keys
     response.read_revision, response.count = machine.revision, len(keys)
     size, rows = 0, list[Row]()

@@ -34,7 +34,10 @@ def clipped(request: M, start: bytes, end: bytes) -> M | None:
 
 
 def clipped_operation(operation: Operation, start: bytes, end: bytes) -> Operation | None:
-    """Apply `clipped` to an operation, which must not be a nested transaction."""
+    """Restrict a transaction's operation to the keys [start, end), or return None if it has no keys there.
+
+    The operation must not be a nested transaction.
+    """
     kind = operation.WhichOneof("request") or ""
     request = getattr(operation, kind)
     if kind == "leased_put":

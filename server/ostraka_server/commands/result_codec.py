@@ -32,7 +32,7 @@ from ostraka_server.wire.record_pb2 import Answer
 
 
 class KeyValues(Protocol):
-    """A repeated field of rows."""
+    """A repeated protobuf field of `KeyValue` messages."""
 
     def add(self) -> KeyValue: ...
 
@@ -59,7 +59,7 @@ def _rows(kvs: Iterable[KeyValue]) -> tuple[Row, ...]:
 
 
 def fill_range(response: RangeResponse, found: RangeResult) -> None:
-    """Fill in a page of rows."""
+    """Copy the rows, the count and the `more` flag of a range read's result into its protobuf response."""
     fill_rows(response.kvs, found.rows)
     response.more, response.count = found.more, found.count
 
@@ -93,7 +93,7 @@ def fill_response(to: Reply | OperationResponse, result: OperationResult) -> Res
 
 
 def encode_result(to: Answer, result: Result | OperationResult) -> None:
-    """Encode a result for a session record."""
+    """Encode a write's result into `to`, the form in which a checkpoint stores it for retries of that write."""
     if isinstance(result, PutResult):
         to.put.revision = result.revision
         if result.prev is not None:
@@ -143,7 +143,7 @@ def _encode_read(to: Answer, result: ReadResult) -> None:
 
 
 def decode_result(answer: Answer) -> Result | OperationResult:
-    """Decode a result that `encode_result` encoded."""
+    """Decode a write's result that was stored in a checkpoint for retries. This reverses `encode_result`."""
     match answer.WhichOneof("result"):
         case "put":
             return PutResult(answer.put.revision, _row(answer.put.prev) if answer.put.HasField("prev") else None)

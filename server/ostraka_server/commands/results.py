@@ -53,16 +53,17 @@ class BatchResult(NamedTuple):
 
 
 class StagedResult(NamedTuple):
-    """The result of staging (preparing) one shard's part of a cross-shard transaction.
+    """The result of preparing one shard's part of a cross-shard transaction, the first phase of two-phase commit.
 
-    A `slot` of 0 means that a check did not have the expected outcome, so nothing was executed or prepared.
+    A `slot` of 0 means that the compares did not have the outcome that the coordinator expected, so nothing was
+    executed or prepared.
     """
 
     revision: int
     group: int
     slot: int
     held: Sequence[bool]
-    """For each check, whether all of its compares were true."""
+    """For each group of compares that the shard evaluated, whether all of them were true."""
     results: Sequence[OperationResult]
 
 
@@ -90,7 +91,7 @@ class OutcomeResult(NamedTuple):
 
 
 class AnswerLost(NamedTuple):
-    """An earlier attempt of the write was applied, but its result was too large to keep."""
+    """Replaces a write's result that was too large to save for retries. It tells a retry that the write was applied."""
 
 
 class Rejected(NamedTuple):
@@ -99,14 +100,14 @@ class Rejected(NamedTuple):
     reason: common_pb2.Reason.ValueType
     message: str
     compact_revision: int = 0
-    """For COMPACTED, the oldest readable revision."""
+    """The oldest readable revision, if the error's reason is COMPACTED."""
     token: int = 0
-    """For FENCED, the current holder's token, or 0 if the lock is free."""
+    """The lock's current fencing token (0 if the lock is free), if the error's reason is FENCED."""
 
 
 @dataclass(frozen=True, slots=True)
 class RangeResult:
-    """A page of a range. `more` says that the page was truncated, and `count` covers the whole range."""
+    """The result of a range read. `more` says that `rows` was truncated, and `count` covers the whole range."""
 
     rows: Sequence[Row]
     more: bool
@@ -156,7 +157,7 @@ _ROW_BYTES = 200
 """The approximate memory of a row, apart from its key and value."""
 
 _NESTED_BYTES = 100
-"""The approximate memory of a nested result, apart from its rows."""
+"""The approximate memory of one operation's result inside a transaction or batch result, apart from its rows."""
 
 
 def content_bytes(result: Result | OperationResult) -> int:

@@ -143,9 +143,9 @@ def of_renew(request: RenewRequest) -> Iterator[Span]:
 
 
 def of_revoke(request: RevokeRequest) -> Iterator[Span]:
-    """Yield what a revocation accesses (its span), which is the revoked lease.
+    """Yield the lease that a revoke request writes, and the key that selects its shard.
 
-    The keys and the lock that end with it depend on the state (see `Machine.claims_of`).
+    The keys and the lock that end with the lease depend on the shard's state (see `Machine.claims_of`).
     """
     yield from _if_named(KEYS, request.key)
     yield _single(LEASES, request.lease.to_bytes(8), writes=True, isolated=True)
@@ -175,12 +175,15 @@ def of_wait(request: lock.WaitRequest) -> Iterator[Span]:
 
 
 def of_token_floor(request: lock.TokenFloorRequest) -> Iterator[Span]:
-    """Yield the lock name that selects the shard. The fencing token floor applies to all locks of that shard."""
+    """Yield the lock name that selects the shard for a request to raise the minimum fencing token of all its locks."""
     return _if_named(LOCKS, request.name)
 
 
 def of_locks(request: lock.LocksRequest) -> Iterator[Span]:
-    """Yield the locks that are listed. `start` and `end` only select the shard, and do not restrict the result."""
+    """Yield the range of lock names that a request to describe or list locks reads.
+
+    The request's `start` and `end` only select the shard, and do not restrict the result.
+    """
     is_listing = request.prefix or not request.name
     yield Span(LOCKS, request.name, after_prefix(request.name) if is_listing else request.name + b"\0", reads=True)
 

@@ -1,4 +1,7 @@
-"""The description of one kind of command. `table.py` has the entries."""
+"""Defines `CommandSpec`, which describes how one kind of command is validated and routed.
+
+`table.py` has the instances.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,7 @@ class CrossShard(Enum):
     """A request that spans shards is invalid."""
 
     MERGE = auto()
-    """Each shard reads its part, and the responses are merged."""
+    """Each shard reads its part of a request that spans shards, and the responses are merged."""
 
     BROADCAST = auto()
     """Every shard executes the same request."""
@@ -53,7 +56,10 @@ class CrossShard(Enum):
     """A request that spans shards runs as a cross-shard transaction."""
 
     REPLAN = auto()
-    """The request was meant for a shard that has since been split. It fails with WRONG_SHARD, and is planned again."""
+    """The request is a two-phase commit step for a shard that has since split.
+
+    It fails, and its sender divides it again.
+    """
 
 
 def always(request: object) -> bool:
@@ -66,9 +72,9 @@ def never(request: object) -> bool:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class CommandSpec(Generic[R]):
-    """Everything that a node needs to know about a kind of command, except how to execute it.
+    """Describes one kind of command, such as put or txn: how to validate it, route it and count it in the metrics.
 
-    Entries are compared by identity, as in `call.spec is STAGE`. The functions take the request inside the command.
+    Instances are compared by identity, as in `call.spec is STAGE`. Their functions take the request inside a `Command`.
     """
 
     name: str
@@ -88,15 +94,17 @@ class CommandSpec(Generic[R]):
     check: Callable[[R], Rejected | None] = lambda request: None
     """Checks that the request is well-formed. This also runs when it is applied, so all releases must agree on it."""
     check_limits: Callable[[R, Limits], Rejected | None] = lambda request, limits: None
-    """Checks the configured limits, and any other rule that only the gateway enforces."""
+    """Checks a request against the configured size limits. Only the node that receives it from the client runs this."""
     limits_first: bool = False
-    """Whether `check_limits` runs before `check`, because the limits bound the cost of `check`."""
+    """Whether a request's size limits are checked before its structure, because the limits bound the cost of that
+    check.
+    """
     level: Level = Level.FIRST
     """The lowest feature level at which a shard accepts the command."""
     feature: str = ""
-    """Names the command in the caller's terms, as the subject of the error for a shard below `level`."""
+    """The command's name for users, such as "a lease", in the error that says that it needs a cluster upgrade."""
     internal: bool = False
-    """Whether only nodes may send the command. These are the steps of two-phase commit."""
+    """Whether only nodes, and not clients, may send this command. This is true of the steps of two-phase commit."""
 
     routing: Routing = Routing.KEYS
     cross_shard: CrossShard = CrossShard.REJECT
@@ -105,24 +113,29 @@ class CommandSpec(Generic[R]):
     any_replica: bool = False
     """Whether a follower may serve the request after it has applied up to a read index."""
     has_read_options: bool = False
-    """Whether the request has `strength`, `revision` and the other fields that choose the state to read."""
+    """Whether this kind of request has fields that choose its consistency or revision, such as `strength` and
+    `revision`.
+    """
     long_poll: Callable[[R], bool] = never
     """Whether the request waits for an event. It does not count as load while it waits."""
 
     batchable: Callable[[R], bool] = never
     """Whether the request may be a member of a `batch` command."""
     size: Callable[[R], int] | None = None
-    """Counts the operations in a command that carries several."""
+    """Returns the number of operations in a batched request. It is None for commands that are a single operation."""
     counted_as: str = ""
-    """The command under whose name the metrics count these operations, if it is not this one."""
+    """The name under which the metrics count this command, if it is not its own.
+
+    For example, `puts` counts as "put".
+    """
 
     @property
     def label(self) -> str:
-        """The `operation` label in the metrics."""
+        """The value of the `operation` label under which the metrics count this kind of command."""
         return self.counted_as or self.name
 
     def validate(self, request: R, limits: Limits) -> Rejected | None:
-        """Check a client's request at the gateway, before it uses any resources. Return an error or None."""
+        """Check a client's request for its structure and size limits before it is routed. Return an error or None."""
         if self.internal:
             return INTERNAL
         if self.limits_first:

@@ -21,24 +21,27 @@ from ostraka_server.commands.validation import KEYS_TOGETHER_MAX, Limits, invali
 from ostraka_server.levels import Level
 
 Request = tuple[CommandSpec[Any], Any]
-"""A request together with its entry in the table."""
+"""A pair of a `CommandSpec`, which describes a kind of command, and a protobuf request of that kind."""
 
 
 def request_in(command: Command | lock.FencedRequest) -> Request:
-    """Return the request inside a command or a fenced write. It is `MISSING` if this release does not know it."""
+    """Return the `CommandSpec` and the request inside a command or a fenced write.
+
+    The spec is `MISSING` if there is no request that this release knows.
+    """
     name = command.WhichOneof("request")
     return (SPECS[name], getattr(command, name)) if name else (MISSING, Empty())
 
 
 def _shared(**fields: Any) -> dict[str, Any]:
-    """Collect fields that several entries have in common."""
+    """Return keyword arguments as a dict, so that several `CommandSpec` definitions can share them."""
     return fields
 
 
 MISSING = CommandSpec(
     "none", Empty, check=lambda _: invalid("the command contains no request: set one field of its `request` oneof")
 )
-"""Stands for a command that contains no request."""
+"""The placeholder `CommandSpec` for a command that contains no request. Its validation always fails."""
 
 # Keys
 
@@ -227,7 +230,7 @@ def _batch_written_keys(request: BatchRequest) -> list[bytes]:
 
 
 def _check_batch(request: BatchRequest) -> Rejected | None:
-    """Check the number and kinds of the commands. Each one is validated when it is executed."""
+    """Check the number and kinds of the commands in a batch. Each command is validated when it is executed."""
     if not 0 < len(request.commands) <= KEYS_TOGETHER_MAX:
         return invalid(f"a batch must have 1 to {KEYS_TOGETHER_MAX} commands; got {len(request.commands)}")
     for command in request.commands:
@@ -288,4 +291,4 @@ FORGET = CommandSpec("forget", transaction.ForgetRequest, spans=spans.of_forget,
 SPECS: Mapping[str, CommandSpec[Any]] = {
     each.name: each for each in list(globals().values()) if isinstance(each, CommandSpec) and each is not MISSING
 }
-"""All entries above, by name."""
+"""The `CommandSpec` of every kind of command, by the name of its field in the `Command` message."""

@@ -67,9 +67,10 @@ def deletes_ranges(request: TxnRequest) -> bool:
 
 
 def operations(request: TxnRequest) -> int:
-    """Return the length of the longest list, counting a nested transaction as 1 plus its own longest list.
+    """Return the size of a transaction as `txn_operations_max` limits it.
 
-    This bounds the number of operations executed and, approximately, the number of compares.
+    The size is the length of the longest of its compares, `then` and `otherwise` lists. A nested transaction counts as
+    1 plus its own size.
     """
     return max(len(request.compares), _weight(request.then), _weight(request.otherwise))
 
@@ -129,7 +130,7 @@ class _Writes(NamedTuple):
 
 
 class _WrittenTwice(Exception):
-    """A branch writes a key twice. The argument is the key."""
+    """Raised if one branch of a transaction writes a key twice. The argument is that key."""
 
 
 def written_twice(request: TxnRequest) -> str | None:
@@ -142,7 +143,7 @@ def written_twice(request: TxnRequest) -> str | None:
 
 
 def _writes_of_either(request: TxnRequest) -> _Writes:
-    """Return the writes of both branches. Only one of them is executed, so they may write the same keys."""
+    """Return the writes of a transaction's `then` and `otherwise` branches. Only one runs, so they may share keys."""
     then, otherwise = _writes_of_list(request.then), _writes_of_list(request.otherwise)
     return _Writes(then.puts | otherwise.puts, then.deletes + otherwise.deletes)
 

@@ -25,7 +25,7 @@ KEYS_TOGETHER_MAX = 4096
 """The maximum number of items in a batched request. A larger batch would delay the node's heartbeats."""
 
 FENCES_MAX = 16
-"""The maximum number of fences on one write."""
+"""The maximum number of (lock, fencing token) conditions on one write."""
 
 LOCK_VALUE_BYTES_MAX = 4096
 """The maximum size of a lock's value, and of the description of its client."""
@@ -34,7 +34,7 @@ TTL_MS_MIN = 100
 TTL_MS_MAX = 366 * 24 * 3600 * 1000
 
 TOKEN_FLOOR_LIMIT = 1 << 63
-"""A fencing token floor must be lower than this, which leaves room for tokens in 64 bits."""
+"""The exclusive limit on the minimum that a client may set for fencing tokens. It keeps later tokens within 64 bits."""
 
 _STRENGTHS = frozenset(Strength.values())
 
@@ -304,7 +304,7 @@ _PIECE_LIMITS: Mapping[type, Callable[[Any, Limits], Rejected | None]] = {
 
 
 def _limit_bytes(key: int, value: int, limits: Limits, key_allowance: int = 0) -> Rejected | None:
-    """Check the sizes of the longest key and the longest value."""
+    """Return an error if a request's longest key or value, given in bytes, exceeds the configured limit."""
     if key > limits.key_bytes_max + key_allowance:
         return _too_large(f"a key of {key} bytes exceeds key_bytes_max ({limits.key_bytes_max})")
     if value > limits.value_bytes_max:

@@ -1,4 +1,7 @@
-"""The merge function of each command that scatter/gather serves. Range reads have their own module, `ranges.py`."""
+"""For each kind of request that can span shards, the function that sends it to them and merges their replies.
+
+Range reads have their own module, `ranges.py`.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,10 @@ SLOW_SHARD_S: Final = 0.1
 """How long a batch of gets waits for its other shards after the first shard has replied."""
 
 SLOW_SHARD_SHARE: Final = 0.25
-"""The limit `SLOW_SHARD_S` as a fraction of the call's remaining time. The client needs the rest for its retry."""
+"""The maximum fraction of its remaining time that a cross-shard batch of gets waits for slow shards.
+
+The client needs the rest of the time for its retry.
+"""
 
 
 async def merge_gets(scatter: Scatter) -> Reply:
@@ -62,7 +68,7 @@ async def merge_gets(scatter: Scatter) -> Reply:
 
 
 async def merge_locks(scatter: Scatter) -> Reply:
-    """List locks by name, one shard after another, until the page is full."""
+    """List the locks of several shards in name order, reading one shard after another until the response is full."""
     reply, limit = Reply(), min(scatter.call.parsed.locks.limit or PAGE_MAX, PAGE_MAX)
     page = reply.locks
     for request in _copy_for_each_shard(scatter):
@@ -78,7 +84,7 @@ async def merge_locks(scatter: Scatter) -> Reply:
 
 
 async def merge_leases(scatter: Scatter) -> Reply:
-    """List leases by id. A lease that has copies in several shards is listed once."""
+    """List the leases of several shards in id order. A lease that has copies in several shards is listed once."""
     pages = await scatter.gather(_copy_for_each_shard(scatter))
     reply, limit = Reply(), min(scatter.call.parsed.leases.limit or PAGE_MAX, PAGE_MAX)
     reply.leases.header.CopyFrom(pages[0].header)
@@ -129,4 +135,4 @@ MERGES: Final[Merges] = {
     REGISTER: merge_sessions,
     CLOSE: merge_sessions,
 }
-"""The merge function of each kind of command that may span shards outside a transaction."""
+"""For each kind of command that may span shards outside a transaction, the function that merges the shards' replies."""

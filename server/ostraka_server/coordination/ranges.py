@@ -79,7 +79,7 @@ def keep_sort_values(part: RangeRequest) -> None:
 def merge_summaries(
     request: RangeRequest, parts: Sequence[RangeRequest], responses: Sequence[RangeResponse], whole: RangeResponse
 ) -> None:
-    """Fill in the header, staleness, total count and position (the revision of each shard) of the merged response."""
+    """Fill in the header, staleness, total count and per-shard revisions of `whole`, a cross-shard range response."""
     whole.header.CopyFrom(responses[0].header)
     whole.staleness_ms = max(each.staleness_ms for each in responses)
     whole.read_revision = max(each.read_revision for each in responses)
@@ -92,7 +92,7 @@ def merge_summaries(
 def merge_rows(
     request: RangeRequest, responses: Sequence[RangeResponse], whole: RangeResponse, bytes_max: float = inf
 ) -> None:
-    """Merge the rows in the requested order, up to the limits.
+    """Merge the rows of several shards' range responses into `whole`, in the requested order and up to the size limits.
 
     The merge stops at the last row of a shard whose response was truncated, because the rows after it are unknown.
     """
@@ -157,12 +157,12 @@ async def _read_page(scatter: Scatter, parts: Sequence[RangeRequest], page: Rang
 
 
 def _revision_for_next_page(request: RangeRequest, parts: Sequence[RangeRequest], page: RangeResponse) -> int:
-    """Return the `read_revision` to report, for clients that continue with it instead of the per-shard position.
+    """Return the single `read_revision` that a page of a cross-shard range read reports.
 
-    It is the highest revision of the shards that remain to be read, or of all shards after the last page. If those
-    revisions differ, the highest one is beyond the history that the shards share from before their split, so the next
-    request is rejected. A lower one could lie within the shared history, and would silently return keys as they were
-    before a split.
+    Some clients request the next page at this revision instead of passing one revision per shard. It is the highest
+    revision of the shards that remain to be read, or of all shards after the last page. If those revisions differ, the
+    highest one is beyond the history that the shards share from before their split, so the next request is rejected. A
+    lower one could lie within the shared history, and would silently return keys as they were before a split.
     """
     if page.more and request.sort_order == DESCENDING:
         parts = [part for part in parts if part.key < page.kvs[-1].key] or parts
@@ -172,7 +172,10 @@ def _revision_for_next_page(request: RangeRequest, parts: Sequence[RangeRequest]
 
 
 def _problem(request: RangeRequest, shared_revision: int) -> str:
-    """Return why the shards cannot serve the request together, or "". They were one shard up to `shared_revision`."""
+    """Return why a range read cannot be served across shards, or "" if it can.
+
+    The shards were a single shard up to `shared_revision`, so only revisions up to that one apply to all of them.
+    """
     if request.HasField("position"):
         start, end = key_bounds(request.key, request.range_end)
         position = request.position

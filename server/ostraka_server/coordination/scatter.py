@@ -112,7 +112,7 @@ class ShardSplit(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Scatter:
-    """One call that spans shards, as its merge function sees it."""
+    """A call that spans shards, with the methods that send its parts to those shards and collect their replies."""
 
     call: Call
     shards: Sequence[Shard]
@@ -151,13 +151,16 @@ class Scatter:
 
 
 Merge = Callable[[Scatter], Awaitable[Reply]]
-"""Sends one kind of command to several shards and combines their replies. It may raise PartFailed or ShardSplit."""
+"""The type of a function that sends a call to several shards and combines their replies.
+
+It may raise PartFailed or ShardSplit.
+"""
 
 Merges = Mapping[CommandSpec[Any], Merge]
 
 
 class ScatterGather:
-    """Serves the calls that span shards and are not transactions. Each node has one."""
+    """Serves non-transactional calls that span shards, by sending a part to each shard and merging the replies."""
 
     def __init__(
         self, merges: Merges, client: ShardClient, route: Callable[[Call], None], bytes_max: int, clock: Clock

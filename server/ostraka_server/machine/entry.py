@@ -1,4 +1,4 @@
-"""Decodes the payload of a decided log entry."""
+"""Decodes the payload of a Paxos log entry that has been decided (chosen)."""
 
 from __future__ import annotations
 
@@ -12,17 +12,20 @@ from ostraka_server.wire.entry_pb2 import Entry, Split
 
 
 class UnknownEntry(UnknownLevel):
-    """This release cannot execute a decided entry. Nothing was changed, and the replica must stop."""
+    """Raised if this release cannot execute a decided log entry.
+
+    The shard's state is unchanged, and its replica must stop.
+    """
 
     def __init__(self, slot: int, what: str) -> None:
         super().__init__(f"slot {slot} of the log holds {what}")
 
 
 class DecodedEntry(NamedTuple):
-    """A decoded entry.
+    """The decoded payload of a Paxos log entry.
 
-    It has the feature level, the proposal time by the leader's wall clock and in group time (the clock for leases), the
-    serialized commands in order, an optional split, and the ballot under which it was proposed.
+    It holds the feature level (format version), the proposal time by the leader's wall clock and by the clock for
+    leases, the serialized commands in order, an optional shard split, and the ballot under which it was proposed.
     """
 
     level: int
@@ -37,7 +40,7 @@ _NO_OP = DecodedEntry(Level.FIRST, 0, 0, ())
 
 
 def decode_entry(slot: int, payload: bytes) -> DecodedEntry:
-    """Decode the entry decided for `slot`. A no-op has no commands. Raises UnknownEntry."""
+    """Decode the log entry that Paxos decided for `slot`. A no-op has no commands. Raises UnknownEntry."""
     if not payload:
         return _NO_OP
     try:

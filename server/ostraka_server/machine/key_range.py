@@ -24,14 +24,17 @@ _NAME = b"domain"
 
 
 class ChildShard(NamedTuple):
-    """A child shard with the keys [start, end), created by the entry at `slot`. An `end` of b"" means unbounded."""
+    """A shard with the keys [start, end) that was split off by the log entry at `slot`.
+
+    An `end` of b"" means unbounded.
+    """
 
     slot: int
     group: int
     start: bytes
     end: bytes
     revision: int
-    """The revision of both shards at the split. They share all history up to it."""
+    """The revision of the parent and the child shard at their split. They share all history up to it."""
 
 
 def children_in(records: Mapping[bytes, bytes], group: int) -> tuple[ChildShard, ...]:
@@ -45,18 +48,21 @@ def _children(record: Any) -> tuple[ChildShard, ...]:
 
 
 class KeyRange:
-    """The shard's key range and its splits. It is saved in checkpoints (`records.Part`)."""
+    """Tracks a shard's key range and the shards that were split from it. The state is saved in checkpoints."""
 
     def __init__(self, group: int) -> None:
         """Create the record of the key range and the splits of the shard with the number `group`."""
         self.group = group
         self.start = self.end = b""
-        """The key range. An `end` of b"" means unbounded."""
+        """The bounds of the shard's keys, [start, end). An `end` of b"" means unbounded."""
         self.has_all_keys = True
         """Whether the shard holds all keys. Callers test this first, because it makes range checks unnecessary."""
         self.children: tuple[ChildShard, ...] = ()
         self.began = self.parent = 0
-        """The parent's slot after which this shard started, and the parent's number. Both are 0 for the first shard."""
+        """The log slot at which this shard was split from its parent, and the parent's number.
+
+        Both are 0 for the first shard.
+        """
         self._changed = False
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
@@ -84,7 +90,7 @@ class KeyRange:
 
     @property
     def range(self) -> tuple[bytes, bytes]:
-        """The start and the end of the key range."""
+        """The shard's key range as (start, end). An end of b"" means unbounded."""
         return self.start, self.end
 
     def was_split_at(self, slot: int) -> bool:

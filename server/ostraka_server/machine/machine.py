@@ -49,11 +49,14 @@ from ostraka_server.values import Delta, MachineState, Row
 from ostraka_server.wire.entry_pb2 import Split
 
 Handler = Callable[[Any, StateDigest], Result]
-"""Executes a well-formed request that lies within the shard's key range."""
+"""The type of a function that executes a valid request whose keys are all in the shard."""
 
 
 class Machine:
-    """Applies the decided entries of one shard, starting from the checkpoint `base` with the state `state`."""
+    """The replicated state machine of one shard.
+
+    It applies decided log entries on top of a checkpoint, and serves reads.
+    """
 
     def __init__(self, base: Base, state: MachineState, *, group: int = 1, cache: Cache | None = None) -> None:
         """Create the state machine of one shard from a checkpoint.
@@ -78,7 +81,7 @@ class Machine:
         self._flushed_compact_revision = self._flushing_compact_revision = self._history.compact_revision
         self._flushed_range = self._flushing_range = self.key_range.range
         self.handlers = self._create_handlers()
-        """The handler of every command that can write."""
+        """Maps each kind of write command to the function that executes it."""
 
     def _create_handlers(self) -> Mapping[CommandSpec[Any], Handler]:
         lessor, participant, revising = self.lessor, self._participant, self._revising
@@ -108,7 +111,9 @@ class Machine:
         }
 
     def _revising(self, execute: Callable[[Any, int, StateDigest], tuple[Result, int]]) -> Handler:
-        """Adapt a component's method that takes the shard's revision and returns the new one with its result."""
+        """Wrap a method that takes and returns the shard's revision as a command handler that updates this machine's
+        revision.
+        """
 
         def handler(request: Any, digest: StateDigest) -> Result:
             result, self._revision = execute(request, self._revision, digest)
@@ -118,12 +123,12 @@ class Machine:
 
     @property
     def applied_slot(self) -> int:
-        """The last slot whose entry was applied; 0 before the first."""
+        """The slot (index) of the last log entry that this state machine has applied, or 0 if there is none."""
         return self._applied_slot
 
     @property
     def revision(self) -> int:
-        """The shard's counter of applied writes; 1 when it is empty."""
+        """The shard's current revision, which increases with each write as in etcd. A new shard starts at 1."""
         return self._revision
 
     @property
@@ -136,11 +141,11 @@ class Machine:
 
     @property
     def level(self) -> int:
-        """The shard's feature level, which limits what it executes and what its leader proposes (`levels.py`)."""
+        """The shard's feature level: the version number that determines which commands it accepts during an upgrade."""
         return self._level
 
     def rebase(self, base: Base) -> None:
-        """Switch to another checkpoint with the same contents."""
+        """Read rows from `base` from now on. It must have the same contents as the checkpoint that it replaces."""
         self._layers.rebase(base)
 
     def apply(self, slot: int, payload: bytes) -> list[Result]:
@@ -209,7 +214,10 @@ class Machine:
         return result
 
     def _perform(self, spec: CommandSpec[Any], request: Any, digest: StateDigest) -> Result:
-        """Check a request and execute it. The order of the checks must be the same in every release."""
+        """Validate a write request and execute it.
+
+        The checks must run in the same order in every release, so replicas agree.
+        """
         if self._level < spec.level or (spec is table.TXN and self._level < Level.LEASES and needs_leases(request)):
             return _UNKNOWN  # Reject it like an older release, which does not know these fields.
         if not self.key_range.has_all_keys and (rejected := self.key_range.check(spec, request)) is not None:
@@ -230,7 +238,9 @@ class Machine:
         return [*claims_in(spec.spans(request)), *(() if ended is None else ended.claims())]
 
     def _perform_fenced(self, request: FencedRequest, digest: StateDigest) -> Result:
-        """Execute the write if each lock that it names is held with the given fencing token."""
+        """Execute a fenced write, or return an error unless each lock that it names is held with the given fencing
+        token.
+        """
         if (rejected := self.lessor.check_fences(request)) is not None:
             return rejected
         return self._perform(*table.request_in(request), digest)
@@ -307,12 +317,12 @@ class Machine:
         return CompactResult(self._revision)
 
     def get(self, key: bytes) -> Row | None:
-        """The row of `key`, or None if it does not exist."""
+        """Return the current row (value, revisions and version) of `key`, or None if the key does not exist."""
         return self._layers.get(key)
 
     @property
     def rows(self) -> Rows:
-        """The current rows."""
+        """A view of the shard's current keys and values, for point reads, scans and counts."""
         return self._layers
 
     def rows_at(self, revision: int) -> Rows | Rejected:
@@ -335,9 +345,11 @@ class Machine:
 
     @property
     def reclaimable_revision(self) -> int:
-        """The `compact_revision` stored in the checkpoint. The store may delete rows that ended by this revision.
+        """The compaction revision in the last checkpoint on disk. Row versions that ended by this revision may be
+        deleted.
 
-        It must keep rows that were compacted later. After a restart they are readable until the log has been replayed.
+        Versions that were compacted later must be kept, because after a restart they are readable until the log has
+        been replayed.
         """
         return self._flushed_compact_revision
 
@@ -347,39 +359,41 @@ class Machine:
         return self._flushed_range
 
     def has_result(self, client: int, sequence: int) -> bool:
-        """Return whether the session has a saved result, successful or not, for this sequence number."""
+        """Return whether a client's session has saved a result, successful or not, for the write with this sequence
+        number.
+        """
         return self._sessions.has_result(client, sequence)
 
     @property
     def sessions(self) -> int:
-        """The number of registered clients."""
+        """The number of client sessions in the shard. Sessions deduplicate retried writes."""
         return len(self._sessions)
 
     @property
     def evictions(self) -> int:
-        """The number of sessions evicted since this machine was created."""
+        """The number of client sessions that were evicted since this replica loaded the shard's state."""
         return self._sessions.evicted
 
     @property
     def repeats(self) -> int:
-        """The number of retried writes that got their saved result, since this machine was created."""
+        """The number of retried writes that were deduplicated since this replica loaded the shard's state."""
         return self._sessions.repeats
 
     @property
     def unflushed_entries(self) -> int:
-        """The number of applied entries that no completed flush covers."""
+        """The number of applied log entries whose effects have not been written to the checkpoint on disk yet."""
         return self._applied_slot - self._flushed_slot
 
     @property
     def unflushed_bytes(self) -> int:
-        """The estimated memory of the changes that no completed flush covers."""
+        """The estimated memory of the changes that have not been written to the checkpoint on disk yet."""
         return self._layers.size_bytes
 
     def begin_flush(self) -> Delta | None:
-        """Return the changes since the previous flush, to be written in one transaction, or None if there are none.
+        """Return the state changes that must be written to the checkpoint on disk, or None if there are none.
 
-        The delta is immutable, so another thread may write it while the machine continues. A failed write may be
-        retried with the same delta. Call `end_flush` before starting another flush.
+        The result is immutable, so another thread may write it while more entries are applied. It must be written in
+        one transaction, which may be retried. Call `end_flush` before starting another flush.
         """
         if self._flushing_slot == self._applied_slot:
             return None
@@ -391,7 +405,7 @@ class Machine:
         return Delta(frozen.rows, past, self._records.changed(), state)
 
     def end_flush(self) -> None:
-        """Record that the checkpoint now contains the delta from `begin_flush`."""
+        """Record that the changes returned by `begin_flush` have been written to the checkpoint on disk."""
         self._layers.end_flush()
         self._flushed_slot = self._flushing_slot
         self._flushed_compact_revision, self._flushed_range = self._flushing_compact_revision, self._flushing_range

@@ -1,4 +1,4 @@
-"""Small named records that hold the machine's state other than rows.
+"""Small named records in which a checkpoint stores a shard's state other than rows, such as leases and sessions.
 
 All records are loaded when a machine is created, and changed ones are written with each flush. Each component uses its
 own name prefix. The values are messages from `wire/record.proto`.
@@ -15,11 +15,11 @@ M = TypeVar("M", bound=Message)
 
 
 class MalformedRecord(ValueError):
-    """A record in the checkpoint is invalid, so no machine can be created from it."""
+    """Raised if a metadata record in a shard's checkpoint is invalid, so the shard's state cannot be loaded."""
 
 
 class Part(Protocol):
-    """A component of the machine whose state is stored in records."""
+    """A component of a shard's state machine, such as its lease table, that saves its state as records in checkpoints."""
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
         """Load the state from all records of a checkpoint.
@@ -32,7 +32,7 @@ class Part(Protocol):
 
 
 class Records:
-    """Loads and saves the records of all components."""
+    """Loads the state machine's components (leases, sessions and so on) from a checkpoint, and collects their changes."""
 
     def __init__(self, stored: Mapping[bytes, bytes], parts: Sequence[Part]) -> None:
         self._parts = parts
@@ -40,7 +40,10 @@ class Records:
             part.load(stored)
 
     def changed(self) -> dict[bytes, bytes | None]:
-        """Collect the changed records of all components for a flush. Each change is returned once."""
+        """Return the metadata records that must be written to the next checkpoint, with None for a deleted record.
+
+        Each change is returned only once.
+        """
         return {name: data for part in self._parts for name, data in part.changed().items()}
 
 

@@ -31,25 +31,28 @@ SESSIONS_MAX = 10_000
 """The maximum number of sessions. Beyond it, the least recently used session is evicted."""
 
 SESSION_WINDOW = 16_384
-"""The maximum span of a session's unfinished sequence numbers.
+"""How far a write's sequence number may be ahead of the oldest write for which its client still awaits a response.
 
-It exceeds the number of calls that an SDK has in flight.
+This exceeds the number of calls that an SDK has in flight.
 """
 
 SESSION_ANSWER_BYTES_MAX = 1 << 20
-"""The maximum estimated memory of the rows and nested results saved for one client.
+"""The maximum estimated memory of the rows and nested results that are saved for one client's retries.
 
-A result that does not fit is saved as `AnswerLost`.
+A result that does not fit is replaced by `AnswerLost`, which records only that the write was applied.
 """
 
 SESSIONS_BYTES_MAX = 64 << 20
-"""The maximum memory of all saved results. Beyond it, the least recently used sessions are evicted."""
+"""The maximum memory of the results that a shard saves for retries.
+
+Beyond it, the least recently used sessions are evicted.
+"""
 
 RESULT_BYTES = 250
-"""The approximate memory of a saved result, apart from its rows and nested results."""
+"""The approximate memory of a write's result that is saved for retries, apart from its rows and nested results."""
 
 PREFIX = b"session/"
-"""The name prefix of session records."""
+"""The name prefix of the checkpoint records that store client sessions."""
 
 _UNKNOWN = Rejected(
     common_pb2.EXPIRED,
@@ -68,30 +71,31 @@ _TOO_FAR = Rejected(
 
 
 class Session:
-    """A registered client."""
+    """One client's session, which saves the results of its recent writes so that a retry is not executed twice."""
 
     __slots__ = ("answered_below", "content_bytes", "results", "used")
 
     def __init__(self, used: int) -> None:
         self.used = used
-        """The value of the shard-wide use counter at this session's last command."""
+        """The logical time of this session's last command, by which the least recently used session is evicted."""
         self.answered_below = 1
         self.results: dict[int, Result] = {}
-        """The saved results by sequence number. None of them is below `answered_below`."""
+        """The results of the client's writes by sequence number, kept for retries until the client acknowledges them.
+        """
         self.content_bytes = 0
 
 
 class Sessions:
-    """The client sessions of one shard, least recently used first. They are saved in checkpoints (`records.Part`)."""
+    """The client sessions of one shard, which deduplicate retried writes. They are saved in checkpoints."""
 
     def __init__(self) -> None:
         self._table: OrderedDict[int, Session] = OrderedDict()
         self._gone: dict[bytes, None] = {}
         self._bytes = 0
         self.evicted = 0
-        """The number of sessions evicted since this machine was created."""
+        """The number of client sessions that were evicted since this replica loaded the shard's state."""
         self.repeats = 0
-        """The number of retried writes that got their saved result, since this machine was created."""
+        """The number of retried writes that were deduplicated since this replica loaded the shard's state."""
         self._uses = self._recorded = 0
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
@@ -109,7 +113,7 @@ class Sessions:
         return len(self._table)
 
     def has_result(self, client: int, sequence: int) -> bool:
-        """Return whether a result is currently saved for this write."""
+        """Return whether a client's session has saved the result of the write with this sequence number."""
         session = self._table.get(client)
         return session is not None and sequence in session.results
 
@@ -125,7 +129,7 @@ class Sessions:
         return None
 
     def close(self, client: int, digest: StateDigest) -> None:
-        """Remove a client, if it is known."""
+        """Remove a client's session and its saved results, if the session exists."""
         if client in self._table:
             self._remove(client)
             digest.unregistered(client)
@@ -153,7 +157,7 @@ class Sessions:
         return session if sequence - session.answered_below < SESSION_WINDOW else _TOO_FAR
 
     def keep(self, session: Session, sequence: int, result: Result, digest: StateDigest) -> None:
-        """Save the result of an executed write."""
+        """Save the result of an executed write in its client's session, so that a retry returns the same result."""
         size = content_bytes(result)
         if size and session.content_bytes + size > SESSION_ANSWER_BYTES_MAX:
             result, size = AnswerLost(), 0
@@ -178,7 +182,9 @@ class Sessions:
         self._bytes += RESULT_BYTES + size
 
     def _drop(self, session: Session, answered_below: int) -> None:
-        """Drop the saved results below `answered_below`."""
+        """Drop a session's saved results for sequence numbers below `answered_below`, which the client has
+        acknowledged.
+        """
         results = session.results
         gone: Iterable[int] = range(session.answered_below, answered_below)
         if answered_below - session.answered_below > len(results):  # A client may skip any number of sequences.
@@ -204,7 +210,7 @@ class Sessions:
 
 
 def is_final(command: Command, result: Result) -> bool:
-    """Return whether the result is final, and so uses up the write's sequence number.
+    """Return whether a write's result must be saved in its client's session and returned to every retry.
 
     If it is not, the client may send the same write again: to the shard that has its keys, after a conflicting
     transaction has finished, or in another attempt of a cross-shard transaction.
@@ -215,7 +221,7 @@ def is_final(command: Command, result: Result) -> bool:
 
 
 def is_never_done(command: Command, error: Rejected) -> bool:
-    """Return whether no attempt of this write had or will have an effect, because all get this saved error.
+    """Return whether a rejected write is certain never to take effect, because every retry gets the same saved error.
 
     An EXPIRED error does not qualify, because an expired session has no record of other attempts.
     """
@@ -226,7 +232,7 @@ _RETRYABLE = (common_pb2.WRONG_SHARD, common_pb2.CLAIMED)
 
 
 class StoredSession(NamedTuple):
-    """A decoded session record."""
+    """A client session as decoded from a checkpoint, with the saved results of its writes."""
 
     used: int
     answered_below: int
@@ -234,7 +240,7 @@ class StoredSession(NamedTuple):
 
 
 def encode_session(used: int, answered_below: int, results: Mapping[int, Result]) -> bytes:
-    """Serialize a session record."""
+    """Serialize a client session, with the saved results of its writes, for a checkpoint."""
     record = Record(used=used, answered_below=answered_below)
     for sequence, result in results.items():
         kept = record.answers.add()
@@ -244,7 +250,7 @@ def encode_session(used: int, answered_below: int, results: Mapping[int, Result]
 
 
 def decode_session(data: bytes) -> StoredSession:
-    """Parse a session record. Raises MalformedRecord."""
+    """Parse a client session that was stored in a checkpoint. Raises MalformedRecord."""
     record = decoded(Record, data)
     results = ((kept.sequence, cast(Result, decode_result(kept.answer))) for kept in record.answers)
     return StoredSession(record.used, record.answered_below, results)

@@ -1,4 +1,4 @@
-"""A hash chain over the effects of each slot. Replicas whose digests differ at the same slot have diverged."""
+"""A hash chain over the effects of applied log entries. Replicas whose hashes differ at one slot have diverged."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _STAGE = Struct("<c8pI")
 
 
 class StateDigest:
-    """Computes the digest after one slot from the previous digest and the slot's effects, in order."""
+    """Hashes the effects of one log entry onto the previous hash, so that replicas can detect that they have diverged."""
 
     def __init__(self, previous: bytes, slot: int) -> None:
         self._hash = blake2b(_SLOT.pack(previous, slot), digest_size=DIGEST_BYTES)
@@ -45,34 +45,37 @@ class StateDigest:
         self._hash.update(header + key + value)
 
     def put_many(self, rows: Sequence[Row]) -> None:
-        """Hash a batch of puts column by column, which `zip` and `struct` do quickly."""
+        """Add a batch of puts to the state hash. The rows are hashed column by column, for speed."""
         keys, values, *numbers = zip(*rows, strict=True)
         columns = chain(map(len, keys), map(len, values), *numbers)
         self._hash.update(_PUT_MANY.pack(b"p", len(rows)) + pack(f"<{5 * len(rows)}Q", *columns))
         self._hash.update(b"".join((*keys, *values)))
 
     def delete(self, revision: int, rows: Sequence[Row]) -> None:
-        """Hash a delete. `rows` are the deleted rows, whose values are not hashed and may be missing."""
+        """Add the deletion of `rows` to the state hash. Their values are not hashed and may be missing."""
         self._hash.update(_DELETE.pack(b"D", revision, len(rows)))
         for row in rows:
             self._hash.update(_DELETED_KEY.pack(len(row.key), row.mod_revision) + row.key)
 
     def transact(self, succeeded: bool, writes: int) -> None:
-        """Hash the start of a transaction. The next `writes` effects belong to it."""
+        """Add the start of a transaction to the state hash.
+
+        The next `writes` hashed changes belong to that transaction.
+        """
         self._hash.update(_TRANSACTION.pack(b"T", succeeded, writes))
 
     def compact(self, revision: int) -> None:
         self._hash.update(_COMPACT.pack(b"C", revision))
 
     def revision_time(self, unix_ms: int) -> None:
-        """Hash the time that was recorded for the slot's revisions."""
+        """Add the wall-clock time that was recorded for a log entry's revisions to the state hash."""
         self._hash.update(_MADE_AT.pack(b"M", unix_ms))
 
     def reject(self, reason: common_pb2.Reason.ValueType) -> None:
         self._hash.update(_REJECTED.pack(b"R", reason))
 
     def raise_level(self, level: int) -> None:
-        """Hash a change of the shard's feature level."""
+        """Add an upgrade of the shard's feature level (the version of its command set) to the state hash."""
         self._hash.update(_LEVEL.pack(b"L", level))
 
     def registered(self, client: int) -> None:
@@ -94,7 +97,7 @@ class StateDigest:
         self._hash.update(_LOCK.pack(b"K", len(name), change, owner, token) + name)
 
     def token_base(self, base: int) -> None:
-        """Hash the base of the shard's fencing tokens."""
+        """Add the offset of the shard's fencing tokens to the state hash."""
         self._hash.update(_TOKEN_BASE.pack(b"B", base))
 
     def split(self, group: int, at: bytes) -> None:
@@ -106,5 +109,5 @@ class StateDigest:
         self._hash.update(_STAGE.pack(b"X", change, len(name)) + name)
 
     def value(self) -> bytes:
-        """The digest after the slot, 16 bytes."""
+        """Return the 16-byte hash of the shard's history, including the effects of the current log entry."""
         return self._hash.digest()

@@ -1,1 +1,1 @@
-"""The gRPC server, and the standard services that every gRPC front end shares."""
+"""The gRPC server, and its standard services: health checks, load reports, reflection and channelz."""

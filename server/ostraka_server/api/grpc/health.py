@@ -22,7 +22,7 @@ from ostraka_server.shard.group import Group
 from ostraka_server.shard.status import reaches_quorum
 
 NODE = ""
-"""The service name for the node as a whole."""
+"""The service name with which a gRPC health check asks about the node as a whole."""
 
 SERVING: int = HealthCheckResponse.SERVING
 NOT_SERVING: int = HealthCheckResponse.NOT_SERVING
@@ -46,13 +46,13 @@ class Health:
         self._changed = asyncio.Event()
 
     def serve(self, group: Group) -> None:
-        """Start reporting the status of this group's shard."""
+        """Start answering health checks for the shard of a Paxos group, under the service name `shard-<number>`."""
         self._shards[f"shard-{group.shard}"] = group
         group.listeners.append(self._wake_watchers)
         self._wake_watchers()
 
     def refresh(self) -> None:
-        """Notify the watchers if the result of `is_healthy` has changed."""
+        """Check the node's health again, and wake the health service's Watch RPCs if it has changed."""
         is_healthy = self._is_healthy()
         if is_healthy != self._was_healthy:
             self._was_healthy = is_healthy
@@ -96,7 +96,7 @@ class Health:
         return HealthCheckResponse(status=status)
 
     async def Watch(self, request: HealthCheckRequest, context: Any) -> None:
-        """Send the current status, and then every change, until the client cancels the RPC."""
+        """Stream a service's health status to the client: the current status, and then every change until cancellation."""
         sent = None
         while True:
             changed = self._changed  # Read this before the status, so that no change is missed.

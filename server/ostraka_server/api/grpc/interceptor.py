@@ -37,11 +37,14 @@ _KINDS: Mapping[tuple[bool, bool], tuple[str, Callable[..., Handler]]] = {
 """The name and the handler factory of each kind of method, keyed by whether its requests and its responses stream."""
 
 _DEADLINE_SLACK_S = 0.1
-"""A client whose deadline passes cancels the RPC slightly before the deadline passes on the server."""
+"""An RPC that is cancelled this close to its deadline is counted as DEADLINE_EXCEEDED.
+
+A client whose deadline passes cancels its RPC slightly before the deadline passes on the server.
+"""
 
 
 class MethodStats:
-    """The counters of one method, which `node/metric_definitions.py` exports."""
+    """The request counts and latencies of one gRPC method, which are exported as metrics."""
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
@@ -67,7 +70,7 @@ class Malformed:
         self._expected = expected
 
     def error(self) -> Error:
-        """Return the error with which the request is rejected."""
+        """Return the INVALID_ARGUMENT error for a request that could not be parsed."""
         return errors.invalid(f"the request is not a valid {self._expected} message").error
 
 
@@ -85,7 +88,10 @@ def lenient(deserialize: Callable[[bytes], Any], expected: str = "") -> Callable
 
 
 class Interceptor(grpc.GenericRpcHandler):
-    """Dispatches the RPCs of one server to its services. Services register with it as they would with the server."""
+    """Dispatches a gRPC server's RPCs to its services, counts them, and rejects malformed or excess requests.
+
+    Services register with the interceptor as they would with the server.
+    """
 
     def __init__(self, rpcs_max: int, clock: Clock, stats: RpcStats, load: Load | None = None) -> None:
         """Create the dispatcher that counts, limits and checks the RPCs of one gRPC server.
@@ -152,7 +158,10 @@ class Interceptor(grpc.GenericRpcHandler):
 
 
 class _Rpc:
-    """Accounts for one RPC. This is a class because `contextmanager` is several times slower."""
+    """A context manager that counts one RPC towards the concurrency limit, and records its status and latency.
+
+    It is a class because `contextmanager` is several times slower.
+    """
 
     __slots__ = ("_context", "_interceptor", "_is_admitted", "_started_at", "_stats")
 

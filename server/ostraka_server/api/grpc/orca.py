@@ -16,9 +16,9 @@ from ostraka_server.api.grpc.context import Context
 
 TRAILER = "endpoint-load-metrics-bin"
 TRAILERS_MAX = 50
-"""The number of RPCs that carry the same load report.
+"""The maximum number of unary RPCs whose trailers carry the same report of the node's load.
 
-Sending it with every RPC would cost 10 % of a node's throughput.
+Sending the report with every RPC would cost 10 % of a node's throughput.
 """
 SERVICE = "xds.service.orca.v3.OpenRcaService"
 INTERVAL_MIN_S, INTERVAL_S, INTERVAL_MAX_S = 0.1, 1.0, 60.0
@@ -26,14 +26,14 @@ INTERVAL_MIN_S, INTERVAL_S, INTERVAL_MAX_S = 0.1, 1.0, 60.0
 
 
 class Load(Protocol):
-    """A source of load reports. See `status/node_load.py`."""
+    """A source of reports on the node's load, which clients use for load balancing."""
 
     @property
     def number(self) -> int:
         """The sequence number of the latest load report."""
 
     def report(self) -> bytes:
-        """Return a serialized `LoadReport`."""
+        """Return the latest report of the node's load as a serialized `LoadReport` message."""
 
 
 class Trailers:
@@ -44,7 +44,10 @@ class Trailers:
         self._number = self._sent = 0
 
     def add_to(self, context: Context) -> None:
-        """Attach the load report to a unary RPC if it is due. Call this just before the RPC returns its response."""
+        """Attach the node's load report to a unary RPC's trailers, unless `TRAILERS_MAX` RPCs have already carried it.
+
+        Call this just before the RPC returns its response.
+        """
         report = self._load.report()
         if self._load.number != self._number:
             self._number, self._sent = self._load.number, 0
@@ -54,7 +57,7 @@ class Trailers:
 
 
 class LoadService:
-    """Implements ORCA's out-of-band reporting service."""
+    """Streams the node's load to clients, as the out-of-band service of gRPC's ORCA load reporting protocol."""
 
     def __init__(self, load: Load, clock: Clock) -> None:
         self._load = load
@@ -70,7 +73,7 @@ class LoadService:
             await self._clock.sleep(interval)
 
     def handler(self) -> grpc.GenericRpcHandler:
-        """Return the handler to register with a server."""
+        """Return the handler that adds the load reporting service to a gRPC server."""
         method = grpc.unary_stream_rpc_method_handler(
             self.stream,
             request_deserializer=LoadReportRequest.FromString,

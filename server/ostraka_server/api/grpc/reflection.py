@@ -57,7 +57,10 @@ def add_reflection(server: grpc.aio.Server, files: Iterable[FileDescriptor]) -> 
 
 
 def parse_request(data: bytes) -> v1alpha.ServerReflectionRequest:
-    """Parse a request. Malformed bytes yield an empty request, to which the servicer responds with an error."""
+    """Parse a gRPC reflection request.
+
+    Malformed bytes yield an empty request, which the service rejects with an error.
+    """
     try:
         return v1alpha.ServerReflectionRequest.FromString(data)
     except DecodeError:

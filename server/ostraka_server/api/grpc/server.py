@@ -24,7 +24,10 @@ AHEAD_BYTES_MAX = 32 << 10
 METADATA_BYTES_MAX = 16 << 10
 
 PING_INTERVAL_MIN_MS = 1000
-"""A client that pings more often without sending data is disconnected after `PING_STRIKES_MAX` violations."""
+"""The minimum interval between a client's HTTP/2 pings while it sends no data.
+
+A client is disconnected after `PING_STRIKES_MAX` violations.
+"""
 
 PING_STRIKES_MAX = 2
 
@@ -74,7 +77,7 @@ def new_server(
 
 
 def _credentials(certificates: Certificates) -> grpc.ServerCredentials:
-    """Return the credentials for one client port. Changed files apply to all later connections."""
+    """Return the TLS credentials for a gRPC port. Changed certificate files are reloaded for later connections."""
     own, authorities = certificates.as_client, certificates.client_authorities
 
     def read() -> Pem:

@@ -1,4 +1,4 @@
-"""Registers a protocol front end together with the standard services: health, load reports and reflection."""
+"""Registers the services of a client API with a gRPC server, together with health, load reports and reflection."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ class FrontEnd(Protocol):
 
 
 def service_names(front_end: FrontEnd) -> list[str]:
-    """Return the full names of the front end's services."""
+    """Return the fully qualified names of the gRPC services of a client API, such as `ostraka.v1.KV`."""
     return [service.full_name for file in front_end.files for service in file.services_by_name.values()]
 
 
 def add_services(
     server: grpc.aio.Server, front_end: FrontEnd, health: Health, load: LoadService, *, reflection: bool
 ) -> None:
-    """Register `front_end` and the standard services with `server`."""
+    """Register the services of a client API (`front_end`) with a gRPC server, plus health, load reports and reflection."""
     front_end.add_to(server)
     server.add_generic_rpc_handlers((health.handler(), load.handler()))
     if reflection:

@@ -12,7 +12,10 @@ PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
 
 
 def pages(metrics: Callable[[], bytes], problems: Callable[[], Sequence[str]]) -> dict[str, Handler]:
-    """Return the pages by path. `metrics` returns Prometheus text, and `problems` the reasons for not being ready."""
+    """Return the HTTP handlers for /metrics, /healthz and /readyz, by path.
+
+    `metrics` returns Prometheus text, and `problems` returns the reasons why the node is not ready.
+    """
     return {
         "/metrics": lambda: Page(HTTPStatus.OK, PROMETHEUS_TEXT, metrics()),
         "/healthz": healthy,
@@ -21,12 +24,15 @@ def pages(metrics: Callable[[], bytes], problems: Callable[[], Sequence[str]]) -
 
 
 def healthy() -> Page:
-    """Return 200. This shows only that the process is alive and its event loop is running."""
+    """Return the response for /healthz, which is always HTTP 200.
+
+    It shows only that the node's event loop is running.
+    """
     return _json(HTTPStatus.OK, {"alive": True})
 
 
 def readiness(missing: Sequence[str]) -> Page:
-    """Return 200 if the node is ready, or 503 with the reasons."""
+    """Return the response for /readyz: HTTP 200 if the node is ready, or 503 with the reasons in `missing`."""
     status = HTTPStatus.SERVICE_UNAVAILABLE if missing else HTTPStatus.OK
     return _json(status, {"ready": not missing, "missing": missing})
 

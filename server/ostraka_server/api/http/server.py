@@ -144,7 +144,10 @@ class _Connection(asyncio.Protocol):
                 transport.write_eof()
 
     def eof_received(self) -> bool:
-        """Keep the connection open if a client half-closes it while waiting. TLS does not support that."""
+        """Return whether to keep an HTTP connection open after its client has half-closed it.
+
+        It stays open if a response is pending, except with TLS, which does not support half-closing.
+        """
         assert self._transport is not None
         return self._pending is not None and self._transport.can_write_eof()
 

@@ -20,7 +20,10 @@ FINISH_TIMEOUT_S = SPLIT_TIMEOUT_S = 10.0
 
 
 class ClusterService(ClusterServicer):
-    """Any node serves these RPCs. Only Status and Members work before the cluster is formed."""
+    """Implements `ostraka.v1.Cluster`, the gRPC service for status, leader transfers, splits and upgrades.
+
+    Any node serves these RPCs. Only Status and Members work before the cluster is formed.
+    """
 
     def __init__(self, status: NodeStatus, gateway: Gateway) -> None:
         self._status = status
@@ -50,7 +53,7 @@ class ClusterService(ClusterServicer):
         return await self._respond(context, await admin.finish_upgrade(timeout_s(context, FINISH_TIMEOUT_S)))
 
     async def _serving(self, context: Context) -> Serving:
-        """Return the parts of a serving node, or reject the RPC if the node is still starting."""
+        """Return the node's components that exist only after startup, or reject the RPC if the node is still starting."""
         serving = self._status.serving()
         if serving is None:
             await abort(context, (self._gateway.rejection or errors.not_ready("the first epoch")).error)

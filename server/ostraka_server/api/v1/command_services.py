@@ -22,13 +22,16 @@ from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.unary import acquire, execute, observe
 
 ID_BITS = 63
-"""The size of a lease id or lock holder id that the node chooses. It fits every language's signed integers."""
+"""The number of bits in a lease id or lock owner id that the node generates.
+
+Such ids fit in a signed 64-bit integer.
+"""
 
 Response = TypeVar("Response")
 
 
 class _CommandService:
-    """A service whose RPCs are executed as commands."""
+    """The base class of the gRPC services that convert each RPC to a `Command` and route it to a shard."""
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
@@ -158,7 +161,10 @@ class SessionService(_CommandService, SessionServicer):
 
 
 async def _response(context: Any, result: Response | Reply) -> Response:
-    """Return a response, or end the RPC with the error in a Reply."""
+    """Return `result` if it is a response.
+
+    If it is a `Reply`, which carries an error, abort the RPC with that error.
+    """
     if isinstance(result, Reply):
         await abort(context, result.error)
     return result

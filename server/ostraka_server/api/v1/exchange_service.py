@@ -34,16 +34,19 @@ from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import Gateway
 
 FRAME_BYTES_MAX = 3 << 20
-"""The size up to which replies share a frame. A larger reply gets a frame of its own."""
+"""The maximum size of the replies that are batched into one stream message (frame). A larger reply is sent alone."""
 
 FRAME_CALLS_MAX = 4096
-"""The limit on calls, and on cancellations, in a client's frame. A larger frame would delay the node's heartbeats."""
+"""The maximum number of calls, and of cancellations, in one stream message (frame) from a client.
+
+Processing a larger one would delay the node's heartbeats.
+"""
 
 ITERATION_CALLS_MAX = 1024
 """The number of calls that all streams together may submit in one event loop iteration. See `Intake`."""
 
 OVERLOAD_PAUSE_S = 0.002
-"""How long a stream is not read after one of its frames was rejected.
+"""How long the node stops reading a client's stream after it has rejected a batch of its calls because of overload.
 
 Without the pause, an overloaded node would spend its time on rejections instead of the calls that it has admitted. Flow
 control passes the delay on to the client.
@@ -114,7 +117,10 @@ class ExchangeService:
             self.streams -= 1
 
     async def _read(self, stream: _Stream, context: Context) -> Reply | None:
-        """Submit the stream's frames, and wait until all replies are sent. Return an error if it has to end earlier."""
+        """Read and submit the calls on a client's stream, and wait until all replies are sent.
+
+        Return an error if the stream has to end earlier, or else None.
+        """
         try:
             while (frame := await context.read()) is not grpc.aio.EOF:
                 if isinstance(frame, Malformed):
@@ -136,11 +142,10 @@ class ExchangeService:
 
 
 class Intake:
-    """Limits the calls that enter in one event loop iteration, and lets waiting frames enter in arrival order.
+    """Limits how many calls from client streams are admitted per event loop iteration. Excess batches wait in order.
 
-    An iteration runs everything that is ready: the next frame of every stream, heartbeats and the driver. Hundreds of
-    busy streams could otherwise delay the heartbeats until the other nodes start an election. Frames are not divided,
-    so the last frame of an iteration may exceed the limit.
+    Hundreds of busy streams could otherwise delay the node's heartbeats until the other nodes start an election.
+    Batches are not divided, so the last batch of an iteration may exceed the limit.
     """
 
     def __init__(self, calls_max: int) -> None:
@@ -149,7 +154,10 @@ class Intake:
         self._waiting: deque[tuple[int, asyncio.Future[None]]] = deque()
 
     async def enter(self, calls: int) -> None:
-        """Wait until this number of calls may enter. The caller must then submit them without awaiting anything."""
+        """Wait until a batch of `calls` calls fits the limit per event loop iteration.
+
+        Submit it without awaiting anything.
+        """
         self._schedule_reset()
         if self._calls_left > 0 and not self._waiting:
             self._calls_left -= calls
@@ -193,13 +201,18 @@ class _Stream:
         self._has_written = asyncio.Event()
 
     def submit(self, frame: frames.ExchangeRequest) -> None:
-        """Submit the calls of a frame, and apply its cancellations."""
+        """Submit the calls in one message (frame) of a client's stream, and cancel the calls that it lists as
+        cancelled.
+        """
         for call in frame.calls:
             self._submit(call)
         self._cancel(frame.cancel)
 
     def reject_if_overloaded(self, frame: frames.ExchangeRequest) -> bool:
-        """Reject all calls of a frame if the gateway would not even admit the first one. Return whether it did."""
+        """Reject all calls in a stream message (frame) if the node is too busy for even the first.
+
+        Return True if rejected.
+        """
         calls = frame.calls
         rejection = self._gateway.precheck(len(calls), len(calls[0].command)) if calls else None
         if rejection is None:
@@ -287,7 +300,7 @@ class _Stream:
         self._enqueue(data)
 
     def _exceeded_limit(self, size: int) -> str | None:
-        """Return the name of the limit that the reply to a read would exceed with this size, or None."""
+        """Return the name of the limit on unsent bytes that queuing a read reply of `size` bytes would exceed, or None."""
         limits = self._limits
         if self.unsent_bytes + size > limits.unsent_bytes_per_stream_max // 2:
             return f"half of this stream's unsent_bytes_per_stream_max ({limits.unsent_bytes_per_stream_max})"
@@ -303,7 +316,7 @@ class _Stream:
             self._terminate(errors.responses_unread(self._limits.unsent_bytes_per_stream_max))
 
     def _take_frame(self) -> tuple[list[bytes], int]:
-        """Remove the replies for the next frame from the queue, and return them with their total size."""
+        """Dequeue as many unsent replies as fit in one stream message (frame), and return them with their total size."""
         size = count = 0
         for reply in self._replies:
             if count and size + len(reply) > FRAME_BYTES_MAX:

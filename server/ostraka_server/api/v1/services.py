@@ -1,4 +1,4 @@
-"""The `ostraka.v1` front end: constructs its services and registers them with a gRPC server."""
+"""Constructs the gRPC services of the `ostraka.v1` API and registers them with a gRPC server."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from ostraka_server.status.node_status import NodeStatus
 
 
 class Services:
-    """The services of `ostraka.v1`. This is an `api.grpc.services.FrontEnd`."""
+    """All gRPC services of the `ostraka.v1` API: KV, Lease, Lock, Session, Exchange and Cluster."""
 
     files = tuple(module.DESCRIPTOR for module in (kv_pb2, lease_pb2, lock_pb2, session_pb2, exchange_pb2, cluster_pb2))
 

@@ -60,9 +60,12 @@ class AttemptRun:
         self._waits = waits
         self._responses: dict[int, StageResponse] = {}
         self._rejection: Reply | None = None
-        """The error of an operation. It is the reply only if the compares that select it were guessed correctly."""
+        """An error that a shard returned for one of the transaction's operations.
+
+        It is returned to the client only if the transaction's compares turn out to select that operation's branch.
+        """
         self.staged: dict[int, Staged] = {}
-        """The shards' parts of the transaction that may have been staged (prepared), by their index in the plan."""
+        """The shards' parts of the transaction that may have been prepared, by the shard's index in key order."""
         self.commit_sent = False
         """Whether the commit request of a transaction that writes was sent."""
         self.committed = False
@@ -72,7 +75,9 @@ class AttemptRun:
         A read-only transaction is never in doubt (rule X12 in `DESIGN.md`).
         """
         self.guesses: Sequence[bool] = plan.guesses
-        """The guessed outcomes of the compares for the transaction's next attempt."""
+        """The outcomes to assume for the transaction's compares in its next attempt, which select the branches to
+        prepare.
+        """
 
     async def saved_reply(self) -> Reply | None:
         """Return the reply that the client's session has saved for this write, if any.
@@ -102,7 +107,10 @@ class AttemptRun:
         return await (self._commit() if self._rejection is None else self._confirm(self._rejection))
 
     async def _stage(self, index: int) -> Reply | Retry | None:
-        """Stage (prepare) one shard's part of the transaction. Return None on success, or else the attempt's result."""
+        """Prepare one shard's part of a cross-shard transaction.
+
+        Return None on success, or else an error or a reason to retry.
+        """
         part = self._plan.parts[index]
         bounds = bounds_of(of_part(part))
         assert bounds is not None, "a participating shard's part of a transaction must have keys"
@@ -128,9 +136,9 @@ class AttemptRun:
         return None
 
     async def _confirm(self, rejection: Reply) -> Reply | Retry:
-        """Return an operation's error, unless the compares in the deciding shard select another branch.
+        """Check that a failed operation is in the branch that the transaction really takes, without changing any shard.
 
-        This changes nothing in any shard.
+        Return the operation's error `rejection` if it is, or a reason to retry if the compares select another branch.
         """
         if not self._plan.has_compares:
             return rejection
@@ -183,7 +191,7 @@ class AttemptRun:
         return Retry.GUESSED
 
     async def _reply(self, commit: CommitResponse) -> Reply:
-        """Build the client's reply. If an earlier attempt committed the transaction, use its saved responses."""
+        """Build the client's reply to a committed cross-shard transaction, which an earlier attempt may have committed."""
         command, others, plan = self._call.parsed, commit.others, self._plan
         if commit.attempt != self.attempt:
             plan = Plan(as_transaction(command), others.guesses, [Slice(part.start, part.end) for part in others.parts])
@@ -203,7 +211,9 @@ class AttemptRun:
         return errors.fenced(f"lock {fence.name!r} is not held with token {fence.token}", token)
 
     def _in_session(self, request: CommitRequest) -> Command:
-        """Give a commit the session and the sequence number of the client's write."""
+        """Wrap a transaction's commit request in a command with the client's session and sequence number, for
+        deduplication.
+        """
         write = self._call.parsed
         return Command(
             commit=request, client=write.client, sequence=write.sequence, answered_below=write.answered_below
@@ -214,5 +224,5 @@ class AttemptRun:
 
 
 def _after_error(reply: Reply) -> Reply | Retry:
-    """Decide whether to retry after an error that cannot have committed the transaction."""
+    """Return the reason to retry a cross-shard transaction after a shard's error, or the error itself if it is final."""
     return Retry.CLAIMED if is_claimed(reply) else Retry.MOVED if is_transient(reply) else reply

@@ -1,6 +1,7 @@
-"""Coordinates cross-shard transactions on the node that leads their anchor, the shard with their lowest key.
+"""Coordinates the two-phase commit of cross-shard transactions.
 
-`DESIGN.md` numbers the rules.
+A transaction's coordinator runs on the node that leads the shard with its lowest key (the anchor). `DESIGN.md` has the
+numbered rules of the protocol.
 """
 
 from __future__ import annotations
@@ -38,11 +39,11 @@ class TransactionStats:
         self.repeated = Counter(dict.fromkeys((each.name.lower() for each in Retry), 0))
         """The transaction attempts that had to be retried, by reason."""
         self.seconds = seconds()
-        """The latency from admission to the reply."""
+        """The latency of cross-shard transactions, from their admission to their reply."""
 
 
 class Coordinator:
-    """Runs attempts at a cross-shard transaction until one of them produces the reply. Each node has one."""
+    """Coordinates two-phase commit for cross-shard transactions on one node, retrying each until it has a result."""
 
     def __init__(self, shards: ShardClient, route: Callable[[Call], None], clock: Clock) -> None:
         """Create this node's coordinator of cross-shard transactions.
@@ -74,8 +75,10 @@ class Coordinator:
         return max((each.age_s for each in self.unfinished()), default=0.0)
 
     def may_commit(self, attempt: Attempt, anchor: Group) -> bool:
-        """Return whether a transaction attempt is running on this node, or under a later leader of its deciding shard.
+        """Return whether a cross-shard transaction attempt may still commit, so that it must not be reported as
+        aborted.
 
+        That is the case if it is running on this node, or under a later leader of `anchor`, the shard that decides it.
         A deposed leader's entry may still be decided, but it does not end a later leader's attempts (rule X4 in
         `DESIGN.md`).
         """
@@ -155,7 +158,11 @@ class Coordinator:
             self._running.discard(name_of(run.attempt))
 
     def _release(self, run: AttemptRun) -> asyncio.Task[bool] | None:
-        """Start to release the keys of a finished transaction attempt. If it is aborted, return the aborting task."""
+        """Start to apply or discard the parts that a finished transaction attempt has prepared, which releases their
+        keys.
+
+        If the attempt is aborted, return the task that discards them.
+        """
         staged = list(run.staged.values())
         if run.committed:
             self._resolver.commit(run.attempt, staged)

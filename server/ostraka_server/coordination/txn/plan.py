@@ -22,7 +22,8 @@ from ostraka_server.coordination.ranges import compares_revisions, keep_sort_val
 from ostraka_server.coordination.scatter import Slice
 
 ANCHOR: Final = 0
-"""The index in a plan of the anchor, the shard that has the transaction's lowest key and decides its outcome."""
+"""The index, among a transaction's shards, of the shard that has its lowest key and decides its outcome (the anchor).
+"""
 
 _ALL_HOLD, _SOME_FAIL = Part.Check.ALL_HOLD, Part.Check.SOME_FAIL
 
@@ -40,9 +41,9 @@ def as_transaction(command: Command) -> TxnRequest:
 
 
 def as_reply(command: Command, response: TxnResponse) -> Reply:
-    """Convert the response to `as_transaction(command)` into the reply to the command.
+    """Build the reply to a transaction, delete or fenced write that was executed as a cross-shard transaction.
 
-    Its fencing tokens must have been valid.
+    For a fenced write, the fencing tokens must have been valid.
     """
     if command.HasField("txn"):
         return Reply(txn=response)
@@ -57,7 +58,7 @@ def as_reply(command: Command, response: TxnResponse) -> Reply:
 
 
 class _Location(NamedTuple):
-    """Where one shard's share of an operation is in the plan."""
+    """Where a piece of a cross-shard operation runs: the index of its shard, and its index in that shard's operations."""
 
     part: int
     operation: int
@@ -65,7 +66,7 @@ class _Location(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Condition:
-    """The compares of the transaction or of a nested one, with their guessed outcome."""
+    """The compares of one (possibly nested) transaction, with the outcome that the coordinator assumes for them."""
 
     compares: Sequence[Compare]
     guess: bool
@@ -74,7 +75,7 @@ class _Condition:
 
 
 class Plan:
-    """The division of one transaction attempt into one part per shard."""
+    """Divides a cross-shard transaction into one part per shard for one attempt, and merges the shards' responses."""
 
     def __init__(self, request: TxnRequest, guesses: Sequence[bool], slices: Sequence[Slice]) -> None:
         """Divide a cross-shard transaction into one part per shard.
@@ -84,21 +85,29 @@ class Plan:
         `guesses` has the expected outcomes of the compares. A missing guess counts as true.
         """
         self.slices = [*slices[:-1], slices[-1]._replace(end=b"")]
-        """The key range of each shard. The last is unbounded, so that it also gets an empty range at its end."""
+        """The key range of each shard in the transaction.
+
+        The last is unbounded, so it also gets an empty range at its end.
+        """
         self._request = request
         self._conditions: list[_Condition] = []
         self._operations: list[Operation] = []
         self._flatten(request, iter(guesses))
         self.guesses = [condition.guess for condition in self._conditions]
         self.parts = [Part() for _ in slices]
-        """The work of each shard. The deciding shard's compares are added by `set_anchor_checks`."""
+        """Each shard's compares and operations.
+
+        The compares of the deciding shard are added later, by `set_anchor_checks`.
+        """
         self._locations = [self._distribute(operation) for operation in self._operations]
         for part, keys in zip(self.parts[1:], self.slices[1:], strict=True):
             part.checks.extend(self._participant_checks(keys))
 
     @property
     def participants(self) -> Sequence[int]:
-        """The indexes of the shards that have any work, except the anchor, which decides the transaction."""
+        """The indexes of the shards that must prepare a part of the transaction, which excludes the shard that decides
+        it.
+        """
         conditions = len(self._conditions)
         return [
             index
@@ -108,7 +117,7 @@ class Plan:
 
     @property
     def has_compares(self) -> bool:
-        """Whether the choice of operations depends on any compare."""
+        """Whether the transaction has any compare, in which case the operations that it executes depend on the data."""
         return any(condition.compares for condition in self._conditions)
 
     def corrected_guesses(self, index: int, held: Sequence[bool]) -> Sequence[bool]:
@@ -119,7 +128,9 @@ class Plan:
         return self.guesses
 
     def set_anchor_checks(self, held: Sequence[Sequence[bool]]) -> None:
-        """Make the anchor (the deciding shard) check the conditions that the other shards' compares left undecided."""
+        """Add the transaction's compares to the part of the shard that decides it, given their outcomes in the other
+        shards.
+        """
         anchor, existence_check = self.slices[ANCHOR], len(self._conditions)
         for number, condition in enumerate(self._conditions):
             check = _check(condition, anchor)
@@ -138,7 +149,9 @@ class Plan:
         _nest(self._request, iter(self.guesses), self._merge_operations(responses), whole)
 
     def _flatten(self, request: TxnRequest, guesses: Iterator[bool]) -> None:
-        """Collect the conditions and the operations of the branches that are expected to run, in execution order."""
+        """Collect a transaction's compares, and the operations of the branches that `guesses` selects, in execution
+        order.
+        """
         guess = next(guesses, True)
         ranges = (each for each in request.compares if each.range_end and _is_cross_shard(each, self.slices))
         self._conditions.append(_Condition(request.compares, guess, [e for e in ranges if not _holds_if_absent(e)]))
@@ -160,9 +173,9 @@ class Plan:
         return locations
 
     def _participant_checks(self, keys: Slice) -> Iterator[Part.Check]:
-        """Yield the compares that one shard must evaluate, as one check per condition.
+        """Yield the groups of compares that the shard with `keys` must evaluate, one per (nested) transaction.
 
-        They are followed by one existence check for each compare that is false if its range is empty.
+        They are followed by one test for existing keys for each range compare that is false if its range is empty.
         """
         yield from (_check(condition, keys) for condition in self._conditions)
         for condition in self._conditions:
@@ -218,7 +231,9 @@ def _is_cross_shard(piece: Any, slices: Sequence[Slice]) -> bool:
 
 
 def _check(condition: _Condition, keys: Slice) -> Part.Check:
-    """Return the compares of a condition that concern `keys`. All must hold if it is expected to be true."""
+    """Return the compares of one (nested) transaction that the shard with `keys` evaluates, with their expected
+    outcome.
+    """
     check = Part.Check(expected=_ALL_HOLD if condition.guess else Part.Check.ANY)
     for compare in condition.compares:
         if (share := clipped(compare, keys.start, keys.end)) is not None:
@@ -283,7 +298,7 @@ def _merge_operation(
 def _nest(
     request: TxnRequest, guesses: Iterator[bool], results: Iterator[OperationResponse], response: TxnResponse
 ) -> None:
-    """Arrange the flat sequence of results in the nested structure of the request."""
+    """Arrange a flat sequence of operation results in `response`, following the nested transactions of `request`."""
     response.succeeded = next(guesses)
     for operation in request.then if response.succeeded else request.otherwise:
         if operation.HasField("txn"):

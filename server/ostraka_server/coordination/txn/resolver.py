@@ -29,7 +29,7 @@ ORPHANED_S = 1.0
 """How long a transaction may stay prepared in a shard before that shard asks the deciding shard for the outcome."""
 
 TIMEOUT_S = 1.0
-"""The timeout of each of the resolver's requests."""
+"""The timeout of each request that finishes a cross-shard transaction or asks for its outcome."""
 
 FORGET_S = 0.5
 """How long finished transactions are collected, so that one log entry removes all of their commit records."""
@@ -60,7 +60,7 @@ class UnfinishedTransaction:
 
 
 class Resolver:
-    """Sends the `resolve`, `outcome` and `forget` steps of two-phase commit. Each node has one."""
+    """Finishes cross-shard transactions: applies or discards their prepared parts, and removes their commit records."""
 
     def __init__(self, shards: ShardClient, clock: Clock) -> None:
         self._shards = shards
@@ -166,7 +166,7 @@ class Resolver:
             await self._resolve(attempt, ranges, committed=reply.outcome.staged)
 
     def _start_once(self, name: bytes, work: Coroutine[Any, Any, None]) -> None:
-        """Run `work` in the background, unless work for this transaction attempt is already running."""
+        """Run `work` in the background, unless a task for the transaction attempt `name` is already running."""
         if name in self._in_progress:
             return work.close()
         self._in_progress.add(name)

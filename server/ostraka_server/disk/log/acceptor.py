@@ -36,7 +36,7 @@ from ostraka_server.disk.log.segment import LogConfig, create_segment
 from ostraka_server.values import Ballot, Entry
 
 RELOCATION_DIVISOR = 8
-"""A truncation copies at most 1/RELOCATION_DIVISOR of a segment's size in order to free old segments."""
+"""Limits the live entries that log truncation copies out of old segment files to 1/N of a segment's size."""
 
 _NO_STATE = GroupState()
 
@@ -49,7 +49,7 @@ _GONE = (
 
 @dataclass(frozen=True, slots=True)
 class RecoveredGroup:
-    """The state of a group when the log was opened.
+    """The state of one Paxos group as it was recovered from the acceptor log at startup.
 
     `entries` are the readable entries above `decided_through`, in slot order. `base` is the last truncated slot, and
     `faulty` are the slots above it whose entries are unreadable.
@@ -63,7 +63,9 @@ class RecoveredGroup:
 
 
 class AcceptorLog:
-    """The log of one node. `promise`, `accept` and `decided` only buffer changes, and `flush` makes them durable.
+    """A node's write-ahead log of Paxos promises and accepted entries, which all of its Paxos groups share.
+
+    `promise`, `accept` and `decided` only buffer changes, and `flush` makes them durable.
 
     1. Once `flush` has returned, `open` recovers everything that it covered, or reports the damage.
     2. Changes that no completed `flush` covered may or may not be recovered. Nothing else is ever recovered.
@@ -86,7 +88,7 @@ class AcceptorLog:
         self._has_decided = False
         self._failure: str | None = None
         self.recovered_sequence = found.last.sequence
-        """The value of `sequence` when the log was opened."""
+        """The number of synced writes that the log had completed in its lifetime when it was opened."""
         self.recovered: Mapping[int, RecoveredGroup] = {
             group: RecoveredGroup(*state, self.above(group, state.decided_through), self._reader.faulty(group))
             for group, state in self._states.items()
@@ -141,7 +143,7 @@ class AcceptorLog:
 
     @property
     def segments(self) -> int:
-        """The number of segment files. Like `held`, this is safe to read during a flush."""
+        """The number of segment files that make up the log. Another thread may read this during a flush."""
         return self._last.segment - self._oldest + 1
 
     def promise(self, group: int, ballot: Ballot) -> None:
@@ -210,7 +212,7 @@ class AcceptorLog:
         return self._states.get(group, _NO_STATE).base
 
     def held(self, group: int) -> Held:
-        """Return the number and size of the group's untruncated entries.
+        """Return the number and size on disk of a Paxos group's log entries that have not been truncated.
 
         This is safe to call during a flush. The result is then correct for some point in time during that flush.
         """
@@ -274,7 +276,11 @@ class AcceptorLog:
             )
 
     def _entries_to_relocate(self) -> list[Pending]:
-        """Return the live entries of the oldest segments, if they are few enough to be worth copying."""
+        """Return the entries that are still needed from the oldest segment files, to be copied so that those can be
+        deleted.
+
+        A segment is included only if it has few enough such entries to be worth copying.
+        """
         rescued: list[Pending] = []
         room = self._config.segment_bytes // RELOCATION_DIVISOR
         for segment, needed in sorted(self._reader.segments().items()):
@@ -324,9 +330,9 @@ class AcceptorLog:
         self._reader.note(self._last)
 
     def _states_so_far(self) -> bytes:
-        """Return the encoded state of all groups, for a write that covers only some of the pending entries.
+        """Return the encoded state of all Paxos groups, for a log write that covers only some of the pending entries.
 
-        `decided_through` is held back, because it may cover entries that have not been written yet.
+        The highest decided slot is not advanced, because it may cover entries that have not been written yet.
         """
         durable = self._last.groups()
         decided = {group: durable.get(group, _NO_STATE).decided_through for group in self._states}

@@ -1,6 +1,6 @@
-"""Encodes and verifies batches. A batch is the unit that one sync makes durable.
+"""Encodes and verifies the batches of the acceptor log. A batch is the set of records that one sync makes durable.
 
-It consists of records, followed at the next sector boundary by a footer that lists them.
+Its records are followed, at the next sector boundary, by a footer that lists them.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Sealed(NamedTuple):
 
 
 def batch_bytes(pending: Sequence[Pending], groups: int) -> int:
-    """Return the size in bytes of the batch that `seal` would produce. It is a whole number of sectors."""
+    """Return the size on disk of a batch of log records, including its footer and the padding to whole sectors."""
     records = sum(record.size for record in pending)
     return align(records, SECTOR) + align(manifest_bytes(groups, len(pending)), SECTOR)
 
@@ -128,12 +128,14 @@ class Image:
         return manifest
 
     def has_blank(self, piece: Unreadable) -> bool:
-        """Return whether `piece` overlaps a blank sector, which is one that was never written."""
+        """Return whether the unreadable byte range `piece` overlaps a sector of the log segment that was never written."""
         first = piece.at // SECTOR * SECTOR
         return any(self.data[at : at + SECTOR] == self._blank for at in range(first, piece.at + piece.length, SECTOR))
 
     def footers_from(self, at: int) -> list[Manifest]:
-        """Return all readable batch footers at or after offset `at`. They are found by their magic number."""
+        """Return every readable footer (the description of a batch of log records) at or after offset `at` of the
+        segment.
+        """
         footers = []
         while (at := self.data.find(MANIFEST_MAGIC, at)) >= 0:
             with suppress(Unreadable):

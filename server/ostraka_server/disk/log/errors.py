@@ -34,12 +34,16 @@ class Damage(NamedTuple):
 
 
 class LogError(Exception):
-    """The base class of the log's errors. The node must stop, because it must not acknowledge what it cannot
-    persist."""
+    """The base class of the acceptor log's errors.
+
+    The node must stop, because it must not acknowledge what it cannot persist.
+    """
 
 
 class LogCorrupt(LogError):
-    """Data that may have been acknowledged is unreadable and cannot be identified, so the replica is lost.
+    """Raised if the acceptor log has damage that other replicas cannot repair, so the node cannot start from it.
+
+    Data that may have been acknowledged is unreadable, and the affected slots cannot be identified.
 
     `damaged` lists what is known about the damage.
     """
@@ -57,7 +61,10 @@ class LogCorrupt(LogError):
 
 
 class EntryDamaged(LogError):
-    """A log entry became unreadable after the log was opened. The next `open` reports its slot as faulty."""
+    """Raised if an entry of the acceptor log becomes unreadable while the node runs.
+
+    A restart repairs it from other replicas.
+    """
 
     def __init__(self, damage: Damage) -> None:
         super().__init__(
@@ -66,10 +73,14 @@ class EntryDamaged(LogError):
 
 
 class LogRefused(LogError):
-    """The log rejected the directory or the request, for example because of its owner or version. Nothing was
-    changed."""
+    """Raised if the acceptor log rejects a directory or a request, without changing anything.
+
+    For example, the directory may belong to another node or have an unsupported format version.
+    """
 
 
 class LogFailed(LogError):
-    """A read, write or sync failed, or the log is closed. Nothing is retried, and every later call raises this
-    error."""
+    """Raised if a read, write or sync of the acceptor log failed, or the log is closed.
+
+    Every later call raises it too.
+    """

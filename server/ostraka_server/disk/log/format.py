@@ -26,9 +26,9 @@ SECTOR = 512
 """The unit that a disk writes atomically."""
 
 BLOCK = 4096
-"""The unit that a disk or the page cache may rewrite as a whole.
+"""The size in bytes of the unit that a disk or the page cache may rewrite as a whole.
 
-Log records never share a block with the marks, which are metadata that is overwritten in place.
+Log records never share such a block with metadata that is overwritten in place.
 """
 
 MAX_RECORDS = 256
@@ -44,7 +44,7 @@ It is enough for MAX_RECORDS records and MAX_GROUPS groups.
 """
 
 START_AT = BLOCK
-"""The offset of the segment's initial `Manifest`. Only the segment's `Identity`, in the first sector, precedes it."""
+"""The offset in a log segment file of the metadata (`Manifest`) that describes the log when the segment was created."""
 
 MARKS_AT = (START_AT + MANIFEST_SPACE, START_AT + 2 * MANIFEST_SPACE)
 DATA_AT = START_AT + 3 * MANIFEST_SPACE
@@ -73,7 +73,8 @@ def digest(data: bytes | memoryview) -> bytes:
 
 
 def blank_sector(chain: bytes) -> bytes:
-    """Return the pattern that fills the unwritten sectors of the segment whose hash chain starts with `chain`.
+    """Return the pattern that fills the unwritten sectors of a log segment, derived from the segment's first hash
+    `chain`.
 
     Clients cannot know the pattern, so no payload contains it. Disk corruption does not produce it either.
     """
@@ -91,7 +92,7 @@ def segment_numbers(names: list[str]) -> list[int]:
 
 
 class Unreadable(Exception):
-    """The extent [at, at + length) of a segment failed verification."""
+    """Raised if the bytes [at, at + length) of a log segment file fail their checksum or are malformed."""
 
     def __init__(self, at: int, length: int) -> None:
         self.at = at
@@ -109,7 +110,7 @@ OWNER_BYTES_MAX = 255
 
 
 class Identity(NamedTuple):
-    """A segment's number, its size in bytes, and the node and cluster that own it."""
+    """The header of a log segment file: its number, its size in bytes, and the node and cluster that own it."""
 
     number: int
     size: int
@@ -122,9 +123,9 @@ class Identity(NamedTuple):
 
 
 def unpack_identity(data: bytes) -> Identity:
-    """Decode the `Identity` in a segment's first sector.
+    """Decode the header (number, size and owner) in the first sector of a log segment file.
 
-    Raises LogRefused if it is intact but has another format version, and otherwise Unreadable.
+    Raises LogRefused if it has an unsupported format version, and Unreadable if it is damaged.
     """
     body_at = _FORMAT.size + _CRC.size
     version, body = data[: _FORMAT.size], data[body_at : body_at + _IDENTITY.size]
@@ -225,7 +226,7 @@ _BODY_AT = _HEAD_AT + _HEAD.size
 
 
 class GroupState(NamedTuple):
-    """The persistent state of a group, apart from its entries. No field ever decreases.
+    """The state that the acceptor log keeps for a Paxos group, apart from its entries. No field ever decreases.
 
     1. `promised` is at least the ballot of every entry that was accepted for the group.
     2. The slots through `base` are decided and have been truncated. Their effects are durable elsewhere.
@@ -283,11 +284,11 @@ class Manifest:
 
     @property
     def footer_at(self) -> int:
-        """The offset of the batch's footer."""
+        """The offset in the segment file of the footer that follows this batch of log records and describes it."""
         return self.end - align(_BODY_AT + len(self.states) + len(self.headers), SECTOR)
 
     def groups(self) -> dict[int, GroupState]:
-        """Return the state of every group as of this batch."""
+        """Return each Paxos group's promised ballot, decided slot and truncated slot as of this batch of log records."""
         rows = _STATE.iter_unpack(self.states)
         return {row[0]: GroupState(Ballot(*row[1:4]), row[4], row[5]) for row in rows}
 

@@ -1,4 +1,4 @@
-"""The in-memory index from each slot to its latest record. It uses 16 bytes per slot, in chunks, so gaps are cheap."""
+"""An in-memory index from each Paxos slot to its latest record in the log files. It uses 16 bytes per slot."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Held(NamedTuple):
 
 
 class Location(NamedTuple):
-    """The ballot of a record, the segment and offset of its header, and the length of its payload."""
+    """Where a log record is on disk: its segment file, its offset and its payload length, together with its ballot."""
 
     ballot: Ballot
     segment: int

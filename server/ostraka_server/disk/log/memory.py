@@ -19,7 +19,7 @@ from ostraka_server.disk.log.files import File
 from ostraka_server.disk.log.format import SECTOR
 
 LOST = 1 << 62
-"""The displacement that makes a misdirected write reach no sector at all."""
+"""The offset for `misdirect_write` that makes a simulated disk drop the write instead of misplacing it."""
 
 _Names = dict[str, "MemoryFile"]
 
@@ -117,9 +117,12 @@ class MemoryDirectory:
         self.steps = 0
         """The number of changes and syncs that were requested of the directory and its files."""
         self.on_step: Callable[[str], object] = lambda what: None
-        """Called before each change or sync with its name. It may raise the same exceptions as `fail` accepts."""
+        """A hook that is called with the operation's name before each change or sync.
+
+        It may raise to simulate a fault.
+        """
         self.checksum = 0
-        """The CRC-32 of all data written, in order."""
+        """The CRC-32 of all data that was written to this simulated directory's files, in order."""
         self.room = 1 << 60
         """The free space in bytes. Creating a larger file fails as it would on a full disk."""
         self._misdirection: tuple[int, int] | None = None

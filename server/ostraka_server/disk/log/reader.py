@@ -1,4 +1,4 @@
-"""Reads entries back from the segments, using one index per group. The most recently read file stays open."""
+"""Reads Paxos entries from the log's segment files, using one index per group. The last file read stays open."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class FaultySlot(NamedTuple):
 
 
 class Reader:
-    """Reads the records of the batches that were passed to `note`. Those batches must already be on disk."""
+    """Indexes the log records that have been written to disk, and reads Paxos entries back by group and slot."""
 
     def __init__(self, directory: Directory) -> None:
         self._directory = directory
@@ -31,7 +31,10 @@ class Reader:
         self._opened: tuple[int, File] | None = None
 
     def note(self, batch: Manifest) -> None:
-        """Index the records of `batch`. A new record for a slot whose entry is damaged repairs that slot."""
+        """Add a batch of written log records to the index.
+
+        A new record for a slot whose entry is damaged repairs that slot.
+        """
         for at, record in batch.records():
             if record.group not in self._indexes:
                 self._indexes[record.group] = SlotIndex()
@@ -40,7 +43,9 @@ class Reader:
                 self._faulty[record.group].pop(record.slot, None)
 
     def note_damage(self, damage: Damage) -> None:
-        """Mark an entry of the most recently indexed batch as damaged, unless a later record has replaced it."""
+        """Mark a log entry that recovery found unreadable as damaged, unless a later record for its slot has replaced
+        it.
+        """
         location = self._indexes[damage.group].find(damage.slot)
         if location is not None and (location.segment, location.at) == (damage.segment, damage.offset):
             faulty = FaultySlot(damage.slot, damage.ballot, damage.hash)

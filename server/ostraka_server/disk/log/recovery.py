@@ -34,9 +34,9 @@ from ostraka_server.disk.log.segment import Segment
 
 @dataclass(slots=True)
 class _OpenSegment:
-    """An open segment with its decoded metadata.
+    """A log segment file that recovery has opened, with its decoded metadata.
 
-    `marks` holds the readable copies of its most recent batch descriptions, keyed by copy number.
+    `marks` holds the readable ones of the two descriptions of its latest writes, keyed by their position (0 or 1).
     """
 
     file: File
@@ -69,10 +69,10 @@ class Recovered:
 
 
 def recover(directory: Directory, owner: bytes, numbers: list[int], blank_ahead: int) -> Recovered:
-    """Verify the segments `numbers`, given in ascending order, and prepare the last one for appending.
+    """Recover the acceptor log: verify its segment files, and prepare the last one for appending.
 
-    Raises LogRefused, or LogCorrupt with all irreparable damage that was found. In both cases nothing was changed. Also
-    raises OSError.
+    `numbers` lists the segments in ascending order. Raises LogRefused for another owner or format version, or
+    LogCorrupt with all irreparable damage that was found. In both cases nothing was changed. Also raises OSError.
     """
     with ExitStack() as opened:
         newest = _open_segment(directory, numbers[-1], owner, opened)
@@ -143,9 +143,9 @@ def _read(segment: _OpenSegment, following: Manifest | None) -> _Content:
 
 
 def _restore_footers(file: File, content: _Content) -> int:
-    """Restore damaged footers of log batches from their second copies (marks). Return the number restored.
+    """Rewrite the damaged footers in a log segment, and return how many were rewritten.
 
-    The second copies will soon be overwritten.
+    A footer describes one batch of records. It is restored from its second copy, which will soon be overwritten.
     """
     damaged = {damage.offset for damage in content.named if damage.kind == "footer"}
     footers = [batch for batch in content.batches if batch.footer_at in damaged]
@@ -234,7 +234,7 @@ def _is_torn(image: Image, piece: Unreadable, last: Manifest, listed: Sequence[M
 
 
 def _damage(image: Image, batch: Manifest) -> Iterator[Damage]:
-    """Yield the unreadable entries and footer of `batch`."""
+    """Yield a `Damage` for each unreadable entry in a batch of log records, and for its footer if that is unreadable."""
     for at, record in batch.records():
         try:
             intact = unpack_header(image.view, at) == record

@@ -1,4 +1,4 @@
-"""The size settings of segments, and the writer for the segment that the log appends to."""
+"""The size settings of the acceptor log's segment files, and the writer that appends to the newest segment."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ from ostraka_server.disk.log.format import (
 
 @dataclass(frozen=True, slots=True)
 class LogConfig:
-    """The log's sizes in bytes. They must be multiples of 4096, and may change between restarts."""
+    """The size settings of the acceptor log, in bytes.
+
+    They must be multiples of 4096, and may change between restarts.
+    """
 
     segment_bytes: int = 64 * 1024 * 1024
     """The size of each new segment file. The space is reserved when the file is created."""
@@ -48,9 +51,9 @@ class LogConfig:
 
     @property
     def max_payload_bytes(self) -> int:
-        """The largest payload that `accept` allows.
+        """The size of the largest entry that the acceptor log can store, in bytes.
 
-        It fits in an empty segment together with the largest batch footer.
+        Such an entry fits in an empty segment file together with the largest possible metadata.
         """
         return self.segment_bytes - DATA_AT - MANIFEST_SPACE - HEADER_BYTES - BLOCK
 
@@ -72,7 +75,7 @@ class Segment:
         self.file = file
         self.size = size
         self.start = align(end, BLOCK)
-        """The offset of the next batch of records."""
+        """The offset in the segment file at which the next batch of log records will be written."""
         self._blank = blank_sector(chain)
         self._blank_ahead = blank_ahead
         self._blanked = self.start
@@ -82,7 +85,7 @@ class Segment:
         return self.start + length <= self.size
 
     def append(self, batch: Sealed) -> None:
-        """Write `batch` at `start` and a second copy of its footer (the mark), and return when both are durable."""
+        """Append a batch of log records to the segment file, write a second copy of its metadata, and sync both."""
         end = align(batch.manifest.end, BLOCK)
         if self._blanked < min(end + BLOCK, self.size):
             self.blank(end)
@@ -95,7 +98,10 @@ class Segment:
         self.start = end
 
     def confirm(self, last: Manifest, copies: Sequence[int]) -> None:
-        """Record near the start of the segment that the batch `last` is durable, syncing each given copy in turn."""
+        """Record in the segment's metadata that the batch of log records `last` is durable.
+
+        The metadata has two positions (0 and 1). Each one in `copies` is written and synced in turn.
+        """
         mark = replace(last, durable=last.sequence).pack()
         for copy in copies:
             self.file.write(MARKS_AT[copy], mark)

@@ -32,16 +32,17 @@ BLOCK_BYTES_MAX: Final = 16 << 10
 """The size at which a block of old row versions ends. Its last row may exceed this."""
 
 COLUMNS: Final = "run, key, end_revision, rows, block, crc"
-"""The columns of `past`, in the order that `sealed` returns and `Block` expects."""
+"""The columns of the SQLite table `past`, which holds old row versions, in the order that `sealed` and `Block` use."""
 
 _NUMBERS: Final = Struct(">qqII").pack
 
 
 _ROW_BYTES: Final = 40
-"""The bytes that a row takes in a block in addition to its key and value."""
+"""The bytes that an old row version takes in its packed block, in addition to its key and value."""
 
 _CELL_BYTES: Final = 40
-"""An upper bound on the bytes that a block's table row takes in addition to the block and its last key."""
+"""An upper bound on SQLite's overhead for storing a block of old row versions, apart from the block and its last key.
+"""
 
 
 def cut(rows: Sequence[PastFields], page_bytes: int) -> Iterator[Sequence[PastFields]]:
@@ -68,8 +69,10 @@ def _filling_bytes(cell_bytes: int, page_bytes: int) -> int:
 
 
 def sealed(run: int, rows: Sequence[PastFields]) -> tuple[Any, ...]:
-    """Encode `rows` as a block of `run`, and return its column values. Raises struct.error or TypeError for invalid
-    rows."""
+    """Pack old row versions into a block, and return its column values for the SQLite table `past`.
+
+    `run` numbers the sorted sequence of blocks that it belongs to. Raises struct.error or TypeError for invalid rows.
+    """
     key, *_, end = rows[-1]
     block = _packed(rows)
     return run, key, end, len(rows), block, _crc(run, key, end, len(rows), block)
@@ -99,7 +102,7 @@ class Block:
         return map(self.row, self._places)
 
     def row(self, place: int) -> PastFields:
-        """Return the row at index `place`."""
+        """Decode and return the old row version at index `place` of this block."""
         numbers = self._created[place], self._modified[place], self._version[place], self._ended[place]
         return self._key(place), self._text(len(self._places) + place), *numbers
 

@@ -28,19 +28,19 @@ class Total(NamedTuple):
     crcs: int = 0
 
     def plus(self, more: Total) -> Total:
-        """Return the total after adding the rows `more`."""
+        """Return the row count and CRC sum after adding the rows that `more` summarizes."""
         return Total(self.rows + more.rows, self.crcs + more.crcs)
 
     def less(self, gone: Total) -> Total:
-        """Return the total after removing the rows `gone`."""
+        """Return the row count and CRC sum after removing the rows that `gone` summarizes."""
         return Total(self.rows - gone.rows, self.crcs - gone.crcs)
 
 
 COLUMNS: Final = "key, value, create_revision, mod_revision, version, value_crc, crc"
-"""The columns of `kv`, in the order that `sealed` returns and `checked` expects."""
+"""The columns of the SQLite table `kv`, which holds the current rows, in the order that `sealed` and `checked` use."""
 
 KEY_COLUMNS: Final = COLUMNS.replace("value,", "x'',", 1)
-"""The columns of `COLUMNS` with an empty value, so that SQLite does not read the stored value."""
+"""The SQL column list for a keys-only read of the table `kv`. It selects an empty value instead of the stored one."""
 
 _NUMBERS: Final = Struct(">qqqI").pack
 
@@ -65,14 +65,20 @@ def checked(row: Sequence[Any], name: str, *, with_value: bool = True) -> Row:
 
 
 def all_checked(rows: Iterable[Sequence[Any]], name: str, *, with_value: bool = True) -> Sequence[Row]:
-    """Verify and return one or more rows like `checked`, at about half the cost per row."""
+    """Verify the CRCs of one or more rows from the store `name`, and return the rows without them.
+
+    Raises DamagedStore.
+    """
     columns = list(zip(*rows, strict=True))
     check_all(columns, name, with_value=with_value)
     return list(map(row_of, zip(*columns[:-2], strict=True)))
 
 
 def check_all(columns: Sequence[tuple[Any, ...]], name: str, *, with_value: bool = True) -> Total:
-    """Verify rows that are given as one tuple per column, and return their total. Raises DamagedStore."""
+    """Verify the CRCs of rows, given as one tuple per column, and return their count and CRC sum.
+
+    Raises DamagedStore.
+    """
     keys, values, *numbers, value_crcs, crcs = columns
     try:
         intact = tuple(_crcs(keys, numbers, value_crcs)) == crcs
@@ -90,7 +96,8 @@ def _crcs(keys: Iterable[bytes], numbers: Iterable[Iterable[int]], value_crcs: I
 
 
 RECORD: Final = "name, value, crc"
-"""The columns of `record`, in the order that `checked_record` expects."""
+"""The columns of the SQLite table `record`, which holds a shard's metadata, in the order that `checked_record` expects.
+"""
 
 
 def record_crc(name: bytes, value: bytes) -> int:

@@ -28,7 +28,7 @@ LEASES_MAX = 1_000_000
 STALE_MAX = 1000
 
 PREFIX, KEY_PREFIX, TIME = b"lease/", b"leased/", b"group time"
-"""The name prefixes of the lease and attachment records, and the name of the group time record."""
+"""The name prefixes of checkpoint records for leases and leased keys, and the record name of the lease clock."""
 
 
 class Lease:
@@ -48,7 +48,7 @@ class Lease:
         self.keys: dict[bytes, int] = {}
         """Maps each attached key to the estimated memory needed to delete it."""
         self.size = 0
-        """The sum of the sizes in `keys`."""
+        """The estimated memory needed to delete all keys that are attached to the lease."""
         self.due_ms = deadline_ms
         """The deadline under which the lease is filed in the heap of `Leases`. A renewal can leave it too early."""
 
@@ -62,7 +62,7 @@ class Lease:
 
 
 class Leases:
-    """The leases of one shard. They are saved in checkpoints (`records.Part`)."""
+    """The table of one shard's leases, with their deadlines and attached keys. It is saved in checkpoints."""
 
     def __init__(self, is_claimed: Callable[[int], bool]) -> None:
         """Create an empty table of one shard's leases.
@@ -73,14 +73,14 @@ class Leases:
         self.time_ms = 0
         """The group time, which is the clock that expires leases, as of the last log entry that carried it."""
         self.generation = 0
-        """The generation, which forms the high bits of every fencing token. See `locks.py`."""
+        """The high bits of every fencing token that this shard issues. `locks.py` explains how tokens are composed."""
         self.attached: dict[bytes, int] = {}
         """The lease of each key that has one."""
         self._table: dict[int, Lease] = {}
         self._order: list[tuple[int, int]] = []
-        """A heap of (deadline, id).
+        """A heap of (deadline, lease id) that orders the leases by expiry.
 
-        The first item always belongs to an existing lease. Others may be stale because the lease ended or was
+        The first item always belongs to an existing lease. Others may be stale because their lease ended or was
         shortened, up to the number of leases plus `STALE_MAX`.
         """
         self._touched: dict[int, None] = {}
@@ -175,7 +175,10 @@ class Leases:
         return (self._table[each] for each in sorted(self._table) if each > lease)
 
     def grant(self, lease: int, ttl_ms: int, lock: bytes = b"", *, of_key: bool = False) -> Lease:
-        """Create a lease with an unused id. If `of_key` is set, the caller must attach the key immediately."""
+        """Create a lease with an unused id.
+
+        `of_key` marks a lease that a put creates; its key must be attached immediately.
+        """
         self._touched[lease] = None
         return self._add(Lease(lease, ttl_ms, self.time_ms + ttl_ms, lock, of_key=of_key))
 
@@ -248,7 +251,9 @@ class Leases:
         return lease
 
     def _drop_stale(self) -> None:
-        """Remove stale items from the top of the heap, and rebuild the heap if it has too many of them."""
+        """Remove items for ended or shortened leases from the top of the expiry heap, and rebuild it if it has too
+        many.
+        """
         order, table = self._order, self._table
         if len(order) > 2 * len(table) + STALE_MAX:
             order[:] = [(lease.due_ms, lease.id) for lease in table.values()]

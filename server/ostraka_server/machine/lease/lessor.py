@@ -1,6 +1,6 @@
 """Executes lease and lock commands, and expires leases. The rules are in `leases.py` and `locks.py`.
 
-The machine passes in the shard's revision and gets the new one back. When a lease ends, its keys are deleted and its
+Each command handler takes the shard's revision and returns the new one. When a lease ends, its keys are deleted and its
 lock is released under a single revision.
 """
 
@@ -28,17 +28,17 @@ from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.values import Row
 
 ENDED_MAX = 1000
-"""The maximum number of leases that one entry expires. Their keys are also limited to DELETE_BYTES_MAX in total."""
+"""The maximum number of leases that expire per log entry. Their keys are also limited to DELETE_BYTES_MAX in total."""
 
 POSTPONED_MS = 100
 """An expired lease is extended by this much, repeatedly, while a cross-shard transaction depends on it."""
 
 Applied = tuple[NumbersResult | Rejected, int]
-"""A result, and the shard's revision after the command."""
+"""The result of a lease or lock command, and the shard's revision after that command."""
 
 
 class Lessor:
-    """The leases and locks of one shard."""
+    """Executes the lease and lock commands of one shard, and ends its leases when they expire."""
 
     def __init__(self, layers: Layers, key_range: KeyRange, claims: Claims) -> None:
         """Create the manager of one shard's leases and locks.
@@ -49,7 +49,7 @@ class Lessor:
         self.overdue = Overdue(self.leases)
         self.locks = Locks(self.leases)
         self.expired = 0
-        """The number of leases that have expired since this machine was created."""
+        """The number of leases that have expired since this replica loaded the shard's state."""
         self._layers = layers
         self._key_range = key_range
         self._claims = claims
@@ -114,7 +114,7 @@ class Lessor:
         return self.leases.attached.get(row.key, 0)
 
     def lease_for(self, request: LeasedPutRequest, more: int = 0) -> Lease | Rejected:
-        """Return the put's lease if it has capacity for the key plus `more` bytes, or else an error."""
+        """Return the lease that a put names, or an error if it does not exist or cannot hold the key plus `more` bytes."""
         lease = self.leases.get(request.lease)
         if lease is None:
             return no_such_lease(request.lease)
@@ -139,7 +139,10 @@ class Lessor:
         return self.leases.get(request.lease) if spec is REVOKE else None
 
     def attach(self, put: PutRequest, lease: Lease, digest: StateDigest, spared: Container[int] = ()) -> None:
-        """Attach a key that was just put to a lease. See `Leases.attach` for `spared`."""
+        """Attach a key that was just put to a lease.
+
+        The leases in `spared` do not end even if they lose their last key.
+        """
         self.leases.attach(put.key, lease, deleted_bytes(put.key, put.value), spared)
         digest.lease(lease.id, lease.deadline_ms)
 
@@ -278,7 +281,7 @@ class Lessor:
 
 
 class LockStatus(NamedTuple):
-    """The status of one owner with respect to a lock."""
+    """Whether one client (identified by its owner id) holds a lock, waits for it, or does neither."""
 
     token: int
     """The fencing token, or 0 if the owner does not hold the lock."""
@@ -288,7 +291,7 @@ class LockStatus(NamedTuple):
 
 
 def lock_status(lessor: Lessor, name: bytes, owner: int) -> LockStatus:
-    """Return the current status of an owner with respect to a lock."""
+    """Return whether the client with the id `owner` holds the lock `name` or waits for it."""
     lock, lease = lessor.locks.get(name), lessor.leases.get(owner)
     if lock is None:
         return LockStatus(0, 0, 0)

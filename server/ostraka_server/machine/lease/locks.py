@@ -35,9 +35,9 @@ PAST_MAX = 5
 """The number of previous holders that a lock remembers."""
 
 REVISION_BITS = 44
-"""The fencing token bits that hold the revision.
+"""The number of low bits in a fencing token that are reserved for the shard's revision.
 
-They last 11 years at 50,000 writes/s; the generation lasts until 2085.
+They last 11 years at 50,000 writes/s. The higher bits, which can count hours, last until 2085.
 """
 
 HOUR_MS = 3_600_000
@@ -45,14 +45,17 @@ FIRST_HOUR = 490_896
 """The start of 2026, in hours since the Unix epoch."""
 
 TOKEN_BASE = b"token base"
-"""The name of the checkpoint record that stores the base of the fencing tokens."""
+"""The name of the checkpoint record that stores the offset that is added to every fencing token of a shard."""
 
 PREFIX = b"lock/"
-"""The name prefix of lock records."""
+"""The name prefix of the checkpoint records that store locks."""
 
 
 class Contender:
-    """A request for a lock, whose owner is waiting, holding or finished. Times are in ms of the clock for leases."""
+    """One client's request for a lock, while it waits, holds the lock or has held it.
+
+    Times are in ms of the lease clock.
+    """
 
     __slots__ = ("by", "ended_ms", "held_ms", "lost", "owner", "since_ms", "token", "ttl_ms", "value")
 
@@ -60,7 +63,7 @@ class Contender:
         self.owner = owner
         self.ttl_ms = ttl_ms
         self.by = by
-        """A serialized `ostraka.v1.LockClient`."""
+        """The client that requested the lock, as a serialized `ostraka.v1.LockClient`."""
         self.value = value
         self.since_ms = since_ms
         self.held_ms = 0
@@ -70,7 +73,7 @@ class Contender:
 
 
 class Lock:
-    """A lock that is held, or was held recently."""
+    """The state of one distributed lock: its holder, its queue of waiters and its recent holders."""
 
     __slots__ = ("holder", "name", "past", "queue", "revision")
 
@@ -80,13 +83,13 @@ class Lock:
         """The revision at which the holder or the holder's value last changed."""
         self.holder: Contender | None = None
         self.queue: dict[int, Contender] = {}
-        """Waiters by owner, in order."""
+        """The clients that wait for the lock, by owner id and in order of arrival."""
         self.past: list[Contender] = []
         """The previous holders, most recent first."""
 
 
 class Change(Enum):
-    """The kinds of event that can happen to a `Contender`."""
+    """The kinds of event that can happen to a client's request for a lock, such as being queued or granted."""
 
     QUEUED = "queued"
     LEFT = "left"
@@ -106,11 +109,11 @@ class LockChange(NamedTuple):
 
 
 class Locks:
-    """The locks of one shard. They are saved in checkpoints (`records.Part`)."""
+    """The table of one shard's locks, with their holders and waiters. It is saved in checkpoints."""
 
     def __init__(self, leases: Leases) -> None:
         self.changes: list[LockChange] = []
-        """The events since the list was last cleared, in order."""
+        """The lock events, such as grants and releases, caused by the most recently applied log entry, in order."""
         self.held = 0
         self.waiting = 0
         self.token_base = 0
@@ -157,7 +160,7 @@ class Locks:
         self.token_base += max(0, floor - self.token_at(revision))
 
     def get(self, name: bytes) -> Lock | None:
-        """The lock of this name, if it is held or remembered."""
+        """Return the lock with this name if it is held or was held recently, or else None."""
         return self._table.get(name)
 
     def all(self, prefix: bytes, after: bytes) -> Iterator[Lock]:
@@ -203,7 +206,7 @@ class Locks:
         self.changes.append(LockChange(lock.name, Change.CONFIRMED, holder))
 
     def proclaim(self, lock: Lock, holder: Contender, value: bytes, revision: int) -> None:
-        """Set the holder's value."""
+        """Replace the value that a lock's holder publishes to other clients, like Proclaim in etcd's elections."""
         holder.value, lock.revision = value, revision
         self._note(lock, Change.PROCLAIMED, holder)
 
@@ -247,7 +250,7 @@ class Locks:
 
     @property
     def names(self) -> Iterable[bytes]:
-        """The names of the locks that are held or remembered."""
+        """The names of the locks that are held or were held recently."""
         return self._table.keys()
 
     def _hold(self, lock: Lock, contender: Contender, revision: int) -> None:

@@ -19,7 +19,7 @@ class Overdue:
     def __init__(self, leases: Leases) -> None:
         self._leases = leases
         self._until: dict[int, int] = {}
-        """Maps each lease to its postponed deadline."""
+        """Maps the id of each expired lease that a transaction keeps alive to its postponed deadline."""
         self._claims = Claims()
         self._claimed: dict[int, Sequence[Claim]] = {}
         self._sizes: dict[int, int] = {}

@@ -1,1 +1,1 @@
-"""Versioned rows, and reads of their present and past."""
+"""Multi-version concurrency control (MVCC): stores versions of each key, and reads current and past revisions."""

@@ -1,4 +1,4 @@
-"""An in-memory cache of the checkpoint's rows."""
+"""An in-memory cache of the key-value rows that are stored in a shard's checkpoint on disk."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Cache:
 
     @property
     def size_bytes(self) -> int:
-        """The estimated memory use."""
+        """The estimated memory that the cached rows use, in bytes."""
         return self._young_bytes + self._old_bytes
 
     def get(self, key: bytes) -> Row | Unknown | None:
@@ -43,15 +43,16 @@ class Cache:
         return row
 
     def put(self, key: bytes, row: Row | None) -> None:
-        """Remember what the checkpoint holds for `key`."""
+        """Cache the row that the checkpoint on disk holds for `key`. None records that the key does not exist."""
         size = ROW_OVERHEAD_BYTES + len(key) + (len(row.value) if row is not None else 0)
         if self._make_room(size):
             self._young[key] = row
 
     def absorb(self, rows: Mapping[bytes, Row | None], size: int) -> None:
-        """Add the changed rows, of `size` bytes in total, that a flush has written to the checkpoint.
+        """Update the cache with changed rows, of `size` bytes in total, that were just written to the checkpoint on
+        disk.
 
-        Cached rows for the same keys are now stale, so the whole cache is cleared if the overlay does not fit.
+        If they do not fit, the whole cache is cleared, because it may hold stale rows for the same keys.
         """
         if self._make_room(size):
             self._young.update(rows)
@@ -83,11 +84,11 @@ class Caches:
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self._spare_bytes = bytes_max
-        """A lower bound on the unused memory."""
+        """A lower bound on the bytes that the row caches may still use before they reach their shared limit."""
         self._of: dict[int, Cache] = {}
 
     def begin(self, group: int) -> Cache:
-        """Create a cache for a group, replacing its previous one."""
+        """Create an empty row cache for the shard of a Paxos group, replacing that shard's previous cache."""
         cache = self._of[group] = Cache(self._bytes_max, self._take)
         return cache
 

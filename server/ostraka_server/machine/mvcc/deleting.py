@@ -29,7 +29,7 @@ DELETE_PREV_BYTES_MAX = 3 << 20
 
 
 class ToDelete(NamedTuple):
-    """The rows to delete, including their values, and their estimated memory."""
+    """The rows that a delete request removes, including their values, and the estimated memory needed to delete them."""
 
     rows: Sequence[Row]
     size: int
@@ -57,7 +57,7 @@ def rows_to_delete(rows: Rows, request: DeleteRequest, bytes_max: int = DELETE_B
 
 
 def deleted_bytes(key: bytes, value: bytes) -> int:
-    """Estimate the memory that a deleted row takes until the next flush."""
+    """Estimate the memory that a deleted row takes until its deletion is written to the checkpoint on disk."""
     return ROW_OVERHEAD_BYTES + PAST_OVERHEAD_BYTES + len(key) + len(value)
 
 

@@ -1,4 +1,4 @@
-"""The current and historical rows, as in-memory overlays on top of a cache and the checkpoint."""
+"""Reads and writes a shard's rows through three layers: recent changes in memory, a cache, and the checkpoint on disk."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ from ostraka_server.values import Row
 
 
 class Layers:
-    """The rows of a shard. A read uses the topmost layer that knows the key. Writes go to the active overlay."""
+    """The rows of a shard, stored in layers: recent changes in memory, a cache, and the checkpoint on disk.
+
+    A read uses the topmost layer that has the key. Writes go to the layer of recent changes.
+    """
 
     def __init__(self, base: Base, cache: Cache) -> None:
         self._base = base
@@ -24,7 +27,7 @@ class Layers:
         self._flushing_slot = 0
 
     def rebase(self, base: Base) -> None:
-        """Switch to another checkpoint with the same contents."""
+        """Read rows from `base` from now on. It must have the same contents as the checkpoint that it replaces."""
         self._base = base
 
     @property
@@ -105,14 +108,18 @@ class Layers:
         return count + self._active.added(start, end, revision)
 
     def milestone(self, start: bytes, end: bytes | None, keys: int) -> bytes | None:
-        """Return a key that divides the range after about `keys` keys, or None (see `Rows.milestone`).
+        """Return a key that divides [start, end) after about `keys` keys, or None if the range is shorter.
 
-        This serves historical states too, because they share most keys with the current one.
+        Large ranges are counted in steps between such keys. The result also suits reads of past revisions, because
+        those share most keys with the current one.
         """
         return self._base.milestone(start, end, keys)
 
     def begin_flush(self, slot: int) -> Overlay:
-        """Freeze the layer of unflushed changes through `slot`, and start an empty layer for later changes."""
+        """Freeze and return the changes through `slot` so that they can be written to disk.
+
+        Later changes go to a new layer.
+        """
         assert self._flushing is None, "a flush is in progress"
         self._flushing, self._flushing_slot, self._active = self._active, slot, Overlay()
         return self._flushing

@@ -13,18 +13,19 @@ from ostraka_server.machine.mvcc.rows import UNKNOWN, Unknown
 from ostraka_server.values import PastFields, Row, row_of
 
 ROW_OVERHEAD_BYTES = 400
-"""The memory of a changed key apart from its key and value: the row, integers, object headers and container entries."""
+"""The estimated memory of one changed row in bytes, apart from its key and value: Python objects and container entries.
+"""
 
 PAST_OVERHEAD_BYTES = 300
 """The memory of a replaced row apart from its value. Its key is shared with the current row."""
 
 _MOD: Final = 3
 _END: Final = 5
-"""The indexes, in a replaced row, of the revisions at which it was written and at which it ended."""
+"""The indexes of two fields in the tuple for an old row version: the revisions that wrote it and that replaced it."""
 
 
 class Overlay:
-    """Changed rows by key, with None marking a deleted key. It grows until a flush freezes it.
+    """A shard's recent changes that are not on disk yet: rows by key, with None marking a deleted key.
 
     The sort order and the history index are built lazily by the reads that need them, so writes do not pay for them.
     """
@@ -97,12 +98,14 @@ class Overlay:
         return put
 
     def past(self, compact_revision: int) -> Sequence[PastFields]:
-        """Return the rows that ended after `compact_revision`, oldest first. The others can no longer be read."""
+        """Return the old row versions that were replaced or deleted after `compact_revision`, oldest first."""
         first = bisect_right(self._past, compact_revision, key=lambda past: past[_END])
         return self._past[first:] if first else self._past
 
     def at(self, key: bytes, revision: int) -> Row | Unknown | None:
-        """Return the key's row at `revision`, None if it did not exist, or UNKNOWN if only lower layers know."""
+        """Return the row of `key` at `revision`, None if it did not exist, or UNKNOWN if these recent changes cannot
+        tell.
+        """
         row = self.rows.get(key, UNKNOWN)
         if row is UNKNOWN or (row is not None and row.mod_revision <= revision):
             return row
@@ -116,7 +119,11 @@ class Overlay:
     def scan(
         self, start: bytes, end: bytes | None, revision: int | None = None, *, descending: bool = False
     ) -> Iterator[tuple[bytes, Row | None]]:
-        """Iterate over the changes in `[start, end)` that this layer knows at `revision`, or in the current state."""
+        """Yield (key, row) for each key in `[start, end)` whose state at `revision` (default: now) these changes
+        determine.
+
+        The row is None for a deleted key.
+        """
         rows = self.rows
         if revision is None:
             return ((key, rows[key]) for key in self._keys(start, end, descending))
@@ -137,7 +144,7 @@ class Overlay:
         return keys
 
     def _ended(self, key: bytes) -> Sequence[PastFields]:
-        """Return the rows of `key` that ended in this layer, oldest first."""
+        """Return the old versions of `key` that these recent changes replaced or deleted, oldest first."""
         for past in self._past[self._indexed :]:
             self._past_of[past[0]].append(past)
         self._indexed = len(self._past)

@@ -31,16 +31,16 @@ MESSAGE_BYTES = 40
 """An upper bound on the encoded size of a row, apart from its key and value."""
 
 ROW_COST = 64
-"""The cost of reading a row, in units of one key counted by the store.
+"""The cost that a range scan is charged for reading one row, where counting one key costs 1.
 
 Loading a row into Python and verifying it takes about 4 us, and counting a key about 0.1 us.
 """
 
 _BYTES_COST_BITS = 6
-"""A row costs one more unit per 64 bytes, because reading and verifying 1 MiB takes about 1 ms."""
+"""The shift that converts a row's size to extra scan cost: 1 per 64 bytes, as reading 1 MiB takes about 1 ms."""
 
 _UNLIMITED = 1 << 48
-"""A budget of more rows than any range can have."""
+"""A number of rows that exceeds any range, for scans that must run to completion in one step."""
 
 _NO_BOUND = (1 << 64) - 1
 
@@ -56,7 +56,7 @@ ORDERS: dict[SortTarget.ValueType, Callable[[Any], Any]] = {
     BY_MOD_REVISION: lambda row: (row.mod_revision, row.key),
     BY_VALUE: lambda row: (row.value, row.key),
 }
-"""The sort keys, for both `Row` and `KeyValue`. Ties are ordered by key, and descending is the exact reverse."""
+"""Maps each sort target of a range read to its sort key function for a `Row` or `KeyValue`. Ties are ordered by key."""
 
 
 def response_bytes(row: Row) -> int:
@@ -69,28 +69,34 @@ class BudgetExceeded(Exception):
 
 
 class ScanBudget:
-    """Limits the work of a read before it yields, expressed as a number of rows of ordinary size."""
+    """Limits how many rows a range scan may read in one step, so that it does not block the event loop."""
 
     __slots__ = ("left",)
 
     def __init__(self, rows: int) -> None:
         self.left = rows * ROW_COST
-        """The remaining budget, which is spent when it is negative. It does not depend on how rows are batched."""
+        """The work that the scan may still do, where counting a key costs 1 and reading a row `ROW_COST`.
+
+        Negative if exceeded.
+        """
 
     @property
     def is_spent(self) -> bool:
         return self.left < 0
 
     def charge_row(self, row: Row) -> None:
-        """Charge for reading a row."""
+        """Subtract the cost of reading one row, which grows with its size, from the scan's budget."""
         self.left -= ROW_COST + (len(row[0]) + len(row[1]) >> _BYTES_COST_BITS)
 
     def charge_count(self, keys: int) -> None:
-        """Charge for counting this number of keys."""
+        """Subtract the cost of counting `keys` keys from the scan's budget."""
         self.left -= keys
 
     def within(self, rows: Iterator[Row]) -> Iterator[Row]:
-        """Yield the rows and charge for each. Raises BudgetExceeded when the budget is spent."""
+        """Yield `rows`, subtracting the cost of each from the scan's budget.
+
+        Raises BudgetExceeded when the budget is spent.
+        """
         for row in rows:
             self.charge_row(row)
             if self.is_spent:
@@ -123,7 +129,7 @@ def read(rows: Rows, request: RangeRequest, bytes_max: int) -> RangeResult:
 
 
 def _first_page(found: Iterable[Row], limit: int, bytes_max: int) -> tuple[list[Row], bool]:
-    """Return the first page and whether more rows follow. This is `_FirstRows` without a call per row."""
+    """Return the first rows of `found` that fit `limit` and `bytes_max`, and whether more rows follow."""
     rows: list[Row] = []
     size = 0
     for row in found:
@@ -135,7 +141,7 @@ def _first_page(found: Iterable[Row], limit: int, bytes_max: int) -> tuple[list[
 
 
 class RangeScan:
-    """An incremental range read of one state.
+    """A range read that is executed in several steps against one revision, so that it does not block the event loop.
 
     It holds only the rows that it will return: at most `limit` rows and about `bytes_max` bytes. The first matching
     row is always returned, so that paging makes progress.
@@ -154,9 +160,10 @@ class RangeScan:
         self._is_complete = request.count_only
 
     def advance(self, rows: Rows, budget: ScanBudget) -> RangeResult | None:
-        """Scan as much as the budget allows. Return the result if the scan is complete, or else None.
+        """Continue the range read for as much work as `budget` allows. Return its result if it is complete, or else
+        None.
 
-        `rows` must be the same state in every call. The last step may exceed the budget.
+        `rows` must show the same revision in every call. The last step may exceed the budget.
         """
         while not budget.is_spent:
             if not self._is_complete:
@@ -168,7 +175,7 @@ class RangeScan:
         return None
 
     def _read_rows(self, rows: Rows, budget: ScanBudget) -> None:
-        """Read rows until the page is complete or the budget is spent."""
+        """Add scanned rows to the response until the response is full, the range ends or `budget` is spent."""
         assert self._rest is not None
         (start, end), request, page = self._rest, self._request, self._page
         wanted = _filter(request)
@@ -188,7 +195,7 @@ class RangeScan:
         self._is_complete, self._rest = True, None
 
     def _count(self, rows: Rows, budget: ScanBudget) -> None:
-        """Count about as many of the remaining keys as the budget allows."""
+        """Count the keys in the part of the range that has not been scanned, as far as `budget` allows."""
         assert self._rest is not None
         start, end = self._rest
         milestone = rows.milestone(start, end, min(budget.left + 1, _COUNTED_PER_QUERY))
@@ -210,7 +217,7 @@ class _Page(Protocol):
 
     @property
     def more(self) -> bool:
-        """Whether rows were left out after the last one."""
+        """Whether the range has more matching rows than fit in this page of the response."""
 
     def add(self, row: Row) -> bool:
         """Offer a row in scan order. Return False if the page is complete, in which case the row was not added."""
@@ -226,7 +233,7 @@ def _page(request: RangeRequest, bytes_max: int) -> _Page:
 
 
 class _FirstRows:
-    """A page of the first rows in scan order."""
+    """Collects one page of a range read that is sorted by key, by keeping the first rows that fit."""
 
     def __init__(self, limit: int, bytes_max: int) -> None:
         self.more = False
@@ -246,7 +253,7 @@ class _FirstRows:
 
 
 class _TopRows:
-    """A page of the first rows in an order other than the scan order."""
+    """Collects one page of a range read that is not sorted by key, by keeping the top rows of the whole range."""
 
     def __init__(self, order: Order, limit: int, bytes_max: int, *, descending: bool) -> None:
         self._order, self._limit, self._bytes_max, self._descending = order, limit, bytes_max, descending

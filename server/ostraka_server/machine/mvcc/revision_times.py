@@ -21,11 +21,14 @@ POINTS_MAX = 16_384
 
 _PREFIX = b"moments/"
 _RECORD_MS = 1 << 18
-"""The interval that one checkpoint record covers, about four minutes. A flush rewrites the last one or two records."""
+"""The span of time whose (time, revision) points share one checkpoint record, about four minutes."""
 
 
 class RevisionTimes:
-    """The map from times to revisions. It is saved in checkpoints (`records.Part`)."""
+    """Maps wall-clock times to a shard's revisions, for reads at a time and compaction by age.
+
+    It is saved in checkpoints.
+    """
 
     def __init__(self) -> None:
         self._times: list[int] = []

@@ -21,9 +21,9 @@ def row_put(key: bytes, value: bytes, prev: Row | None, revision: int) -> Row:
 
 
 class Unknown(Enum):
-    """A layer's result for a key that only lower layers know.
+    """The type of `UNKNOWN`, which a cache or a layer of recent changes returns if it has no information about a key.
 
-    None, in contrast, means that the key is absent. It is an enum with one member so that type checkers can narrow it
+    None, in contrast, means that the key is absent. This is an enum with one member so that type checkers can narrow it
     with `is`.
     """
 
@@ -34,7 +34,7 @@ UNKNOWN: Final = Unknown.UNKNOWN
 
 
 class Rows(Protocol):
-    """The rows of one state: the current state, a historical one, or a transaction's view with its own writes."""
+    """Read access to a shard's keys and values: as they are now, at a past revision, or as a transaction sees them."""
 
     def get(self, key: bytes) -> Row | None:
         """The row of `key`, if it exists."""
@@ -51,14 +51,15 @@ class Rows(Protocol):
         """Count the keys in the range."""
 
     def milestone(self, start: bytes, end: bytes | None, keys: int) -> bytes | None:
-        """Return a key that divides the range after about `keys` keys, or None if the range is shorter.
+        """Return a key that divides [start, end) after about `keys` keys, or None if the range is shorter.
 
-        This is only a hint, because it depends on what has been flushed. It costs as much as a count.
+        Large ranges are counted in steps between such keys. The result is approximate, because it ignores changes that
+        are not on disk yet. Finding it costs as much as a count.
         """
 
 
 class Base(Protocol):
-    """The rows and records of the checkpoint.
+    """Read access to a shard's checkpoint: the rows and metadata records that have been written to disk.
 
     Only the machine's thread calls these methods. Another thread may write the next checkpoint concurrently, but each
     call sees one consistent checkpoint. An exception leaves the machine unusable and stops the node.
@@ -70,13 +71,13 @@ class Base(Protocol):
     def scan(
         self, start: bytes, end: bytes | None, *, values: bool, descending: bool = False
     ) -> AbstractContextManager[Iterator[Sequence[Row]]]:
-        """Provide a lazy iterator over non-empty batches of rows, with little read-ahead.
+        """Provide a lazy iterator over the checkpoint's rows in [start, end), in non-empty batches.
 
         Values are empty unless `values` is set.
         """
 
     def count(self, start: bytes, end: bytes | None) -> tuple[int, int]:
-        """Return the number of keys, and the applied slot of the checkpoint that was counted (0 if it is empty)."""
+        """Return the number of keys in [start, end), and the last log slot that the counted checkpoint includes (or 0)."""
 
     def milestone(self, start: bytes, end: bytes | None, keys: int) -> bytes | None:
         """Return the key that follows the first `keys` keys of the range, or None. `keys` must be at least 1."""
@@ -90,7 +91,9 @@ class Base(Protocol):
         """Provide a lazy iterator over batches of the rows in a key range as they were at `revision`."""
 
     def count_at(self, start: bytes, end: bytes | None, revision: int) -> tuple[int, int]:
-        """Return the number of keys in `[start, end)` at `revision`, and the applied slot of the checkpoint."""
+        """Return the number of keys in `[start, end)` at `revision`, and the last log slot that the checkpoint
+        includes.
+        """
 
     def records(self) -> Mapping[bytes, bytes]:
         """Return all metadata records (the machine's state other than rows), by name."""

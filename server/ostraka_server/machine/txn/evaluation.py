@@ -1,4 +1,4 @@
-"""Executes a transaction in a workspace, which the machine then commits.
+"""Executes a transaction against a write buffer (`Workspace`), which the caller then commits to the shard.
 
 The order is that of etcd. First all compares, including those of nested transactions, are evaluated on the state before
 the transaction. Then the operations of the selected branches run, and each sees the writes before it.
@@ -86,8 +86,8 @@ def execute(request: TxnRequest, workspace: Workspace, rows_at: _RowsAt, lessor:
 class PartDone(NamedTuple):
     """The result of executing one shard's part of a cross-shard transaction.
 
-    `held` says for each check whether all of its compares were true. `results` is None if a check did not have the
-    expected outcome.
+    `held` says for each group of compares whether all of them were true. `results` is None if a group did not have the
+    outcome that the coordinator expected.
     """
 
     held: Sequence[bool]
@@ -264,7 +264,7 @@ def _too_large() -> _Abort:
 
 
 def _outcomes(request: TxnRequest, rows: Rows, budget: ScanBudget, lessor: Lessor, rows_at: _RowsAt) -> Iterator[bool]:
-    """Yield whether the compares are true, for this transaction and each selected nested one, in execution order."""
+    """Yield whether all compares are true, for a transaction and each nested one that will run, in execution order."""
     succeeded = all(_holds(compare, rows, budget, lessor, rows_at) for compare in request.compares)
     yield succeeded
     for operation in _chosen(request, succeeded):
@@ -305,7 +305,7 @@ def _holds(
 
 
 def _is_unchanged(compare: Compare, rows: Rows, budget: ScanBudget, then: Rows | Rejected) -> bool:
-    """Return whether the range has the same rows as at the compare's revision.
+    """Evaluate an `unchanged_since` compare: return whether no key in its range has changed since its revision.
 
     The result is False if that revision cannot be read, because the answer is then unknown.
     """

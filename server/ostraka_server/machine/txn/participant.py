@@ -31,13 +31,13 @@ from ostraka_server.machine.txn.staging import Stage, Staging, name_of
 from ostraka_server.machine.txn.workspace import Workspace
 
 Applied = tuple[Result, int]
-"""A result, and the shard's revision after the command."""
+"""The result of a transaction command, and the shard's revision after that command."""
 
 _WRITES = frozenset(("put", "delete", "leased_put"))
 
 
 class Participant:
-    """Executes the transaction commands of one shard."""
+    """Executes one shard's local transactions, and its steps in the two-phase commit of cross-shard transactions."""
 
     def __init__(
         self, group: int, layers: Layers, lessor: Lessor, staging: Staging, rows_at: Callable[[int], Rows | Rejected]

@@ -25,7 +25,7 @@ _ATTEMPT = Struct(">IQQQ")
 _ENTRY = Struct(">IQ")
 
 Ballot = tuple[int, int]
-"""The round and the replica of a ballot, as recorded in an entry."""
+"""A Paxos ballot as a log entry records it: (round, id of the proposing replica)."""
 
 
 def name_of(attempt: Attempt) -> bytes:

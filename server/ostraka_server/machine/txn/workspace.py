@@ -20,18 +20,18 @@ from ostraka_server.values import Row
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """A row that was put, and the one before it."""
+    """A put that a transaction has buffered: the new row, and the key's previous row if it existed."""
 
     row: Row
     prev: Row | None
 
 
 Write = Put | Sequence[Row]
-"""A put, or the rows that one delete removes."""
+"""One buffered write of a transaction: a put, or the rows that one delete removes."""
 
 
 class Workspace(Rows):
-    """Buffers one transaction's writes over `rows` at `revision`. No key is written twice (`txn_validation.py`)."""
+    """Buffers one transaction's writes until it commits, and lets its reads see them. No key may be written twice."""
 
     def __init__(self, rows: Rows, revision: int) -> None:
         self._below = rows
@@ -39,9 +39,9 @@ class Workspace(Rows):
         self._changes: SortedDict[bytes, Row | None] = SortedDict()
         self._new: set[bytes] = set()
         self.writes: list[Write] = []
-        """The writes in execution order."""
+        """The transaction's buffered puts and deletes, in execution order."""
         self.leased: list[tuple[PutRequest, Lease]] = []
-        """The puts whose keys must be attached to a lease."""
+        """The transaction's puts that name a lease, each with the lease to which its key is attached on commit."""
 
     @property
     def revision(self) -> int:
@@ -50,7 +50,7 @@ class Workspace(Rows):
 
     @property
     def changed(self) -> Iterable[bytes]:
-        """The keys that were put or deleted."""
+        """The keys that the transaction has put or deleted so far."""
         keys: Iterable[bytes] = self._changes.keys()
         return keys
 
@@ -89,7 +89,7 @@ class Workspace(Rows):
         self.writes.append(rows)
 
     def commit(self, layers: Layers, digest: StateDigest) -> None:
-        """Apply the buffered writes to `layers`."""
+        """Apply the transaction's buffered writes to the shard's rows (`layers`), and add them to the state hash."""
         for write in self.writes:
             if isinstance(write, Put):
                 layers.put(write.row, write.prev)
