@@ -25,7 +25,7 @@ TOO_LARGE = bytes(5 << 20)
     [
         (["put", "", "value"], Exit.REFUSED, r"key is empty.*Correct the request"),
         (["get", ""], Exit.REFUSED, r"key is empty.*Correct the request"),
-        (["del", ""], Exit.USAGE, r"KEY, END and the prefix must not be empty"),
+        (["del", ""], Exit.USAGE, r"KEY, --range-end and --prefix must not be empty"),
         (["range", "b", "a"], Exit.REFUSED, r"range_end must not sort before key.*Correct the request"),
         (["del", "b", "--range-end", "a"], Exit.REFUSED, r"range_end must not sort before key.*Correct the request"),
         (["range", "--limit", "-1"], Exit.USAGE, r"--limit.*-1 is not in the range"),

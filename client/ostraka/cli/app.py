@@ -131,7 +131,7 @@ class Commands(click.Group):
 
 
 def _is_broken_pipe(error: OSError) -> bool:
-    """Return whether the reader of the output has exited. Windows reports a write to such a pipe as EINVAL."""
+    """Return whether `error` means that the program reading the output has exited. Windows reports this as EINVAL."""
     if sys.platform == "win32" and error.errno == errno.EINVAL and error.filename is None:
         return stat.S_ISFIFO(os.fstat(sys.stdout.fileno()).st_mode)
     return isinstance(error, BrokenPipeError)

@@ -75,7 +75,7 @@ class Authority:
         return cls(builder.sign(key, hashes.SHA256()), key)
 
     def check_issued(self, crt: Path, key: Path) -> None:
-        """Raise ValueError if the files exist and the certificate was not signed by this CA."""
+        """Raise ValueError if the certificate `crt` and its `key` exist but were not issued by this CA."""
         if not crt.exists() and not key.exists():
             return
         try:
@@ -149,7 +149,10 @@ def _general_name(host: str) -> x509.GeneralName:
 
 
 def _write_pair(crt: Path, key_file: Path, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> None:
-    """Replace each file atomically. Running nodes keep using the old pair until both new files are in place."""
+    """Write a certificate and its private key, replacing each file atomically.
+
+    Running nodes keep using the old pair until both new files are in place.
+    """
     with replacing(key_file, mode=0o600) as out:
         out.write(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
     with replacing(crt, mode=0o644) as out:

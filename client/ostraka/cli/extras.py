@@ -21,9 +21,9 @@ MODULES = {
 
 
 FOR_CLIENTS = ("cli",)
-"""The extras that every command requires."""
+"""The optional dependency groups (pip extras) that every command requires."""
 FOR_NODES = ("server", "cli")
-"""The extras required by the commands that run nodes."""
+"""The optional dependency groups (pip extras) required by the commands that run nodes."""
 
 
 def unable_to_run_nodes() -> str | None:
@@ -34,7 +34,7 @@ def unable_to_run_nodes() -> str | None:
 
 
 def missing(extras: Sequence[str]) -> str | None:
-    """Return None if the extras are installed, or else an error message with the command that installs them."""
+    """Return None if the pip `extras` are installed, or else an error message with the command that installs them."""
     absent = [module for extra in extras for module in MODULES[extra] if find_spec(module) is None]
     if not absent:
         return None

@@ -51,7 +51,7 @@ class Survey:
     nodes: Sequence[NodeStatus]
 
     def verdict(self) -> Verdict:
-        """Judge the cluster by the rules of this module."""
+        """Return whether the cluster is healthy, degraded or unavailable, with a summary and a list of problems."""
         leaders = self.leaders()
         shards = sorted(leaders.keys() - {SYSTEM_GROUP})
         leaderless = [shard for shard in shards if not leaders[shard]]
@@ -73,12 +73,15 @@ class Survey:
         return Verdict(Health.DEGRADED if problems else Health.HEALTHY, summary, problems)
 
     def leaders(self) -> dict[int, str]:
-        """Return the leader of each shard and of the system group, or "" if no responding node knows one."""
+        """Return the leader of each shard and of the system (metadata) group, or "" if no node reports one."""
         replicas = sorted(self._replicas(), key=lambda replica: (bool(replica.leader_node), replica.ballot_round))
         return {replica.shard: replica.leader_node for replica in replicas}
 
     def mismatches(self) -> set[tuple[int, str, bool]]:
-        """Return (group, node, whether it is outvoted) for each diverged replica that any node reports."""
+        """Return the replicas whose state differs from that of other replicas, as reported by any node.
+
+        Each entry has the replication group, the node, and whether a majority of replicas disagrees with that node.
+        """
         return {
             (replica.group, each.node, each.outvoted) for replica in self._replicas() for each in replica.mismatches
         }
@@ -120,7 +123,10 @@ class Survey:
                 yield from status.replicas
 
     def _is_wrong_node(self, entry: NodeStatus) -> bool:
-        """Return whether the response came from another node than the member. A forming cluster has no ID yet."""
+        """Return whether a status response came from a different node or cluster than the member list names.
+
+        A cluster that is still forming has no ID to compare.
+        """
         node, _, status = entry
         if isinstance(status, OstrakaError):
             return False

@@ -120,11 +120,14 @@ LEASE_ID = click.IntRange(1, 2**64 - 1)
 
 
 Fences = list[tuple[bytes, int]] | None
-"""The value of `fence_option`, which is also the SDK's argument `fence`."""
+"""The parsed --fence options: the lock names and fencing tokens that a write is conditional on."""
 
 
 def _fence(text: str) -> tuple[bytes, int]:
-    """Parse NAME:TOKEN. The name may contain colons. Raises BadParameter."""
+    """Parse the --fence argument NAME:TOKEN into a lock name, which may contain colons, and a fencing token.
+
+    Raises BadParameter if it is malformed.
+    """
     name, _, token = text.rpartition(":")
     if not (name and token.isascii() and token.isdigit() and len(token) <= 20 and 0 < int(token) < UINT64_LIMIT):
         raise click.BadParameter(
@@ -145,7 +148,7 @@ fence_option = click.option(
 
 
 class ReadOptions(TypedDict):
-    """The values of `read_options`, which are also the keyword arguments that the SDK's read methods share."""
+    """The command-line options that select a read's revision and consistency, as keyword arguments for the SDK."""
 
     revision: int | Position | None
     at: datetime | None
@@ -180,7 +183,7 @@ read_options = stacked(
 
 
 def check_read_options(read: ReadOptions) -> None:
-    """Raise UsageError if the read options conflict."""
+    """Raise UsageError if --revision is combined with --at, or --serializable with --max-staleness."""
     if read["revision"] is not None and read["at"] is not None:
         raise click.UsageError("--revision and --at cannot be combined")
     if read["serializable"] and read["max_staleness"] is not None:

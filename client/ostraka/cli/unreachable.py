@@ -20,28 +20,28 @@ from ostraka.errors import OstrakaError, OutcomeUnknown, Retryable
 from ostraka.parsing.addresses import host_and_port
 
 HINT_DELAY_S = 1.0
-"""No hint is printed for a command that finishes within this time."""
+"""The time that a command runs before it prints a hint that no node can be reached."""
 CONNECT_TIMEOUT_S = 0.5
 CHECK_INTERVAL_S = 2.0
-"""The pause between two checks of the cluster while a command waits."""
+"""The pause between two checks of the cluster's availability while a command waits, for example for a lock."""
 CHECK_TIMEOUT_S = 2.0
-"""The timeout of a check. Most leader elections take less time, and are therefore not reported."""
+"""The timeout of an availability check. Most leader elections are shorter, and so are not reported as outages."""
 
 
 class OutageReport:
-    """Prints one line when an outage begins, and one when it ends."""
+    """Prints one line on standard error when the cluster becomes unavailable, and one when it recovers."""
 
     def __init__(self) -> None:
         self._is_reported = False
 
     def failed(self, error: OstrakaError) -> None:
-        """Record that a request has failed and will be repeated."""
+        """Report that a request failed with `error` and will be retried, unless this outage was already reported."""
         if not self._is_reported:
             self._is_reported = True
             _print(f"Waiting for the cluster: {error.what}: {error.why}. Retrying.")
 
     def recovered(self) -> None:
-        """Record that the cluster serves the command's requests."""
+        """Report that the cluster is available again, if an outage was reported before."""
         if self._is_reported:
             self._is_reported = False
             _print("The cluster is available again.")

@@ -105,7 +105,7 @@ def test_a_malformed_line_is_named_and_the_lines_before_it_are_loaded(
     file.write_bytes(records(5) + b'{"key":"k"}' + end)
     outcome = ostraka("load", str(file))
     assert outcome.code == 2
-    assert b"line 6: exactly one of 'value' and 'value_base64' is required; the preceding records were loaded" in (
+    assert b"line 6: exactly one of 'value' and 'value_base64' is required in each record; the preceding records" in (
         outcome.err
     )
     assert outcome.out.startswith(b"5 records")

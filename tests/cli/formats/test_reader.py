@@ -143,11 +143,11 @@ def test_tables_as_spreadsheets_save_them(changed: str, told: list[str]) -> None
     [
         (
             b"key,value\na,1\nb,2,3\n",
-            "line 3: '3' is not in a named column: if a value contains ',', enclose it in quotes",
+            "line 3: '3' is in a column with no CSV header: if a value contains ',', enclose it in quotes",
         ),
         (b"key,value\na,1\n\nb\n", "line 4: the row that starts with 'b' has too few columns"),
         (b'key,value\n"a\nb",1\nc,"2\n', "line 4: invalid CSV: unexpected end of data"),
-        (b"key,value\na,1\nkey,value\n", "line 3: the header is repeated"),
+        (b"key,value\na,1\nkey,value\n", "line 3: the CSV header is repeated"),
         (b"key,value,value\n", "line 1: two columns are named 'value'"),
         (b"a,1\nkey,value\n", "line 1: 'a,1' comes before the header on line 2"),
         (
@@ -165,9 +165,9 @@ def test_tables_as_spreadsheets_save_them(changed: str, told: list[str]) -> None
         (b'[{"key":"a","value":"1"}', "line 1: invalid JSON: expected ',' or ']' before the end of the file"),
         (b'\n{"key":"a","value":"1', "the file ends in the middle of a record"),
         (b'{"key":"a","value":1250}', "line 1: 'value' must be a string, not 1250: put it in quotes"),
-        (b'[["a","1"]]', "line 1: not a JSON object"),
+        (b'[["a","1"]]', "line 1: the record is not a JSON object"),
         (b"[" * 100_000, "nested too deeply"),
-        (b'{"key":"a","value":"1"}\n7\n', "line 2: not a JSON object"),
+        (b'{"key":"a","value":"1"}\n7\n', "line 2: the record is not a JSON object"),
         (b'{"key":"a","value":"\xff"}', "line 1: 'value': byte 0xff in "),
         (b'{"key":"\\ud800","value":""}', "line 1: 'key': \\ud800 is an unpaired surrogate"),
         (b'{"header":{},"responses":[]}', "line 1: unknown field 'responses'"),

@@ -114,7 +114,7 @@ def test_bad_compares(line: str, says: str) -> None:
         ("put a -5", "unknown option -5: expected put KEY VALUE [--prev]. If it is a key or value, quote it"),
         ("put a 1 --keys-only", "unknown option --keys-only"),
         ("get a --revision", "--revision requires a value"),
-        ("get a --revision 0", "expected a positive integer"),
+        ("get a --revision 0", "require a positive integer"),
         ("del", "either a KEY or --prefix"),
         ("del a --prefix b", "either a KEY or --prefix"),
         ("del --range-end b", "either a KEY or --prefix"),

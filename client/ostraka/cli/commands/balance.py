@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 POLICIES = ("round_robin", "random", "weighted", "least_loaded")
 COLUMNS = ("ENDPOINT", "NODE", "STATE", "READS/S", "SHARE", "LATENCY", "LOAD", "EJECTED", "WHY")
 KEY = b"\0"
-"""The key that the command reads. It does not need to exist."""
+"""The key that `ostraka balance` reads to generate traffic. It does not need to exist."""
 REFRESH_S = 1.0
 
 

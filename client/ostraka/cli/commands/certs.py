@@ -58,7 +58,12 @@ class SubjectType(_ParamType):
             )
         for host in several(hosts):
             if not _is_host(host):
-                self.fail(f"{host!r} is neither a host name nor an IP address", param, ctx)
+                self.fail(
+                    f"{host!r} is neither a host name nor an IP address: use a form such as db1.example "
+                    "or 10.0.0.1, without a port",
+                    param,
+                    ctx,
+                )
         return Subject(name.strip(), tuple(several(hosts)))
 
 
@@ -125,7 +130,7 @@ def certs(directory: Path, nodes: tuple[Subject, ...], clients: tuple[Subject, .
     if problem := missing(FOR_NODES):
         raise Failure(problem, Exit.NOT_INSTALLED)
     if not nodes and not clients:
-        raise click.UsageError("specify at least one --node or --client")
+        raise click.UsageError("specify at least one --node or --client to create a certificate for")
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         created = create_certificates(directory, nodes, clients, days)
@@ -142,7 +147,7 @@ def certs(directory: Path, nodes: tuple[Subject, ...], clients: tuple[Subject, .
 def create_certificates(
     directory: Path, nodes: Sequence[Subject], clients: Sequence[Subject] = (), days: float = DAYS
 ) -> list[tuple[Path, str, datetime]]:
-    """Create the certificates, and return the file, subject name and expiry time of each.
+    """Create TLS certificates for `nodes` and `clients`, and return the file, subject name and expiry time of each.
 
     Raises OSError if a file cannot be written. Raises ValueError if a name is repeated or reserved, or if the directory
     contains unrelated files with the same names.

@@ -75,7 +75,10 @@ def dump(session: Session, file: Path, prefix: str | None) -> None:
 
 
 def _store_floor(floor: int, file: Path) -> bool:
-    """Write the token floor and return True. A failure is only a warning, because the dump itself is usable."""
+    """Write the lower bound for future fencing tokens to `file`, and return whether that succeeded.
+
+    A failure is only a warning, because the dump itself is usable.
+    """
     try:
         with opened(file) as out:
             out.write(b"%d\n" % floor)
@@ -86,5 +89,5 @@ def _store_floor(floor: int, file: Path) -> bool:
 
 
 def _terminal_record(key: bytes, value: bytes) -> bytes:
-    """Encode a record for a terminal, with control characters escaped."""
+    """Encode a key and its value as a line of JSON for a terminal, with control characters escaped."""
     return escape_json(encode_record(key, value))

@@ -1,4 +1,4 @@
-"""The commands for the history of the keys: `position` names a point in it, and `compact` discards its oldest part."""
+"""The commands for past versions of keys: `position` names a point in time, and `compact` discards old versions."""
 
 from __future__ import annotations
 

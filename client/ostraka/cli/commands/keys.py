@@ -36,7 +36,7 @@ VALUE_BYTES_MAX = 8 * 1024 * 1024
 TABLE_ROWS = 1000
 """A range is printed in tables of this many rows, so that it uses bounded memory and its output starts early."""
 PAGE_KEYS = 2000
-"""The page size of `del --paged`: 10% of the largest atomic delete, so that a page delays other requests briefly."""
+"""The number of keys per request of `del --paged`. It is 10% of the limit, so other requests wait only briefly."""
 
 SORTS = ("key", "version", "create", "mod", "value")
 
@@ -105,7 +105,7 @@ def put(
       ostraka put temperature -- -5
     """
     if (value is None) == (file is None):
-        raise click.UsageError("specify either VALUE or --file")
+        raise click.UsageError("specify either VALUE or --file as the value to store, but not both")
     if ttl is not None and lease is not None:
         raise click.UsageError("--ttl and --lease cannot be combined, because a lease has its own TTL")
     source = file or (sys.stdin.buffer if value == "-" else None)
@@ -171,7 +171,9 @@ def get(
     """
     _check_selection(key, range_end, prefix)
     if range_end == "":
-        raise click.UsageError("END must not be empty; use `ostraka range KEY` to list all keys starting at KEY")
+        raise click.UsageError(
+            "--range-end must not be empty; use `ostraka range KEY` to list all keys starting at KEY"
+        )
     if limit is not None and prefix is None and range_end is None:
         raise click.UsageError("--limit requires --range-end or --prefix")
     check_read_options(read)
@@ -312,7 +314,7 @@ def delete(
     _check_selection(key, range_end, prefix)
     if "" in (key, range_end, prefix):
         # An empty prefix would delete every key, and most likely comes from an unset shell variable.
-        raise click.UsageError("KEY, END and the prefix must not be empty")
+        raise click.UsageError("KEY, --range-end and --prefix must not be empty; check for an unset shell variable")
     if paged and range_end is None and prefix is None:
         raise click.UsageError("--paged requires --range-end or --prefix")
     if paged and prev:

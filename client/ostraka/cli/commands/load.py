@@ -43,7 +43,7 @@ BACKOFF_S = 0.2  # The delay before retry n is n times this value.
 
 @dataclass(frozen=True, slots=True)
 class LoadResult:
-    """The result of a load."""
+    """The statistics of one run of `ostraka load`, and the input error that stopped it, if any."""
 
     records: int
     retries: int
@@ -195,7 +195,7 @@ class _Writer:
 
 
 class _Reader:
-    """Reads records in a thread, so that a slow pipe does not delay the responses to puts in flight."""
+    """Reads the input of `ostraka load` in a thread, so that a slow pipe does not delay the puts in flight."""
 
     def __init__(self, records: Iterator[Record]) -> None:
         self._records = records
@@ -246,7 +246,10 @@ async def load_records(
     advance: Callable[[int], None],
     format: Format | None = None,
 ) -> LoadResult:
-    """Write the records of `file`. Raises the first error that retries did not resolve, with its line number."""
+    """Store each key and value of the input `file` in the cluster, and return the statistics.
+
+    Raises the first error that retries did not resolve, with its line number.
+    """
     began = clock.now()
     reader, writer = _Reader(read_records(file, format, _warn)), _Writer(client, callers, clock, advance)
     try:

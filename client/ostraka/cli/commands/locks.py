@@ -80,7 +80,7 @@ def _strip_separator(context: click.Context, parameter: click.Parameter, command
     if command[:1] != ("--",):
         return command
     if not command[1:]:
-        raise click.BadParameter("a command must follow --")
+        raise click.BadParameter("a command must follow --, as in: ostraka lock backup -- ./backup.sh")
     return command[1:]
 
 
@@ -125,7 +125,7 @@ holder_options = stacked(
 
 @dataclass(frozen=True)
 class HolderOptions:
-    """The values of `holder_options`, which `lock` and `elect` share."""
+    """The command-line options that `ostraka lock` and `ostraka elect` share, such as --ttl and --wait."""
 
     ttl: float
     wait: float | None
@@ -203,7 +203,9 @@ def elect(session: Session, name: str, value: str | None, command: Sequence[str]
             if command:
                 return await _run_command(command, held.token, Guard(name, lambda: bool(held), lost), options, signals)
             await lost.wait()
-            raise Failure(f"the leadership of {name} was lost", Exit.REFUSED)
+            raise Failure(
+                f"the leadership of {name} was lost; run `ostraka elect` again to rejoin the election", Exit.REFUSED
+            )
 
     if (value is None) != listen or (value or "").startswith("--"):
         raise click.UsageError("give a VALUE after NAME to campaign, or use --listen without a VALUE to observe")
@@ -238,7 +240,10 @@ async def _holding(
 
 
 def _reporting_outages(client: Client, wanted: Lock, name: str) -> AbstractAsyncContextManager[OutageReport]:
-    """Report the times in which the lock's shard serves no reads, or rejects the request for the lock."""
+    """Print a message when the shard that stores the lock `name` becomes unavailable, and when it recovers.
+
+    An outage means that the shard serves no reads, or rejects the request to acquire the lock.
+    """
     key = os.fsencode(name)
 
     async def check(timeout: float) -> None:
@@ -252,9 +257,15 @@ def _reporting_outages(client: Client, wanted: Lock, name: str) -> AbstractAsync
 async def _run_command(
     command: Sequence[str], token: int, guard: Guard, options: HolderOptions, signals: Signals
 ) -> int:
-    """Run `command` and return its exit code. Raises Failure if the lock is lost before its processes have ended."""
+    """Run `command` under a held lock and return its exit code.
+
+    Raises Failure if the lock is lost before the command and its descendants have exited.
+    """
     if not guard.is_held():
-        raise Failure(f"lock {guard.name} was lost before {command[0]} was started", Exit.REFUSED)
+        raise Failure(
+            f"lock {guard.name} was lost before {command[0]} was started; nothing was run, so it is safe to retry",
+            Exit.REFUSED,
+        )
     environment = original_environment() | {"OSTRAKA_LOCK_NAME": guard.name, "OSTRAKA_LOCK_TOKEN": str(token)}
     try:
         started = child.start(command, environment, signals.original_mask)
@@ -268,7 +279,10 @@ async def _run_command(
 
 
 async def _release(held: Lock, name: str, ttl: float, signals: Signals) -> None:
-    """Release the lock if it is still held. A failure is only a warning, so that it does not replace the exit code."""
+    """Release the lock `name` if it is still held.
+
+    A failure only prints a warning, so that `ostraka lock` still exits with the exit code of the user's command.
+    """
     signals.ignore()
     if not held:
         return

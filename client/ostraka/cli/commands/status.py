@@ -32,7 +32,7 @@ EXITS = {Health.HEALTHY: Exit.OK, Health.DEGRADED: Exit.DEGRADED, Health.UNAVAIL
 POLL_S = 0.5
 """The pause between two checks of `health --wait`."""
 LAST_REQUEST_S = 1.0
-"""Near the end of a wait, requests get at least this long, so that a working node is not reported as down."""
+"""The minimum request timeout of `health --wait`, so that a working node is not reported as down at the deadline."""
 
 
 @click.command()
@@ -103,7 +103,7 @@ def health(session: Session, wait: float) -> Exit:
 
 
 async def survey(client: Client, timeout: Callable[[], float], known: MembersResponse | None = None) -> Survey:
-    """Request the member list and each member's status. `timeout` returns the timeout of the next request.
+    """Request the cluster's member list and each member's status. `timeout` returns the timeout of the next request.
 
     The request for the list can time out at a frozen node although other nodes would respond. The list `known`, from an
     earlier survey, is then used instead.

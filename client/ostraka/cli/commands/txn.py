@@ -93,7 +93,10 @@ def _read(file: BinaryIO) -> TxnParser:
 
 
 def _prompt(terminal: BinaryIO) -> TxnParser:
-    """Prompt for each section on a terminal. An invalid line is reported and can be typed again."""
+    """Read a transaction from a terminal, prompting for its compares and its two lists of operations.
+
+    An invalid line is reported and can be typed again.
+    """
     parser, prompted, had_errors = TxnParser(), -1, False
     while parser.section < len(SECTIONS):
         if parser.section != prompted:
@@ -135,7 +138,7 @@ def _show(result: TxnResult, executed: list[tuple[str, Operation[object]]]) -> N
 
 
 def _rows(line: str, operation: Operation[object], result: object) -> list[tuple[str, str]]:
-    """Return the table row of an operation, followed by an indented row for each key that it returned."""
+    """Return the output table's row for one operation of a transaction, and an indented row for each returned key."""
     shown = printable(as_bytes(line))
     if isinstance(result, PutResult):
         before = f", before: {printable(result.prev.value)}" if result.prev else ""

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 SHOWN_BYTES = 60
-"""The number of bytes of a key that the table shows."""
+"""The length in bytes at which keys are truncated in the output of `ostraka txns`."""
 
 
 @click.command()
@@ -43,7 +43,7 @@ def txns(session: Session) -> None:
     """
     found, leaderless = _list_unfinished(session)
     if leaderless:
-        click.echo(f"the list may be incomplete: {_no_leader(leaderless)}", err=True)
+        click.echo(f"the list of transactions may be incomplete: {_no_leader(leaderless)}", err=True)
     if session.json:
         write_json({"transactions": [as_json(each) for each in found]})
         return

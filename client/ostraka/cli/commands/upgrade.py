@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from ostraka.v1.cluster_pb2 import StatusResponse
 
 FIRST_LEVEL = 4
-"""The feature level assumed for nodes and groups that do not report one."""
+"""The feature level (version of the replicated features) assumed for a node or group that reports none."""
 
 
 @click.command()
@@ -70,7 +70,10 @@ def _node(node: str, address: str, response: StatusResponse | OstrakaError) -> d
 
 
 def _groups(statuses: Sequence[StatusResponse]) -> list[dict[str, Any]]:
-    """Describe each group as its leader reports it, unless another replica supports a higher feature level."""
+    """Return the upgrade state of each replication group: its feature level, and the nodes that block an upgrade.
+
+    The leader's report is used, unless another replica supports a higher feature level.
+    """
     replicas = [
         (response.feature_level, replica.role == "leader", replica)
         for response in statuses

@@ -15,7 +15,7 @@ HTTP_PORTS = 2000
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """One node of the cluster. Its directory contains `node.toml`, `node.log` and the data directory `data/`."""
+    """One node of a development cluster. Its directory contains `node.toml`, `node.log` and the data in `data/`."""
 
     name: str
     directory: Path
@@ -60,7 +60,7 @@ def plan(count: int, data_dir: Path, base_port: int, certs: Path | None = None) 
 
 
 def settings(node: Node, cluster: str) -> dict[str, str]:
-    """Return the top-level settings of `node`, except for the member list."""
+    """Return the top-level settings in the node.toml of `node`, except for the member list."""
     return {
         "cluster": cluster,
         "node": node.name,

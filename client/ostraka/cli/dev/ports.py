@@ -15,7 +15,7 @@ HOST = "127.0.0.1"
 
 _PORTS_FROM, _EPHEMERAL_FROM = 10_000, 32_768
 _CHECKS, _CHECK_INTERVAL_S = 10, 0.1
-"""The number of checks and their interval. Nodes that were just killed release their ports within this time."""
+"""How often, and at what interval, a busy port is checked. A node that was just killed frees it in this time."""
 
 
 def find_free(count: int) -> list[int]:
@@ -37,7 +37,7 @@ def _ephemeral_from() -> int:
 
 
 def in_use(wanted: Iterable[int]) -> list[int]:
-    """Return the ports that are already in use."""
+    """Return those of the `wanted` TCP ports that are already in use on this machine."""
     ports = list(wanted)
     for _ in range(_CHECKS):
         if not (busy := [port for port in ports if not _is_free(port)]):

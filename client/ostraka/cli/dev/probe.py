@@ -14,7 +14,7 @@ _RPC_TIMEOUT_S = 1.0
 
 
 def is_ready(node: Node, split_at: Collection[bytes]) -> bool:
-    """Return whether the node is ready, and knows a shard with a leader that starts at each key of `split_at`."""
+    """Return whether `node` passes its readiness check, and each key of `split_at` starts a shard with a leader."""
     if not _passes_readiness_check(node):
         return False
     # The second check covers the shards that were created after the first.

@@ -34,9 +34,9 @@ os.killpg(os.getpid(), signal.SIGKILL)
 
 
 class Watchdog:
-    """A process that kills its own process group when the supervisor exits, even if the supervisor gets SIGKILL.
+    """A process that kills the nodes when their supervisor, `ostraka dev`, exits, even if it exits through SIGKILL.
 
-    The nodes join that group, so no orphaned node keeps its ports and directory. The watchdog reads from a pipe whose
+    The nodes join its group, so no orphaned node keeps its ports and directory. The watchdog reads from a pipe whose
     only writer is the supervisor. It sends SIGKILL because a node cannot ignore that signal and loses no data.
     """
 
@@ -44,7 +44,10 @@ class Watchdog:
         self._processes: list[subprocess.Popen[bytes]] = []
 
     def group(self) -> int:
-        """Return the ID of the process group to join. A watchdog is started if none is running."""
+        """Return the ID of the watchdog's process group, which the nodes join.
+
+        A watchdog is started if none is running.
+        """
         if not self._processes or self._processes[-1].poll() is not None:
             command = [sys.executable, "-I", "-S", "-c", _WATCHDOG]
             self._processes.append(
@@ -92,7 +95,10 @@ class Processes:
         self._watchdog = Watchdog()
 
     def run(self) -> int:
-        """Run until all children have exited, and return the exit code. Must be called in the main thread."""
+        """Run the cluster's node processes until all have exited, and return the exit code of `ostraka dev`.
+
+        This method must be called in the main thread.
+        """
         with _signal_pipe() as signals, closing(self._watchdog):
             try:
                 while True:
@@ -134,7 +140,7 @@ class Processes:
         self._report_pids()
 
     def _wait(self, signals: int) -> None:
-        """Wait until a signal arrives on the pipe `signals`, or the supervisor's next deadline passes."""
+        """Wait until a signal arrives on the pipe `signals`, or until a node is due to be started, probed or killed."""
         # The deadline may be infinite, which select does not accept, so wait for at most a minute.
         seconds = min(max(0.0, self._supervisor.deadline() - self._clock.now()), 60.0)
         if select.select([signals], [], [], seconds)[0]:
@@ -158,7 +164,7 @@ class Processes:
 
 @contextmanager
 def _signal_pipe() -> Iterator[int]:
-    """Yield a descriptor from which each of `_SIGNALS` that arrives can be read as one byte, its number."""
+    """Redirect the signals in `_SIGNALS` to a pipe, and yield its read end. Each signal is one byte, its number."""
     with ExitStack() as undo:
         reader, writer = os.pipe()
         undo.callback(os.close, reader)

@@ -49,7 +49,7 @@ class Probe:
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """Announce that all nodes are ready."""
+    """An action that announces to the user that all nodes of the development cluster are ready."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,12 +70,12 @@ class _Child:
     ready: bool = False
     started_at: float = -math.inf
     act_at: float = -math.inf
-    """The time of the next start or probe."""
+    """The time at which this node's process is next started or probed for readiness."""
     slow_at: float = math.inf
 
 
 class Supervisor:
-    """Tracks the children of one `ostraka dev` and decides what to do next. Times are seconds on a single clock."""
+    """Decides when `ostraka dev` starts, probes and stops its node processes. Times are seconds on a single clock."""
 
     def __init__(self, nodes: Iterable[str]) -> None:
         self._children = {node: _Child() for node in nodes}
@@ -126,13 +126,13 @@ class Supervisor:
             self._due.append(Ready())
 
     def stop(self, now: float) -> None:
-        """Stop all children gracefully. A second call kills them immediately."""
+        """Request a graceful stop of all node processes. A second call kills them immediately."""
         self._due += self._signal_running(signal.SIGKILL if self._stopping else signal.SIGTERM)
         self._kill_at = math.inf if self._stopping else now + GRACE_S
         self._stopping = True
 
     def actions(self, now: float) -> list[Action]:
-        """Return the actions that are due, in the order in which they must be performed."""
+        """Return the actions that are due, such as starting or signaling a node, in execution order."""
         due, self._due = self._due, []
         if now >= self._kill_at:
             self._kill_at = math.inf

@@ -13,7 +13,7 @@ FIELD_CHARACTERS_MAX = 8 * 1024 * 1024
 """The maximum length of a key or value. A message to a node is limited to 8 MiB."""
 PREAMBLE_LINES_MAX = 10  # Lines allowed before the header, such as a title.
 LINE_CHARACTERS_MAX = 2 * FIELD_CHARACTERS_MAX + 1024
-"""Twice the field limit, because CSV doubles each quote in a value."""
+"""The maximum length of a CSV line. It is twice the limit of a field, because CSV doubles each quote."""
 
 
 def csv_documents(text: TextIO, warn: Callable[[str], None]) -> Iterator[tuple[int, dict[str, object]]]:
@@ -60,7 +60,8 @@ class _Lines:
         if len(line) == LINE_CHARACTERS_MAX:
             raise BadFile(
                 self.count,
-                f"the line is longer than {LINE_CHARACTERS_MAX >> 20} MiB, which exceeds the maximum record size",
+                f"the line is longer than {LINE_CHARACTERS_MAX >> 20} MiB, which exceeds the maximum record size; "
+                "split the value across several keys",
             )
         return line.removeprefix("\ufeff")
 
@@ -99,15 +100,23 @@ class _Header:
     def _check(self, line: int, preamble: Mapping[int, str]) -> None:
         for number, title in preamble.items():
             if sum(map(bool, _cells(title, self.delimiter))) > 1 and not title.startswith("sep="):
-                raise BadFile(number, f"{title[:40]!r} comes before the header on line {line}: remove it")
+                raise BadFile(
+                    number,
+                    f"{title[:40]!r} comes before the header on line {line}: a CSV file must start with its "
+                    "header, so remove this row",
+                )
         for name in FIELDS:
             if self.names.count(name) > 1:
-                raise BadFile(line, f"two columns are named {name!r}: remove one")
+                raise BadFile(line, f"two columns are named {name!r} in the CSV header: remove one of them")
 
     def document(self, line: int, cells: Sequence[str]) -> dict[str, object]:
         """Return the key and value fields of a row. Raises BadFile if the row is malformed."""
         if list(map(_name, cells)) == self.names:
-            raise BadFile(line, "the header is repeated: remove this line, or use JSON if it is meant as a record")
+            raise BadFile(
+                line,
+                "the CSV header is repeated: remove this line, or load a JSON file if the line "
+                "is meant as a key and value",
+            )
         unnamed = [
             cell for cell, name in zip(cells, [*self.names, *[""] * len(cells)], strict=False) if cell and not name
         ]
@@ -115,7 +124,8 @@ class _Header:
             raise BadFile(
                 line,
                 (
-                    f"{unnamed[0]!r} is not in a named column: if a value contains {self.delimiter!r}, enclose it "
+                    f"{unnamed[0]!r} is in a column with no CSV header: if a value contains "
+                    f"{self.delimiter!r}, enclose it "
                     "in quotes"
                 ),
             )

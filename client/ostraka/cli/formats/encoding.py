@@ -57,7 +57,7 @@ class Input:
             newline="",
         )
         self.first = head[len(bom) :].decode(encoding, "replace").strip("\ufeff \t\r\n")[:1]
-        """The first character that is not whitespace."""
+        """The first character of the file that is not whitespace, from which the format is detected."""
 
     @property
     def bytes_read(self) -> int:
@@ -65,7 +65,10 @@ class Input:
 
 
 def _encoding(head: bytes) -> tuple[bytes, str]:
-    """Return the byte-order mark and the encoding. Without a mark, UTF-16 is recognized by its zero bytes."""
+    """Return the byte-order mark and the text encoding of a file that starts with the bytes `head`.
+
+    Without a mark, UTF-16 is recognized by its zero bytes.
+    """
     for bom, encoding in _BOMS.items():
         if head.startswith(bom):
             return bom, encoding

@@ -71,7 +71,11 @@ class JsonReader:
                 if self._ended or not (in_string or error.pos > len(self._text) - TOKEN_CHARACTERS):
                     raise self._syntax_error(error) from None
             except RecursionError:
-                raise BadFile(self.line, "the JSON is nested too deeply to be read") from None
+                raise BadFile(
+                    self.line,
+                    "the JSON is nested too deeply to be read: each record must be a flat "
+                    "object with a key and a value",
+                ) from None
             self._read_more('"' if in_string else "")  # Outside `except`, where `error` would force a copy of the text.
 
     def elements(self) -> Iterator[int]:
@@ -125,7 +129,8 @@ class JsonReader:
             if len(text) > VALUE_CHARACTERS_MAX:
                 raise BadFile(
                     self.line,
-                    f"the record is longer than {VALUE_CHARACTERS_MAX >> 20} MiB, which exceeds the maximum size",
+                    f"the record is longer than {VALUE_CHARACTERS_MAX >> 20} MiB, which exceeds the maximum size; "
+                    "split the value across several keys",
                 )
             more = self._read(min(max(READ_CHARACTERS, len(text)), READ_CHARACTERS_MAX))
             text += more
@@ -136,7 +141,10 @@ class JsonReader:
         return not self._ended
 
     def _syntax_error(self, error: json.JSONDecodeError) -> BadFile:
-        """Convert a decoding error. For a missing delimiter, report the line of the text that precedes the gap."""
+        """Convert a JSON decoding error into a BadFile error with a line number.
+
+        For a missing delimiter, the line is that of the text before the place where the delimiter belongs.
+        """
         before = self._text[: error.pos].rstrip()
         at = len(before) if "delimiter" in error.msg else error.pos
         line = self.line + self._text.count("\n", self._cursor, at)

@@ -65,7 +65,8 @@ def read_records(file: BinaryIO, format: Format | None, warn: Callable[[str], No
         raise BadFile(line, str(error)) from error
     except UnicodeDecodeError as error:  # UTF-16 cannot represent invalid bytes as surrogates.
         raise BadFile(
-            line, f"the text after this line is not valid {error.encoding.upper()}: {error.reason}"
+            line,
+            f"the text after this line is not valid {error.encoding.upper()}: {error.reason}; save the file in UTF-8",
         ) from error
 
 
@@ -85,7 +86,10 @@ def _json_documents(
 
 
 def _document(reader: JsonReader, line: int, format: Format | None) -> Generator[tuple[int, object], None, bool]:
-    """Yield a value, or the records of an etcd response. Return whether it is a response that announces more keys."""
+    """Yield the next JSON value with its line number or, if it is an etcd range response, each record in it.
+
+    Return whether the value was an etcd response with `"more": true`, which means that the export is incomplete.
+    """
     if format not in (None, "etcd") or not reader.starts_with(_ETCD_RESPONSE, 200):
         yield line, reader.value()
         return False
@@ -137,21 +141,25 @@ def _is_consul(document: dict[str, object]) -> bool:
 def _from_etcd(document: object) -> tuple[bytes, bytes]:
     fields = _fields(document.document if isinstance(document, _EtcdRecord) else document, _ETCD_FIELDS, "etcd")
     if "key" not in fields:
-        raise BadRecord("'key' is missing: expected the output of `etcdctl get --prefix '' -w json`")
+        raise BadRecord("the record has no 'key' field: expected the output of `etcdctl get --prefix '' -w json`")
     return _decoded(fields, "key"), _decoded(fields, "value")
 
 
 def _from_consul(document: object) -> tuple[bytes, bytes]:
     fields = _fields(document, _CONSUL_FIELDS, "Consul")
     if "key" not in fields:
-        raise BadRecord("'key' is missing: expected the output of `consul kv export`")
+        raise BadRecord("the record has no 'key' field: expected the output of `consul kv export`")
     return bytes_of(fields, "key", is_base64=False), _decoded(fields, "value")
 
 
 def _fields(document: object, known: set[str], system: str) -> dict[str, object]:
-    """Return the fields with lowercase names, because Consul's HTTP API capitalizes them. Reject unknown fields."""
+    """Return the fields of an etcd or Consul record.
+
+    Raises BadRecord if a field is not among the `known` ones. The names are converted to lowercase, because Consul's
+    HTTP API capitalizes them.
+    """
     if not isinstance(document, dict):
-        raise BadRecord("not a JSON object")
+        raise BadRecord(f"the record is not a JSON object: check that the file is an unmodified {system} export")
     fields = {name.lower(): value for name, value in document.items()}
     unknown = [name for name in document if name.lower() not in known]
     if unknown:

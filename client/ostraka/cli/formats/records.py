@@ -16,7 +16,7 @@ METADATA_FIELDS = ("create_revision", "mod_revision", "version")
 
 
 class BadRecord(ValueError):
-    """The input is not a valid record. The message gives the reason."""
+    """Raised if an entry of an input file is not a valid key-value record. The message gives the reason."""
 
 
 class BadFile(ValueError):
@@ -40,7 +40,7 @@ def encode_json(document: object) -> bytes:
 
 
 def encode_record(key: bytes, value: bytes) -> bytes:
-    """Return the canonical line of a record, including its newline."""
+    """Return a key and its value as one line of JSON in the format of `ostraka dump`, including the newline."""
     return encode_json(dict([text_field("key", key), text_field("value", value)])) + b"\n"
 
 
@@ -56,7 +56,7 @@ def decode_record(line: bytes) -> tuple[bytes, bytes]:
 def record_of(document: object) -> tuple[bytes, bytes]:
     """Return the key and value of a record written by `dump` or `range --json`. Raises BadRecord if it is invalid."""
     if not isinstance(document, dict):
-        raise BadRecord("not a JSON object")
+        raise BadRecord('the record is not a JSON object: write it as {"key":"k","value":"v"}')
     unknown = [name for name in document if name not in FIELDS and name not in METADATA_FIELDS]
     if unknown:
         raise BadRecord(f"unknown field {unknown[0]!r}: a record has only a key and a value")
@@ -66,7 +66,7 @@ def record_of(document: object) -> tuple[bytes, bytes]:
 def _one_of(document: dict[str, object], name: str) -> bytes:
     present = [field for field in (name, f"{name}_base64") if field in document]
     if len(present) != 1:
-        raise BadRecord(f"exactly one of {name!r} and '{name}_base64' is required")
+        raise BadRecord(f"exactly one of {name!r} and '{name}_base64' is required in each record")
     return bytes_of(document, present[0], is_base64=present[0] != name)
 
 
@@ -84,7 +84,10 @@ def bytes_of(document: dict[str, object], name: str, *, is_base64: bool) -> byte
 
 
 def _surrogate_problem(text: str, at: int) -> str:
-    """Explain a lone surrogate, which is either an invalid UTF-8 byte (see `encoding.py`) or an unpaired escape."""
+    """Return the error message for the lone surrogate at `text[at]`.
+
+    The surrogate comes from either an invalid UTF-8 byte (see `encoding.py`) or an unpaired JSON escape.
+    """
     code = ord(text[at])
     if 0xDC80 <= code <= 0xDCFF:
         near = text[max(0, at - 10) : at + 10].encode("utf-8", "surrogateescape").decode("utf-8", "backslashreplace")

@@ -1,4 +1,6 @@
-"""Carries the fencing token floor from `dump` to `load`, so that tokens keep increasing in the new cluster.
+"""Carries the token floor, a lower bound for future fencing tokens, from `ostraka dump` to `ostraka load`.
+
+Fencing tokens therefore keep increasing when data moves to a new cluster.
 
 The floor is kept in a file next to the dump, because the records of a dump must stay readable by every release.
 """
@@ -20,7 +22,7 @@ if TYPE_CHECKING:
 SUFFIX: Final = ".token-floor"
 
 MARGIN: Final = 1 << 40
-"""The margin added to a token floor, for the fencing tokens that the source cluster issues after the dump.
+"""The amount added to a dumped cluster's highest fencing token, to cover tokens that it issues after the dump.
 
 At 50,000 writes/s per shard, it lasts 250 days.
 """
@@ -28,7 +30,8 @@ At 50,000 writes/s per shard, it lasts 250 days.
 EXACT_IN_A_DOUBLE: Final = 1 << 53
 
 UNKNOWN: Final = (
-    "warning: this input has no token floor. If it comes from a cluster whose fencing tokens are stored elsewhere, "
+    "warning: this input has no token floor (a number that new fencing tokens must exceed). If other systems "
+    "store fencing tokens of the source cluster, "
     "the tokens of this cluster may be lower. See --token-floor in `ostraka load --help`."
 )
 
@@ -38,7 +41,7 @@ _LEGACY_REVISION_BITS: Final = 44
 
 
 def from_option(text: str) -> int:
-    """Parse a token floor from the command line: a number, or the word `legacy`. Raises BadParameter."""
+    """Parse --token-floor, the lower bound for future fencing tokens: a number, or `legacy`. Raises BadParameter."""
     text = text.strip()
     floor = legacy_floor(SystemWallClock().unix_ms()) if text.lower() == "legacy" else _parsed(text)
     if floor is None:
@@ -47,12 +50,15 @@ def from_option(text: str) -> int:
 
 
 def legacy_floor(unix_ms: int) -> int:
-    """Return a floor above all fencing tokens of every cluster that was formed at feature level 9 until this time."""
+    """Return the value of `--token-floor legacy`, for dumps from older releases that recorded no fencing tokens.
+
+    It exceeds all fencing tokens of every cluster that such a release (feature level 9) formed until `unix_ms`.
+    """
     return (max(0, unix_ms - _START_OF_2026_MS) // _HOUR_MS + 1) << _LEGACY_REVISION_BITS
 
 
 async def of_cluster(client: Client) -> int:
-    """Return a floor above the fencing tokens that the cluster has issued, or 0 if it has issued none."""
+    """Return a number above all fencing tokens that the cluster has issued, or 0 if it has issued none."""
     try:
         locks = await client.locks()
     except NotUpgraded:  # The cluster has never had locks.
@@ -62,12 +68,15 @@ async def of_cluster(client: Client) -> int:
 
 
 def file_of(dump: Path) -> Path:
-    """Return the path of the file that holds the fencing token floor of a dump."""
+    """Return the path of the file next to `dump` that holds the lower bound for future fencing tokens."""
     return dump.with_name(dump.name + SUFFIX)
 
 
 def read(dump: Path) -> int | None:
-    """Return the fencing token floor that is stored next to a dump, or None if there is none. Raises ClickException."""
+    """Return the lower bound for future fencing tokens that is stored next to `dump`, or None if there is none.
+
+    Raises ClickException if the file is unreadable or malformed.
+    """
     file = file_of(dump)
     try:
         floor = _parsed(file.read_text("utf-8-sig", errors="replace").strip())
@@ -76,21 +85,29 @@ def read(dump: Path) -> int | None:
     except OSError as error:
         raise click.ClickException(f"cannot read {file}: {error.strerror}; pass --token-floor instead") from error
     if floor is None:
-        raise click.ClickException(f"{file} does not contain a token floor: restore it, or pass --token-floor")
+        raise click.ClickException(
+            f"{file} does not contain a token floor (a number that new fencing tokens must exceed): restore the "
+            "file from the dump, or pass --token-floor"
+        )
     return floor
 
 
 async def apply(client: Client, floor: int, *, required: bool) -> None:
-    """Raise the cluster's fencing token floor.
+    """Make the cluster issue only fencing tokens that are greater than `floor`.
 
-    If it is not `required`, a cluster below feature level 10 only causes a warning.
+    A cluster that has not been upgraded to feature level 10 cannot do this. That raises NotUpgraded if `required` is
+    true, and otherwise prints a warning.
     """
     try:
         await client.raise_token_floor(floor)
     except NotUpgraded as error:
         if required:
             raise
-        click.echo(f"warning: the token floor {floor} was not applied: {error}", err=True)
+        click.echo(
+            f"warning: the token floor {floor} was not applied, so new fencing tokens may be lower than those of "
+            f"the dumped cluster: {error}",
+            err=True,
+        )
     else:
         inexact = "; they exceed 2^53, so do not compare them as floating-point numbers" * (floor >= EXACT_IN_A_DOUBLE)
         click.echo(f"Fencing tokens will be greater than {floor}{inexact}.", err=True)

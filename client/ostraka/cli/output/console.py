@@ -38,7 +38,7 @@ def write_value(data: bytes) -> None:
 
 
 def write_key(data: bytes) -> None:
-    """Write a key like `write_value`, but also escape newlines and tabs on a terminal."""
+    """Write a key and a newline to standard output. On a terminal, all control characters in the key are escaped."""
     write((_for_terminal(printable(data)) if sys.stdout.isatty() else data) + b"\n")
 
 

@@ -48,7 +48,7 @@ def opened(file: Path) -> Iterator[BinaryIO]:
 
 
 def is_stream(file: Path) -> bool:
-    """Return whether `file` is `-`, a pipe, a device or an open descriptor, and so has no place for related files."""
+    """Return whether `file` is `-`, a pipe, a device or an open descriptor, instead of a regular file."""
     return str(file) == "-" or _is_special(file)
 
 

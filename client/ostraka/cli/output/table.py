@@ -97,7 +97,7 @@ def _capped(columns: Sequence[Column], minimums: Sequence[int], cap: int) -> lis
 
 
 def _bands(columns: Sequence[Column], width: int) -> list[list[Column]]:
-    """Divide the columns into groups that each fit side by side in `width`."""
+    """Divide a table's columns into groups that are printed below each other, so that each fits in `width`."""
     bands = [[columns[0]]]
     for column in columns[1:]:
         if _total([*bands[-1], column]) + (len(INDENT) if len(bands) > 1 else 0) <= width:

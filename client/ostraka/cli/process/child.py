@@ -20,26 +20,26 @@ from ostraka.cli.process.signals import Received
 from ostraka.cli.process.tree import ProcessTree, read_proc, read_ps
 
 SCAN_INTERVAL_S = 0.5
-"""How often descendants are listed on platforms that have no subreaper."""
+"""The interval at which a command's descendant processes are listed on platforms other than Linux."""
 
 
 class Child(ABC):
-    """A command and all processes that it starts."""
+    """The user's command that `ostraka lock` or `ostraka elect` runs, with all processes that it starts."""
 
     tree: ProcessTree
 
     def __init__(self) -> None:
         self.started = asyncio.Event()
-        """Set when the command is running, or when `error` is known."""
+        """Set when the user's command has started, or has failed to start with `error`."""
         self.exited = asyncio.Event()
-        """Set when the command itself has exited with `code`."""
+        """Set when the command's main process has exited. Its exit code is in `code`."""
         self.ended = asyncio.Event()
         """Set when all tracked processes have exited."""
         self.error: OSError | None = None
         self.pid = 0
         self.code = 0
         self.is_fully_tracked = False
-        """Whether `ended` proves that no descendant is running."""
+        """Whether all descendants are tracked, so that the event `ended` proves that none is running."""
 
     def forward(self, received: Received) -> None:
         """Send a signal to the command or, once the command has exited, to the processes that it left behind."""
@@ -54,23 +54,26 @@ class Child(ABC):
                 os.kill(self.pid, received.number)
 
     def terminate(self, *, force: bool) -> None:
-        """Send SIGTERM to all processes, or SIGKILL if `force` is true."""
+        """Send SIGTERM to the command and all of its descendants, or SIGKILL if `force` is true."""
         self.tree.terminate(force=force)
 
     @abstractmethod
     def close(self) -> None:
-        """Stop tracking the processes, and leave any that remain running."""
+        """Stop tracking the command and its descendants, and leave any that remain running."""
 
 
 def start(command: Sequence[str], environment: Mapping[str, str], mask: Collection[int]) -> Child:
-    """Start `command` with the best tracking that the platform offers. Raises OSError if no process can be created."""
+    """Start `command`, and track its descendant processes as reliably as the platform allows.
+
+    Raises OSError if no process can be created.
+    """
     if subreaper.is_available():
         return SupervisedChild(command, environment, mask)
     return PolledChild(command, environment)
 
 
 class SupervisedChild(Child):
-    """Runs the command under the process in `subreaper.py`, which no descendant can escape. It requires Linux."""
+    """Runs a command under a supervisor process (`subreaper.py`) that tracks all its descendants. It requires Linux."""
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str], mask: Collection[int]) -> None:
         super().__init__()
@@ -117,7 +120,7 @@ class SupervisedChild(Child):
         self.started.set()
 
     def _supervisor_died(self) -> None:
-        """Kill the processes that are still known, because their end can no longer be observed."""
+        """Kill the command's known processes, because the supervisor process that observed them has died."""
         self.is_fully_tracked = False
         self.terminate(force=True)
         if not self.exited.is_set():

@@ -28,10 +28,10 @@ from ostraka.clock import Clock
 
 KILL_PASSES = 50
 KILL_INTERVAL_S = 0.1
-"""SIGKILL is sent `KILL_PASSES` times at this interval before a process is reported as impossible to stop."""
+"""The interval between SIGKILLs. `KILL_PASSES` of them are sent before a process is reported as impossible to stop."""
 SUSPEND_PASSES = 10
 SUSPEND_INTERVAL_S = 0.02
-"""After Ctrl-Z, the command has `SUSPEND_PASSES` such intervals to restore the terminal and suspend itself."""
+"""The polling interval after Ctrl-Z. A command has `SUSPEND_PASSES` intervals to restore the terminal and suspend."""
 
 CANNOT_EXECUTE = 126
 NOT_FOUND = 127
@@ -39,7 +39,7 @@ NOT_FOUND = 127
 
 @dataclass(frozen=True)
 class Guard:
-    """The lock under which a command runs."""
+    """The lock under which `ostraka lock` runs a command: its name, and ways to find out whether it is still held."""
 
     name: str
     is_held: Callable[[], bool]
@@ -48,14 +48,14 @@ class Guard:
 
 @dataclass(frozen=True)
 class StopPolicy:
-    """The options that control how a command's processes end."""
+    """The options of `ostraka lock` that control when a command's processes are killed or left running."""
 
     kill_after: float
     leave_background: bool
 
 
 class GuardedCommand:
-    """Relays signals to a started command, and waits for its processes or stops them."""
+    """Supervises a command that runs under a lock: relays signals to it, and stops it if the lock is lost."""
 
     def __init__(self, program: str, child: Child, guard: Guard, policy: StopPolicy, clock: Clock) -> None:
         self._program = program
@@ -68,7 +68,7 @@ class GuardedCommand:
         self._terminating = asyncio.Event()
 
     async def run(self, signals: Signals) -> int:
-        """Return the command's exit code. Raises Failure if the lock is lost before all processes have ended."""
+        """Wait for the command and return its exit code. Raises Failure if its lock is lost before it has ended."""
         signals.receiver = self._enqueue
         relay = asyncio.create_task(self._relay(signals))
         try:
@@ -105,7 +105,7 @@ class GuardedCommand:
         return child.code
 
     async def _stop(self) -> None:
-        """Stop all processes. Processes that survive keep the lock for as long as it can be held."""
+        """Stop the command and its descendants. If some cannot be killed, keep holding the lock while they run."""
         child, name = self._child, self._guard.name
         if self._policy.kill_after:
             child.terminate(force=False)
@@ -159,7 +159,10 @@ class GuardedCommand:
                 await self._suspend(signals)
 
     async def _suspend(self, signals: Signals) -> None:
-        """Suspend the tree together with this process, and resume the tree only if the lock is still held."""
+        """Handle Ctrl-Z by suspending the command's processes together with this process.
+
+        The command is resumed only if its lock is still held.
+        """
         tree = self._child.tree
         for _ in range(SUSPEND_PASSES):
             if all(status.suspended for status in tree.running().values()):

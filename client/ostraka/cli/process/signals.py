@@ -29,7 +29,7 @@ _HARMLESS = _numbers("SIGWINCH SIGURG SIGINFO")
 _FROM_TERMINAL = _numbers("SIGINT SIGQUIT SIGBREAK SIGWINCH") | SUSPENDING
 _NEVER_INTERCEPTED = _numbers("SIGKILL SIGSTOP SIGCHLD SIGCONT")
 _HANDLED = TERMINATING | _HARMLESS | _numbers("SIGUSR1 SIGUSR2 SIGALRM SIGVTALRM SIGPROF SIGXCPU")
-"""The signals that are taken with handlers. A Python handler cannot recover from a fault such as SIGSEGV."""
+"""The signals that get a Python handler. Faults such as SIGSEGV are excluded, because a handler cannot recover."""
 _SI_KERNEL = 0x80
 
 
@@ -38,7 +38,7 @@ class Received(NamedTuple):
 
     number: int
     from_terminal: bool
-    """Whether the terminal sent it, in which case the whole process group has received it."""
+    """Whether the terminal sent the signal, in which case the whole process group has received it."""
 
 
 class Signals:
@@ -107,7 +107,7 @@ class Signals:
             self.ignore()
 
     def ignore(self) -> None:
-        """Discard further signals, because the outcome is decided and only the cleanup remains."""
+        """Discard all further signals. Call this once the exit code is known and only cleanup remains."""
         self.receiver = lambda _: None
 
     def suspend(self) -> None:
@@ -117,9 +117,11 @@ class Signals:
             signal.pthread_sigmask(signal.SIG_BLOCK, SUSPENDING & self._intercepted)
 
     def reraise_interrupt(self, code: int) -> None:
-        """Die from SIGINT if it caused the exit code `code` and the calling shell may have received it too.
+        """Terminate this process with SIGINT if Ctrl-C caused the exit code `code`, so that a calling script stops too.
 
-        A shell reports 130 in either case, but it abandons a loop or script only if its child died from the signal.
+        This is done only if the calling shell may have received the signal as well.
+
+        A shell abandons a loop or script only if its child died from the signal, not if it exited with code 130.
         """
         interrupts = [each for each in self._received if each.number == signal.SIGINT]
         if sys.platform == "win32" or code != 128 + signal.SIGINT or not interrupts:
@@ -148,7 +150,10 @@ class Signals:
             loop.call_soon_threadsafe(lambda: self.receiver(received))
 
     def _cancel(self, received: Received) -> None:
-        """Apply the signal's default action, but let the client leave the lock's queue before the process exits."""
+        """Handle a signal as its default action would, but exit by cancelling the running task.
+
+        The cancellation lets the client withdraw its pending lock request before the process exits.
+        """
         if received.number in SUSPENDING:
             self.suspend()
         elif received.number not in _HARMLESS and self._task is not None:

@@ -31,16 +31,16 @@ from ostraka.cli.process.tree import ProcessTree, read_proc
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 _ADDED_VARIABLES = {b"GRPC_VERBOSITY": b"NONE", b"GRPC_ENABLE_FORK_SUPPORT": b"0"}
-"""The defaults that the command line and the SDK add to the environment of their own process."""
+"""The environment variables that the `ostraka` command and the SDK set in their own process by default."""
 
 
 def is_available() -> bool:
-    """Return whether a supervisor can be used, which requires Linux with /proc mounted."""
+    """Return whether a subreaper process can track a command's descendants, which requires Linux with /proc mounted."""
     return sys.platform == "linux" and hasattr(signal, "SIGCHLD") and os.path.exists("/proc/self/stat")
 
 
 def command_line(report: int, mask: Collection[int], command: Sequence[str]) -> list[str]:
-    """Return the arguments that start a supervisor, which runs `command` with the signals in `mask` blocked."""
+    """Return the arguments that start a subreaper process, which runs `command` with the signals in `mask` blocked."""
     packages = os.path.abspath(__file__).rsplit(os.sep, __name__.count(".") + 1)[0]
     program = f"import sys; sys.path.append(sys.argv.pop(1)); from {__name__} import main; main()"
     blocked = ",".join(str(int(number)) for number in mask)
@@ -82,9 +82,9 @@ def shell_code(returncode: int) -> int:
 
 
 def main() -> None:
-    """Run the supervisor with the arguments from `command_line`."""
+    """Run the subreaper process: start the command given in `sys.argv`, and report on it until its descendants exit."""
     if sys.platform != "linux":
-        raise NotImplementedError("the supervisor requires Linux")
+        raise NotImplementedError("the subreaper process of `ostraka lock` requires Linux; check is_available() first")
     import ctypes
 
     parent, report, command = int(sys.argv[1]), int(sys.argv[2]), sys.argv[4:]
@@ -103,7 +103,7 @@ def main() -> None:
         prctl = ctypes.CDLL(None, use_errno=True).prctl
         for option, value in ((_PR_SET_CHILD_SUBREAPER, 1), (_PR_SET_PDEATHSIG, signal.SIGCHLD)):
             if prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0))):
-                raise OSError(ctypes.get_errno(), "prctl failed")
+                raise OSError(ctypes.get_errno(), "prctl(2) could not make this process a child subreaper")
         if os.getppid() != parent:
             return
         process = spawn(command, original_environment(), restore_signals)
@@ -117,9 +117,9 @@ def main() -> None:
 
 
 def _supervise(parent: int, report: int, command: int) -> None:
-    """Reap descendants until none is left. If the parent dies, kill them."""
+    """Reap the descendants of this process until none is left. If the process `parent` dies, kill them."""
     if sys.platform != "linux":
-        raise NotImplementedError("the supervisor requires Linux")
+        raise NotImplementedError("the subreaper process of `ostraka lock` requires Linux; check is_available() first")
     tree = ProcessTree(os.getpid(), read_proc, include_root=False)
     while True:
         events = ""

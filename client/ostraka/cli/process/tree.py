@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 FREEZE_PASSES_MAX = 20
-"""Bounds the search for new descendants, because a process that cannot be signaled may fork forever."""
+"""The maximum number of scans for new descendants, because a process that cannot be signaled may fork forever."""
 
 
 class Process(NamedTuple):
@@ -59,11 +59,11 @@ class ProcessTree:
         return {process: table[process] for process in self._known - self._excluded}
 
     def send(self, number: int) -> None:
-        """Send a signal to every process."""
+        """Send the signal `number` to every process in the tree."""
         _send(self.running(), number)
 
     def freeze(self) -> set[Process]:
-        """Suspend every process, including those that are forked meanwhile, and return the processes."""
+        """Suspend every process in the tree, including those that are forked meanwhile, and return the processes."""
         frozen: set[Process] = set()
         if sys.platform != "win32":
             for _ in range(FREEZE_PASSES_MAX):
@@ -79,7 +79,10 @@ class ProcessTree:
             self.send(signal.SIGCONT)
 
     def terminate(self, *, force: bool) -> None:
-        """Send SIGTERM, or SIGKILL if `force` is true. The tree is frozen first, so that no new child is missed."""
+        """Send SIGTERM to every process in the tree, or SIGKILL if `force` is true.
+
+        The processes are suspended first, so that no newly forked child is missed.
+        """
         if sys.platform != "win32":
             frozen = self.freeze()
             _send(frozen, signal.SIGKILL if force else signal.SIGTERM)

@@ -28,13 +28,13 @@ EXAMPLES: Final = 'value("a") = "1", mod("a") > 41, version(prefix="a/") = 0, ab
 
 
 def starts_like_compare(line: str) -> bool:
-    """Return whether the line starts like a compare. No operation starts in the same way."""
+    """Return whether a line of a transaction starts like a compare, such as `value(`, and not like an operation."""
     name, parenthesis, _ = line.partition("(")
     return parenthesis != "" and name.strip().lower() in (*_FIELDS, *_PREDICATES)
 
 
 def compare(line: str) -> Compare:
-    """Parse a line as a compare. Raises BadLine if it is invalid."""
+    """Parse a line such as `value("a") = "1"` as a transaction's compare. Raises BadLine if it is invalid."""
     tokens = tokenize_compare(line)
     name = str(tokens[0]).lower()
     if name not in _FIELDS and name not in _PREDICATES:

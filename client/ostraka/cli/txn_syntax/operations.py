@@ -14,14 +14,14 @@ class _Verb(NamedTuple):
     usage: str
     build: Callable[[list[bytes], dict[str, Any]], Operation[Any]]
     arity: range
-    """The permitted numbers of positional arguments."""
+    """The numbers of positional arguments that this operation, such as `put`, accepts."""
     options: Mapping[str, Callable[[Token], object] | None] = {}
     """The parser for each option's value, or None for a flag."""
 
 
 def _number(token: Token) -> int:
     if not token.number:
-        raise BadLine(f"expected a positive integer, not {str(token)!r}")
+        raise BadLine(f"--limit and --revision require a positive integer, not {str(token)!r}")
     return token.number
 
 
@@ -97,7 +97,7 @@ USAGES: Final = tuple(verb.usage for verb in _VERBS.values())
 
 
 def operation(line: str) -> Operation[Any]:
-    """Parse a line as an operation. Raises BadLine if it is invalid."""
+    """Parse a line such as `put a 1` as a transaction's operation. Raises BadLine if it is invalid."""
     name, *rest = tokenize(line)
     verb = _VERBS.get(str(name).lower())
     if verb is None:

@@ -36,7 +36,7 @@ class TxnParser:
     lines: dict[Operation[Any], str] = field(default_factory=dict)
     """The source line of each operation."""
     section: int = COMPARES
-    """The current section, or ENDED after the last one."""
+    """The section being parsed: COMPARES, THEN or OTHERWISE, or ENDED after the last one."""
     _after_heading: bool = False
     """Whether the current section has a heading and no content yet."""
     _headings: set[int] = field(default_factory=set)
@@ -66,7 +66,8 @@ class TxnParser:
         contents = {COMPARES: self.compares, THEN: self.then, OTHERWISE: self.otherwise}
         if any(each >= section for each, content in contents.items() if content or each in self._headings):
             raise BadLine(
-                f"{heading!r} is repeated or out of order: the order is compares, then, otherwise, each at most once"
+                f"{heading!r} is repeated or out of order: a transaction has the headings `compares:`, `then:` "
+                "and `otherwise:` in this order, each at most once"
             )
         self._headings.add(section)
         self.section, self._after_heading, self._comment = section, True, None
@@ -79,7 +80,7 @@ class TxnParser:
         self._after_heading, self._comment = False, None
 
     def _check_section(self) -> None:
-        """Raise BadLine if it is ambiguous which list the next operation belongs to."""
+        """Raise BadLine if it is ambiguous whether the next operation belongs to the `then` or the `otherwise` list."""
         remedy = "write `then:` or `otherwise:` on a line above it"
         if self.section >= ENDED:
             raise BadLine(
@@ -93,6 +94,6 @@ class TxnParser:
             )
         if self._comment not in (None, self.section):
             raise BadLine(
-                "the comment above names a different list, but this line is among the "
+                "the comment above names a different branch of the transaction, but this line is among the "
                 f"{SECTIONS[self.section]}: {remedy}, without #"
             )

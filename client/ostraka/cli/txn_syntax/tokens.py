@@ -24,7 +24,7 @@ class Token(NamedTuple):
 
     text: bytes
     kind: str
-    """One of "bare", "quoted" (double quotes), "raw" (single quotes) and "sign" (operator or punctuation)."""
+    """The token's form: "bare", "quoted" (double quotes), "raw" (single quotes) or "sign" (operator, punctuation)."""
 
     def __str__(self) -> str:
         return as_text(self.text)
@@ -47,7 +47,7 @@ def as_text(data: bytes) -> str:
 
 
 def as_bytes(text: str) -> bytes:
-    """Reverse `as_text`."""
+    """Encode text as UTF-8, restoring the invalid bytes that `as_text` preserved as surrogates."""
     return text.encode(errors="surrogateescape")
 
 
