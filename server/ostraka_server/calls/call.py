@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
 from typing import Protocol, cast
 
@@ -151,3 +152,22 @@ class Call:
         if self._ended is not None:
             self._ended(self, reply)
         self._on_reply(reply)
+
+
+async def await_reply(start: Callable[[Callable[[Reply], None]], Call | None]) -> Reply:
+    """Start a call and return its reply. Cancelling the caller cancels the call.
+
+    `start` receives the reply callback. It returns the call, or None if it has already replied with a rejection.
+    """
+    replied: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+
+    def on_reply(reply: Reply) -> None:
+        if not replied.done():  # The future is done already if the caller was cancelled.
+            replied.set_result(reply)
+
+    call = start(on_reply)
+    try:
+        return await replied
+    finally:
+        if call is not None and not call.is_done:
+            call.respond(errors.cancelled())

@@ -9,7 +9,6 @@ Rule 4. A call does not keep waiting for a node that is no longer the leader, or
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -19,7 +18,7 @@ from typing import Protocol
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls import errors
-from ostraka_server.calls.call import Call
+from ostraka_server.calls.call import Call, await_reply
 from ostraka_server.calls.conditions import can_retry_elsewhere, named_leader
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.gateway.local import LocalReplicas, Submit
@@ -117,22 +116,16 @@ class ShardClient:
         cancelled, so is the request, and a write that has not been proposed yet is dropped. See `Call` for the
         keyword arguments.
         """
-        reply: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
-        call = Call(
-            command.SerializeToString(),
-            command,
-            deadline,
-            lambda result: None if reply.done() else reply.set_result(result),
-            received_at=self._clock.now(),
-            forwarded=command.HasField("commit"),  # A commit is valid only under its coordinator's own ballot.
-        )
-        call.waits_until, call.is_shared = min(deadline, waits_until), shared
-        self._router.begin(call)
-        try:
-            return await reply
-        finally:
-            if not call.is_done:
-                call.respond(errors.cancelled())
+
+        def start(on_reply: OnReply) -> Call:
+            forwarded = command.HasField("commit")  # A commit is valid only under its coordinator's own ballot.
+            now = self._clock.now()
+            call = Call(command.SerializeToString(), command, deadline, on_reply, received_at=now, forwarded=forwarded)
+            call.waits_until, call.is_shared = min(deadline, waits_until), shared
+            self._router.begin(call)
+            return call
+
+        return await await_reply(start)
 
     def send(self, group: int, call: Call, submit: Submit = Group.submit) -> bool:
         """Send a call to a group. Return False, without sending it, if no leader is known or reachable.

@@ -8,8 +8,8 @@ has forwarded it usually times out first.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
+from functools import partial
 from math import inf
 
 from ostraka.clock import Clock
@@ -22,6 +22,7 @@ from ostraka.v1.lock_pb2 import (
     ReleaseRequest,
     WaitRequest,
 )
+from ostraka_server.calls.call import await_reply
 from ostraka_server.calls.conditions import is_timeout
 from ostraka_server.gateway.gateway import Gateway
 
@@ -37,19 +38,7 @@ async def execute(gateway: Gateway, command: Command, timeout_s: float | None) -
 
     A `timeout_s` of None means the node's default timeout.
     """
-    replied: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
-
-    def on_reply(reply: Reply) -> None:
-        if not replied.done():  # The future is done already if the caller was cancelled.
-            replied.set_result(reply)
-
-    call = gateway.submit(command.SerializeToString(), timeout_ms(timeout_s), on_reply)
-    try:
-        return await replied
-    except asyncio.CancelledError:
-        if call is not None:
-            gateway.cancel(call)
-        raise
+    return await await_reply(partial(gateway.submit, command.SerializeToString(), timeout_ms(timeout_s)))
 
 
 async def acquire(
