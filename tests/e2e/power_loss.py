@@ -18,7 +18,7 @@ from random import Random
 
 from ostraka.aio import Client
 from ostraka_server.config import Config
-from ostraka_server.disk.directory.data_directory import NodeDirectory, cluster_id
+from ostraka_server.disk.directory.data_directory import DataDirectory, cluster_id
 from ostraka_server.disk.directory.storage import FileStorage, open_log
 from ostraka_server.disk.log import AcceptorLog
 from ostraka_server.disk.store import Owner, Store
@@ -107,7 +107,7 @@ async def _write(client: Client, name: str) -> None:
 def _open(config: Config, accepted: Collection[RecordName]) -> None:
     assert config.data_dir is not None
     storage = FileStorage(config.data_dir)
-    directory = NodeDirectory.open(
+    directory = DataDirectory.open(
         config.data_dir, cluster=config.cluster, node=config.node, groups=tuple(SHARDS), random=Random(0)
     )
     directory.close()

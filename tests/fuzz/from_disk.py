@@ -29,7 +29,7 @@ from ostraka_server.commands.results import (
 )
 from ostraka_server.config import Config, ConfigError
 from ostraka_server.disk.directory import rollback_guard
-from ostraka_server.disk.directory.data_directory import DirectoryRefused, NodeDirectory
+from ostraka_server.disk.directory.data_directory import DirectoryRefused, DataDirectory
 from ostraka_server.disk.log.errors import LogRefused
 from ostraka_server.disk.log.format import (
     HEADER_BYTES,
@@ -228,7 +228,7 @@ def _seen_logs(file: Path) -> None:
 
 
 def _open(path: Path) -> None:
-    NodeDirectory.open(path, cluster="c", node="n1", groups=(0, 1), random=Random(1)).close()
+    DataDirectory.open(path, cluster="c", node="n1", groups=(0, 1), random=Random(1)).close()
 
 
 def _configured(file: Path) -> Config:

@@ -10,14 +10,14 @@ from random import Random
 
 import pytest
 
-from ostraka_server.disk.directory.data_directory import DirectoryRefused, NodeDirectory, cluster_id
+from ostraka_server.disk.directory.data_directory import DirectoryRefused, DataDirectory, cluster_id
 from ostraka_server.paxos.formation import Announcement, Identity, Stage
 
 GROUPS = (0, 1)
 
 
-def opened(path: Path, *, cluster: str = "c", node: str = "n1", seed: int = 1) -> NodeDirectory:
-    return NodeDirectory.open(path, cluster=cluster, node=node, groups=GROUPS, random=Random(seed))
+def opened(path: Path, *, cluster: str = "c", node: str = "n1", seed: int = 1) -> DataDirectory:
+    return DataDirectory.open(path, cluster=cluster, node=node, groups=GROUPS, random=Random(seed))
 
 
 def formatted(path: Path) -> Announcement:

@@ -36,7 +36,7 @@ class DirectoryRefused(Exception):
     """The data directory cannot be used. The message names the directory, the reason and the remedy."""
 
 
-class NodeDirectory:
+class DataDirectory:
     """An open data directory, which is locked against other processes."""
 
     def __init__(self, path: Path, cluster: str, node: str, announcement: Announcement, lock: int) -> None:
@@ -47,7 +47,7 @@ class NodeDirectory:
         self._lock = lock
 
     @classmethod
-    def open(cls, path: Path, *, cluster: str, node: str, groups: tuple[int, ...], random: Random) -> NodeDirectory:
+    def open(cls, path: Path, *, cluster: str, node: str, groups: tuple[int, ...], random: Random) -> DataDirectory:
         """Open the directory, and initialize it if it is empty or missing. Raises DirectoryRefused."""
         _make(path)
         lock = _lock(path)

@@ -9,7 +9,7 @@ from typing import Protocol
 
 from ostraka_server.config import Config
 from ostraka_server.disk.directory import rollback_guard
-from ostraka_server.disk.directory.data_directory import NodeDirectory
+from ostraka_server.disk.directory.data_directory import DataDirectory
 from ostraka_server.disk.directory.disk_reserve import free_bytes
 from ostraka_server.disk.log import AcceptorLog, LogConfig
 from ostraka_server.disk.log.files import Directory, PosixDirectory
@@ -70,8 +70,8 @@ class FileStorage:
     def __init__(self, data_dir: Path) -> None:
         self.path = data_dir
 
-    def record(self, cluster: str, node: str, groups: Sequence[int], random: Random) -> NodeDirectory:
-        return NodeDirectory.open(self.path, cluster=cluster, node=node, groups=tuple(groups), random=random)
+    def record(self, cluster: str, node: str, groups: Sequence[int], random: Random) -> DataDirectory:
+        return DataDirectory.open(self.path, cluster=cluster, node=node, groups=tuple(groups), random=random)
 
     def log(self) -> Directory:
         return PosixDirectory(self.path / "log")
