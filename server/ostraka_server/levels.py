@@ -27,8 +27,8 @@ class Level(IntEnum):
     SHARDS = LEASES = TRANSACTIONS = 9
     """Splits; leases, locks and fenced writes; and cross-shard transactions. Entries carry the group time."""
 
-    TOKEN_BASE = 10
-    """Fencing tokens have a base, which keeps them small in new clusters and can be raised to a floor."""
+    TOKEN_BASE = MEMBERSHIP = 10
+    """A base for fencing tokens, which keeps them small and can be raised to a floor; seals and the node directory."""
 
 
 SUPPORTED: Final = frozenset(Level)

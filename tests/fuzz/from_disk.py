@@ -29,7 +29,7 @@ from ostraka_server.commands.results import (
 )
 from ostraka_server.config import Config, ConfigError
 from ostraka_server.disk.directory import rollback_guard
-from ostraka_server.disk.directory.data_directory import DirectoryRefused, DataDirectory
+from ostraka_server.disk.directory.data_directory import DataDirectory, DirectoryRefused
 from ostraka_server.disk.log.errors import LogRefused
 from ostraka_server.disk.log.format import (
     HEADER_BYTES,

@@ -7,6 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from ostraka.v1 import common_pb2 as _common_pb2
 import builtins as _builtins
 import sys
@@ -214,7 +215,7 @@ class ReplicaStatus(_message.Message):
     replica: _builtins.int
     """The id of the replica."""
     role: _builtins.str
-    """One of "leader", "candidate" and "follower"."""
+    """One of "leader", "candidate", "follower" and "learner". A learner has a copy of the data, but does not vote."""
     leader_node: _builtins.str
     """The node that leads the group, or empty if none is known."""
     epoch: _builtins.int
@@ -479,7 +480,9 @@ class Shard(_message.Message):
     leader_address: _builtins.str
     """The leader's advertised client address."""
     @_builtins.property
-    def replica_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def replica_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The nodes that vote in the shard's group and serve its reads."""
+
     def __init__(
         self,
         *,
@@ -606,12 +609,21 @@ Global___SplitResponse: _TypeAlias = SplitResponse  # noqa: Y015
 class FinishUpgradeRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    WITHOUT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def without(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Nodes that are permanently down, and that the upgrade must not wait for. A node of feature level 9 or lower ignores
+        this field, and then rejects the request because those nodes are not connected.
+        """
+
     def __init__(
         self,
+        *,
+        without: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["without", b"without"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -640,3 +652,355 @@ class FinishUpgradeResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FinishUpgradeResponse: _TypeAlias = FinishUpgradeResponse  # noqa: Y015
+
+@_typing.final
+class NodesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NodesRequest: _TypeAlias = NodesRequest  # noqa: Y015
+
+@_typing.final
+class NodesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    REPLICATION_FACTOR_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    MOVES_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
+    SETTLED_FIELD_NUMBER: _builtins.int
+    version: _builtins.int
+    """The version of the node directory that the responding node knows. It is 0 below feature level 10."""
+    replication_factor: _builtins.int
+    """The number of voters that a shard has if there are enough nodes."""
+    groups: _builtins.int
+    """The number of groups: all shards and the system group."""
+    settled: _builtins.bool
+    """True if no node is leaving, no move remains, and every reachable node has a current copy of every group."""
+    @_builtins.property
+    def header(self) -> _common_pb2.ResponseHeader: ...
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Node]:
+        """The pending, active and leaving nodes, and the most recently removed ones."""
+
+    @_builtins.property
+    def moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardMove]:
+        """The changes of voters that remain to be done."""
+
+    def __init__(
+        self,
+        *,
+        header: _common_pb2.ResponseHeader | None = ...,
+        version: _builtins.int = ...,
+        replication_factor: _builtins.int = ...,
+        nodes: _abc.Iterable[Global___Node] | None = ...,
+        moves: _abc.Iterable[Global___ShardMove] | None = ...,
+        groups: _builtins.int = ...,
+        settled: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups", "header", b"header", "moves", b"moves", "nodes", b"nodes", "replication_factor", b"replication_factor", "settled", b"settled", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NodesResponse: _TypeAlias = NodesResponse  # noqa: Y015
+
+@_typing.final
+class Node(_message.Message):
+    """A node and its part in the cluster."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _State:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _StateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Node._State.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        STATE_UNSPECIFIED: Node._State.ValueType  # 0
+        PENDING: Node._State.ValueType  # 1
+        """The node has asked to join. It receives no data until it is admitted."""
+        ACTIVE: Node._State.ValueType  # 2
+        LEAVING: Node._State.ValueType  # 3
+        """The node still takes part, while its votes are moved to other nodes."""
+        REMOVED: Node._State.ValueType  # 4
+        """The cluster rejects the node's data directory."""
+
+    class State(_State, metaclass=_StateEnumTypeWrapper): ...
+    STATE_UNSPECIFIED: Node.State.ValueType  # 0
+    PENDING: Node.State.ValueType  # 1
+    """The node has asked to join. It receives no data until it is admitted."""
+    ACTIVE: Node.State.ValueType  # 2
+    LEAVING: Node.State.ValueType  # 3
+    """The node still takes part, while its votes are moved to other nodes."""
+    REMOVED: Node.State.ValueType  # 4
+    """The cluster rejects the node's data directory."""
+
+    NODE_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    CLIENT_ADDRESS_FIELD_NUMBER: _builtins.int
+    REPLICA_ADDRESS_FIELD_NUMBER: _builtins.int
+    HTTP_ADDRESS_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
+    REACHABLE_FIELD_NUMBER: _builtins.int
+    SUCCESSOR_FIELD_NUMBER: _builtins.int
+    VOTES_FIELD_NUMBER: _builtins.int
+    COPIES_FIELD_NUMBER: _builtins.int
+    COPIED_BYTES_FIELD_NUMBER: _builtins.int
+    TOTAL_BYTES_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    node: _builtins.str
+    """The name of the node. A replacement may have the same name as the node that it replaces."""
+    id: _builtins.int
+    """Identifies the node's data directory."""
+    state: Global___Node.State.ValueType
+    client_address: _builtins.str
+    replica_address: _builtins.str
+    http_address: _builtins.str
+    zone: _builtins.str
+    reachable: _builtins.bool
+    """True if the responding node is in contact with this node."""
+    successor: _builtins.int
+    """The ID of the node that replaces this one, or 0."""
+    votes: _builtins.int
+    """The number of groups in which the node votes."""
+    copies: _builtins.int
+    """The number of groups of which the node has a current copy."""
+    copied_bytes: _builtins.int
+    """The size of the data that the node has, including the received parts of snapshots."""
+    total_bytes: _builtins.int
+    """The size of the data that the node has when its copies are complete."""
+    problem: _builtins.str
+    """For a pending node, why it cannot be admitted. It is empty if the node can be admitted."""
+    def __init__(
+        self,
+        *,
+        node: _builtins.str = ...,
+        id: _builtins.int = ...,
+        state: Global___Node.State.ValueType = ...,
+        client_address: _builtins.str = ...,
+        replica_address: _builtins.str = ...,
+        http_address: _builtins.str = ...,
+        zone: _builtins.str = ...,
+        reachable: _builtins.bool = ...,
+        successor: _builtins.int = ...,
+        votes: _builtins.int = ...,
+        copies: _builtins.int = ...,
+        copied_bytes: _builtins.int = ...,
+        total_bytes: _builtins.int = ...,
+        problem: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_address", b"client_address", "copied_bytes", b"copied_bytes", "copies", b"copies", "http_address", b"http_address", "id", b"id", "node", b"node", "problem", b"problem", "reachable", b"reachable", "replica_address", b"replica_address", "state", b"state", "successor", b"successor", "total_bytes", b"total_bytes", "votes", b"votes", "zone", b"zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Node: _TypeAlias = Node  # noqa: Y015
+
+@_typing.final
+class ShardMove(_message.Message):
+    """A change of the voters of one group."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_FIELD_NUMBER: _builtins.int
+    FROM_NODES_FIELD_NUMBER: _builtins.int
+    TO_NODES_FIELD_NUMBER: _builtins.int
+    COPIED_BYTES_FIELD_NUMBER: _builtins.int
+    TOTAL_BYTES_FIELD_NUMBER: _builtins.int
+    WAITS_FOR_FIELD_NUMBER: _builtins.int
+    shard: _builtins.int
+    """The shard, or 0 for the system group."""
+    copied_bytes: _builtins.int
+    """How much of the shard's data the new voters have received."""
+    total_bytes: _builtins.int
+    waits_for: _builtins.str
+    """What the move is waiting for, or empty if it is making progress."""
+    @_builtins.property
+    def from_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The nodes that stop voting."""
+
+    @_builtins.property
+    def to_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The nodes that start voting."""
+
+    def __init__(
+        self,
+        *,
+        shard: _builtins.int = ...,
+        from_nodes: _abc.Iterable[_builtins.str] | None = ...,
+        to_nodes: _abc.Iterable[_builtins.str] | None = ...,
+        copied_bytes: _builtins.int = ...,
+        total_bytes: _builtins.int = ...,
+        waits_for: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copied_bytes", b"copied_bytes", "from_nodes", b"from_nodes", "shard", b"shard", "to_nodes", b"to_nodes", "total_bytes", b"total_bytes", "waits_for", b"waits_for"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ShardMove: _TypeAlias = ShardMove  # noqa: Y015
+
+@_typing.final
+class AddNodeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    FORWARDED_FIELD_NUMBER: _builtins.int
+    node: _builtins.str
+    """The name of the pending node."""
+    dry_run: _builtins.bool
+    """Checks the request and returns its moves without changing anything."""
+    forwarded: _builtins.bool
+    """Set by a node that forwards the call. The receiver returns NOT_LEADER instead of forwarding it again."""
+    def __init__(
+        self,
+        *,
+        node: _builtins.str = ...,
+        dry_run: _builtins.bool = ...,
+        forwarded: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "forwarded", b"forwarded", "node", b"node"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AddNodeRequest: _TypeAlias = AddNodeRequest  # noqa: Y015
+
+@_typing.final
+class ReplaceNodeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OLD_NODE_FIELD_NUMBER: _builtins.int
+    NEW_NODE_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    FORWARDED_FIELD_NUMBER: _builtins.int
+    old_node: _builtins.str
+    """The name of the node to remove. It may be running or permanently down."""
+    new_node: _builtins.str
+    """The name of the pending node that takes its place. The default is `old_node`."""
+    dry_run: _builtins.bool
+    """Checks the request and returns its moves without changing anything."""
+    forwarded: _builtins.bool
+    """Set by a node that forwards the call. The receiver returns NOT_LEADER instead of forwarding it again."""
+    def __init__(
+        self,
+        *,
+        old_node: _builtins.str = ...,
+        new_node: _builtins.str = ...,
+        dry_run: _builtins.bool = ...,
+        forwarded: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "forwarded", b"forwarded", "new_node", b"new_node", "old_node", b"old_node"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReplaceNodeRequest: _TypeAlias = ReplaceNodeRequest  # noqa: Y015
+
+@_typing.final
+class RemoveNodesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODES_FIELD_NUMBER: _builtins.int
+    CANCEL_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    FORWARDED_FIELD_NUMBER: _builtins.int
+    cancel: _builtins.bool
+    """Makes leaving nodes active again instead. Votes that have already moved are not moved back."""
+    dry_run: _builtins.bool
+    """Checks the request and returns its moves without changing anything."""
+    forwarded: _builtins.bool
+    """Set by a node that forwards the call. The receiver returns NOT_LEADER instead of forwarding it again."""
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the nodes to remove."""
+
+    def __init__(
+        self,
+        *,
+        nodes: _abc.Iterable[_builtins.str] | None = ...,
+        cancel: _builtins.bool = ...,
+        dry_run: _builtins.bool = ...,
+        forwarded: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "dry_run", b"dry_run", "forwarded", b"forwarded", "nodes", b"nodes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemoveNodesRequest: _TypeAlias = RemoveNodesRequest  # noqa: Y015
+
+@_typing.final
+class ChangeResponse(_message.Message):
+    """The result of a request to add, replace or remove nodes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    CHANGED_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    JOINING_FIELD_NUMBER: _builtins.int
+    LEAVING_FIELD_NUMBER: _builtins.int
+    MOVES_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    changed: _builtins.bool
+    """False for a dry run, and if the change had been recorded before."""
+    version: _builtins.int
+    """A NodesResponse reflects the change if its version is at least this one."""
+    @_builtins.property
+    def header(self) -> _common_pb2.ResponseHeader: ...
+    @_builtins.property
+    def joining(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The IDs of the nodes that join. The change is complete when they have a copy of every group, the nodes in `leaving`
+        are removed, and no move remains.
+        """
+
+    @_builtins.property
+    def leaving(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The IDs of the nodes that leave."""
+
+    @_builtins.property
+    def moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardMove]:
+        """The moves that the change still needs."""
+
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Risks that do not prevent the change, each with its remedy."""
+
+    def __init__(
+        self,
+        *,
+        header: _common_pb2.ResponseHeader | None = ...,
+        changed: _builtins.bool = ...,
+        version: _builtins.int = ...,
+        joining: _abc.Iterable[_builtins.int] | None = ...,
+        leaving: _abc.Iterable[_builtins.int] | None = ...,
+        moves: _abc.Iterable[Global___ShardMove] | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "header", b"header", "joining", b"joining", "leaving", b"leaving", "moves", b"moves", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangeResponse: _TypeAlias = ChangeResponse  # noqa: Y015

@@ -65,6 +65,26 @@ class ClusterStub(object):
                 request_serializer=ostraka_dot_v1_dot_cluster__pb2.FinishUpgradeRequest.SerializeToString,
                 response_deserializer=ostraka_dot_v1_dot_cluster__pb2.FinishUpgradeResponse.FromString,
                 _registered_method=True)
+        self.Nodes = channel.unary_unary(
+                '/ostraka.v1.Cluster/Nodes',
+                request_serializer=ostraka_dot_v1_dot_cluster__pb2.NodesRequest.SerializeToString,
+                response_deserializer=ostraka_dot_v1_dot_cluster__pb2.NodesResponse.FromString,
+                _registered_method=True)
+        self.AddNode = channel.unary_unary(
+                '/ostraka.v1.Cluster/AddNode',
+                request_serializer=ostraka_dot_v1_dot_cluster__pb2.AddNodeRequest.SerializeToString,
+                response_deserializer=ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.FromString,
+                _registered_method=True)
+        self.ReplaceNode = channel.unary_unary(
+                '/ostraka.v1.Cluster/ReplaceNode',
+                request_serializer=ostraka_dot_v1_dot_cluster__pb2.ReplaceNodeRequest.SerializeToString,
+                response_deserializer=ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.FromString,
+                _registered_method=True)
+        self.RemoveNodes = channel.unary_unary(
+                '/ostraka.v1.Cluster/RemoveNodes',
+                request_serializer=ostraka_dot_v1_dot_cluster__pb2.RemoveNodesRequest.SerializeToString,
+                response_deserializer=ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.FromString,
+                _registered_method=True)
 
 
 class ClusterServicer(object):
@@ -116,6 +136,37 @@ class ClusterServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Nodes(self, request, context):
+        """Returns every node with its state, including the nodes that wait to be admitted, and the progress of any change.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AddNode(self, request, context):
+        """The next three RPCs need feature level 10. Each records a change and returns, and the cluster then carries it out.
+        Follow it with Nodes. Repeating a request changes nothing.
+
+        Admits a pending node, which is one that was started with `join`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReplaceNode(self, request, context):
+        """Admits a pending node, moves the votes of an existing node to it, and removes the existing node.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RemoveNodes(self, request, context):
+        """Moves the votes of nodes to the remaining nodes, and removes them.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ClusterServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -148,6 +199,26 @@ def add_ClusterServicer_to_server(servicer, server):
                     servicer.FinishUpgrade,
                     request_deserializer=ostraka_dot_v1_dot_cluster__pb2.FinishUpgradeRequest.FromString,
                     response_serializer=ostraka_dot_v1_dot_cluster__pb2.FinishUpgradeResponse.SerializeToString,
+            ),
+            'Nodes': grpc.unary_unary_rpc_method_handler(
+                    servicer.Nodes,
+                    request_deserializer=ostraka_dot_v1_dot_cluster__pb2.NodesRequest.FromString,
+                    response_serializer=ostraka_dot_v1_dot_cluster__pb2.NodesResponse.SerializeToString,
+            ),
+            'AddNode': grpc.unary_unary_rpc_method_handler(
+                    servicer.AddNode,
+                    request_deserializer=ostraka_dot_v1_dot_cluster__pb2.AddNodeRequest.FromString,
+                    response_serializer=ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.SerializeToString,
+            ),
+            'ReplaceNode': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReplaceNode,
+                    request_deserializer=ostraka_dot_v1_dot_cluster__pb2.ReplaceNodeRequest.FromString,
+                    response_serializer=ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.SerializeToString,
+            ),
+            'RemoveNodes': grpc.unary_unary_rpc_method_handler(
+                    servicer.RemoveNodes,
+                    request_deserializer=ostraka_dot_v1_dot_cluster__pb2.RemoveNodesRequest.FromString,
+                    response_serializer=ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -313,6 +384,114 @@ class Cluster(object):
             '/ostraka.v1.Cluster/FinishUpgrade',
             ostraka_dot_v1_dot_cluster__pb2.FinishUpgradeRequest.SerializeToString,
             ostraka_dot_v1_dot_cluster__pb2.FinishUpgradeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Nodes(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ostraka.v1.Cluster/Nodes',
+            ostraka_dot_v1_dot_cluster__pb2.NodesRequest.SerializeToString,
+            ostraka_dot_v1_dot_cluster__pb2.NodesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AddNode(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ostraka.v1.Cluster/AddNode',
+            ostraka_dot_v1_dot_cluster__pb2.AddNodeRequest.SerializeToString,
+            ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReplaceNode(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ostraka.v1.Cluster/ReplaceNode',
+            ostraka_dot_v1_dot_cluster__pb2.ReplaceNodeRequest.SerializeToString,
+            ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RemoveNodes(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ostraka.v1.Cluster/RemoveNodes',
+            ostraka_dot_v1_dot_cluster__pb2.RemoveNodesRequest.SerializeToString,
+            ostraka_dot_v1_dot_cluster__pb2.ChangeResponse.FromString,
             options,
             channel_credentials,
             insecure,

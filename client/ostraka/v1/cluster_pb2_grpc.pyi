@@ -50,6 +50,18 @@ class ClusterStub:
     releases can no longer join afterwards. Unless every node is connected and supports the level, the call fails with
     an error that lists what is missing.
     """
+    Nodes: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.NodesRequest, _cluster_pb2.NodesResponse]
+    """Returns every node with its state, including the nodes that wait to be admitted, and the progress of any change."""
+    AddNode: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.AddNodeRequest, _cluster_pb2.ChangeResponse]
+    """The next three RPCs need feature level 10. Each records a change and returns, and the cluster then carries it out.
+    Follow it with Nodes. Repeating a request changes nothing.
+
+    Admits a pending node, which is one that was started with `join`.
+    """
+    ReplaceNode: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ReplaceNodeRequest, _cluster_pb2.ChangeResponse]
+    """Admits a pending node, moves the votes of an existing node to it, and removes the existing node."""
+    RemoveNodes: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.RemoveNodesRequest, _cluster_pb2.ChangeResponse]
+    """Moves the votes of nodes to the remaining nodes, and removes them."""
 
 @_typing.type_check_only
 class ClusterAsyncStub(ClusterStub):
@@ -73,6 +85,18 @@ class ClusterAsyncStub(ClusterStub):
     releases can no longer join afterwards. Unless every node is connected and supports the level, the call fails with
     an error that lists what is missing.
     """
+    Nodes: _aio.UnaryUnaryMultiCallable[_cluster_pb2.NodesRequest, _cluster_pb2.NodesResponse]  # type: ignore[assignment]
+    """Returns every node with its state, including the nodes that wait to be admitted, and the progress of any change."""
+    AddNode: _aio.UnaryUnaryMultiCallable[_cluster_pb2.AddNodeRequest, _cluster_pb2.ChangeResponse]  # type: ignore[assignment]
+    """The next three RPCs need feature level 10. Each records a change and returns, and the cluster then carries it out.
+    Follow it with Nodes. Repeating a request changes nothing.
+
+    Admits a pending node, which is one that was started with `join`.
+    """
+    ReplaceNode: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ReplaceNodeRequest, _cluster_pb2.ChangeResponse]  # type: ignore[assignment]
+    """Admits a pending node, moves the votes of an existing node to it, and removes the existing node."""
+    RemoveNodes: _aio.UnaryUnaryMultiCallable[_cluster_pb2.RemoveNodesRequest, _cluster_pb2.ChangeResponse]  # type: ignore[assignment]
+    """Moves the votes of nodes to the remaining nodes, and removes them."""
 
 class ClusterServicer(metaclass=_abc_1.ABCMeta):
     """Inspects and administers the cluster. The results reflect the view of the node that receives the call."""
@@ -129,5 +153,41 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         releases can no longer join afterwards. Unless every node is connected and supports the level, the call fails with
         an error that lists what is missing.
         """
+
+    @_abc_1.abstractmethod
+    def Nodes(
+        self,
+        request: _cluster_pb2.NodesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.NodesResponse, _abc.Awaitable[_cluster_pb2.NodesResponse]]:
+        """Returns every node with its state, including the nodes that wait to be admitted, and the progress of any change."""
+
+    @_abc_1.abstractmethod
+    def AddNode(
+        self,
+        request: _cluster_pb2.AddNodeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.ChangeResponse, _abc.Awaitable[_cluster_pb2.ChangeResponse]]:
+        """The next three RPCs need feature level 10. Each records a change and returns, and the cluster then carries it out.
+        Follow it with Nodes. Repeating a request changes nothing.
+
+        Admits a pending node, which is one that was started with `join`.
+        """
+
+    @_abc_1.abstractmethod
+    def ReplaceNode(
+        self,
+        request: _cluster_pb2.ReplaceNodeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.ChangeResponse, _abc.Awaitable[_cluster_pb2.ChangeResponse]]:
+        """Admits a pending node, moves the votes of an existing node to it, and removes the existing node."""
+
+    @_abc_1.abstractmethod
+    def RemoveNodes(
+        self,
+        request: _cluster_pb2.RemoveNodesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.ChangeResponse, _abc.Awaitable[_cluster_pb2.ChangeResponse]]:
+        """Moves the votes of nodes to the remaining nodes, and removes them."""
 
 def add_ClusterServicer_to_server(servicer: ClusterServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

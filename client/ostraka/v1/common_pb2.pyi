@@ -75,7 +75,7 @@ class _ReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Reason.ValueTy
     NO_SUCH_SHARD: _Reason.ValueType  # 10
     """The cluster has no shard with that number."""
     NO_SUCH_NODE: _Reason.ValueType  # 11
-    """The shard has no replica on a node with that name."""
+    """The cluster has no node with that name, or that node is not a voter of the shard."""
     WRONG_SHARD: _Reason.ValueType  # 12
     """The key belongs to another shard. Refresh the layout with Cluster.Shards and retry."""
     COMPACTED: _Reason.ValueType  # 14
@@ -92,6 +92,10 @@ class _ReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Reason.ValueTy
     """A lock that the write depends on is not held with the given token. See `token`."""
     CLAIMED: _Reason.ValueType  # 20
     """The request conflicts with an unfinished cross-shard transaction. Retry it."""
+    CHANGE_REJECTED: _Reason.ValueType  # 21
+    """A request to add, replace or remove a node is not possible in the cluster's current state. Nothing was changed, and
+    the message gives the remedy.
+    """
 
 class Reason(_Reason, metaclass=_ReasonEnumTypeWrapper):
     """The cause of an error."""
@@ -118,7 +122,7 @@ NOT_READY: Reason.ValueType  # 9
 NO_SUCH_SHARD: Reason.ValueType  # 10
 """The cluster has no shard with that number."""
 NO_SUCH_NODE: Reason.ValueType  # 11
-"""The shard has no replica on a node with that name."""
+"""The cluster has no node with that name, or that node is not a voter of the shard."""
 WRONG_SHARD: Reason.ValueType  # 12
 """The key belongs to another shard. Refresh the layout with Cluster.Shards and retry."""
 COMPACTED: Reason.ValueType  # 14
@@ -135,6 +139,10 @@ FENCED: Reason.ValueType  # 19
 """A lock that the write depends on is not held with the given token. See `token`."""
 CLAIMED: Reason.ValueType  # 20
 """The request conflicts with an unfinished cross-shard transaction. Retry it."""
+CHANGE_REJECTED: Reason.ValueType  # 21
+"""A request to add, replace or remove a node is not possible in the cluster's current state. Nothing was changed, and
+the message gives the remedy.
+"""
 Global___Reason: _TypeAlias = Reason  # noqa: Y015
 
 @_typing.final

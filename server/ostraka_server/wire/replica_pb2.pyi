@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from ostraka_server.wire import membership_pb2 as _membership_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -901,6 +902,7 @@ class Report(_message.Message):
     PEERS_FIELD_NUMBER: _builtins.int
     DIGEST_REQUESTS_FIELD_NUMBER: _builtins.int
     DIGESTS_FIELD_NUMBER: _builtins.int
+    NOTICES_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.int
     """Identifies the sender's process."""
     has_joined: _builtins.bool
@@ -917,6 +919,10 @@ class Report(_message.Message):
     def digests(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotDigest]:
         """The digests that the sender's replicas have recorded."""
 
+    @_builtins.property
+    def notices(self) -> _membership_pb2.Notices:
+        """The state of the sender's replicas. A report that only confirms a link omits it."""
+
     def __init__(
         self,
         *,
@@ -925,10 +931,11 @@ class Report(_message.Message):
         peers: _abc.Iterable[Global___PeerState] | None = ...,
         digest_requests: _abc.Iterable[Global___SlotDigest] | None = ...,
         digests: _abc.Iterable[Global___SlotDigest] | None = ...,
+        notices: _membership_pb2.Notices | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["notices", b"notices"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest_requests", b"digest_requests", "digests", b"digests", "has_joined", b"has_joined", "incarnation", b"incarnation", "peers", b"peers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest_requests", b"digest_requests", "digests", b"digests", "has_joined", b"has_joined", "incarnation", b"incarnation", "notices", b"notices", "peers", b"peers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

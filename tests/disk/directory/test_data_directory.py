@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from ostraka_server.disk.directory.data_directory import DirectoryRefused, DataDirectory, cluster_id
+from ostraka_server.disk.directory.data_directory import DataDirectory, DirectoryRefused, cluster_id
 from ostraka_server.paxos.formation import Announcement, Identity, Stage
 
 GROUPS = (0, 1)

@@ -1,0 +1,47 @@
+"""Epochs, which are the sections of a group's log that have a fixed set of voters, and the seals that end them.
+
+Consensus and the state machine both need these definitions, and must not import each other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from ostraka_server.values import ReplicaId
+from ostraka_server.wire import entry_pb2 as wire
+
+FIRST_EPOCH: Final = 1
+
+ROUNDS_PER_EPOCH: Final = 10**9
+"""Each epoch has its own range of ballot rounds, so that round and replica ID alone order all ballots of a group."""
+
+Voters = Mapping[ReplicaId, str]
+"""The replicas that vote in an epoch, each with the name of its node."""
+
+
+class Configuration(NamedTuple):
+    """An epoch of a group and its voters. Every other replica of the group is a learner."""
+
+    epoch: int
+    voters: Voters
+    began: int = 0
+    """The slot after which the epoch began: that of a seal, of the split that created the group, or 0."""
+
+
+def round_before(epoch: int) -> int:
+    """Return the number just below the first ballot round of an epoch."""
+    return (epoch - 1) * ROUNDS_PER_EPOCH
+
+
+def encode_voters(voters: Voters) -> list[wire.Voter]:
+    """Convert voters to their protobuf form, in a deterministic order."""
+    return [wire.Voter(replica=replica, node=node) for replica, node in sorted(voters.items())]
+
+
+def encode_seal(epoch: int, voters: Voters) -> bytes:
+    """Return the bytes with which an entry's payload must begin to end `epoch` and name the next `voters`.
+
+    The other fields of the entry are appended. Protobuf merges concatenated messages.
+    """
+    return wire.Entry(seal=wire.Seal(epoch=epoch, voters=encode_voters(voters))).SerializeToString()

@@ -1,0 +1,156 @@
+"""The node directory: the nodes that belong to the cluster, or once did.
+
+The system group stores it under one key, and every change is a conditional write that increments its version. A stored
+version never changes, so nodes may pass it to each other and simply keep the highest one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from enum import IntEnum
+
+from google.protobuf.message import DecodeError
+
+from ostraka_server.values import ReplicaId
+from ostraka_server.wire import membership_pb2 as wire
+
+DIRECTORY_KEY = b"nodes"
+"""The key of the node directory in the system group, whose keys clients cannot access."""
+
+REPLICATION_FACTOR_MIN = 3
+"""The initial replication factor is this number or the number of founders, whichever is greater."""
+
+NodeId = ReplicaId
+"""A node is identified by the replica ID that it uses in all shards. It is generated with the data directory."""
+
+
+class MalformedDirectory(ValueError):
+    """The bytes are not a valid node directory."""
+
+
+class State(IntEnum):
+    """The state of an admitted node. A pending node is not in the directory, so that joining alone changes nothing."""
+
+    ACTIVE = wire.NodeRecord.ACTIVE
+    LEAVING = wire.NodeRecord.LEAVING
+    """The node still takes part, while its votes are moved to other nodes."""
+    REMOVED = wire.NodeRecord.REMOVED
+    """No group depends on the node any more, and the other nodes reject it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Contact:
+    """The advertised addresses and the zone of a node. They are hints, and an unknown value is empty."""
+
+    replica_address: str = ""
+    client_address: str = ""
+    http_address: str = ""
+    zone: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeRecord:
+    """One node of the directory. A node that replaces another one may have the same name, but never the same ID."""
+
+    id: NodeId
+    system_replica: ReplicaId
+    name: str
+    contact: Contact = Contact()
+    """The node's addresses when it was admitted. `Roster.contact` has the current ones."""
+    state: State = State.ACTIVE
+    successor: NodeId = 0
+    """The node that replaces this one, or 0."""
+    changed_in: int = 0
+    """The version of the directory that last changed this record."""
+
+    def replica_in(self, group: int) -> ReplicaId:
+        """Return the ID of the node's replica in a group. Group 0 is the system group."""
+        return self.id if group else self.system_replica
+
+
+@dataclass(frozen=True, slots=True)
+class Directory:
+    """One version of the node directory. Version 0 lists the founders, and is never stored."""
+
+    version: int
+    nodes: tuple[NodeRecord, ...]
+    """All nodes in the order of their admission, including removed ones."""
+    replication_factor: int
+
+    @classmethod
+    def of_founders(cls, founders: Iterable[NodeRecord]) -> Directory:
+        """Return the directory of a cluster that has not stored one yet."""
+        nodes = tuple(founders)
+        return cls(0, nodes, max(REPLICATION_FACTOR_MIN, len(nodes)))
+
+    @property
+    def admitted(self) -> list[NodeRecord]:
+        """The nodes that take part in the cluster: the active and the leaving ones."""
+        return [node for node in self.nodes if node.state is not State.REMOVED]
+
+    def in_state(self, state: State) -> list[NodeRecord]:
+        """Return the nodes that have this state."""
+        return [node for node in self.nodes if node.state is state]
+
+    def node(self, replica: ReplicaId) -> NodeRecord | None:
+        """Return the node that has this node ID or replica ID, or None."""
+        return next((node for node in self.nodes if replica in (node.id, node.system_replica)), None)
+
+    def named(self, name: str) -> NodeRecord | None:
+        """Return the admitted node with this name, or None. During a replacement under one name, it is the new node."""
+        return next((node for node in reversed(self.admitted) if node.name == name), None)
+
+    def with_nodes(self, *changed: NodeRecord) -> Directory:
+        """Return the next version, in which these records are added or replace those with the same IDs."""
+        version = self.version + 1
+        nodes = {node.id: node for node in self.nodes} | {n.id: replace(n, changed_in=version) for n in changed}
+        return replace(self, version=version, nodes=tuple(nodes.values()))
+
+    def encode(self) -> bytes:
+        """Return the serialized directory."""
+        stored = wire.Directory(version=self.version, replication_factor=self.replication_factor)
+        for node in self.nodes:
+            stored.nodes.add(
+                id=node.id,
+                system_replica=node.system_replica,
+                name=node.name,
+                contact=encode_contact(node.contact),
+                state=node.state.name,
+                successor=node.successor,
+                changed_in=node.changed_in,
+            )
+        return stored.SerializeToString()
+
+    @classmethod
+    def decode(cls, data: bytes) -> Directory:
+        """Parse the result of `encode`. Raises MalformedDirectory."""
+        try:
+            stored = wire.Directory.FromString(data)
+            nodes = tuple(
+                NodeRecord(
+                    n.id, n.system_replica, n.name, decode_contact(n.contact), State(n.state), n.successor, n.changed_in
+                )
+                for n in stored.nodes
+            )
+        except (DecodeError, ValueError) as error:
+            raise MalformedDirectory("the node directory cannot be decoded") from error
+        ids = [replica for node in nodes for replica in (node.id, node.system_replica)]
+        if not ids or 0 in ids or len(set(ids)) < len(ids):
+            raise MalformedDirectory("the node directory is empty, or has a replica ID that is 0 or not unique")
+        return cls(stored.version, nodes, stored.replication_factor)
+
+
+def encode_contact(contact: Contact) -> wire.Contact:
+    """Convert a node's addresses and zone to their protobuf form."""
+    return wire.Contact(
+        replica_address=contact.replica_address,
+        client_address=contact.client_address,
+        http_address=contact.http_address,
+        zone=contact.zone,
+    )
+
+
+def decode_contact(contact: wire.Contact) -> Contact:
+    """Convert the protobuf form of a node's addresses and zone."""
+    return Contact(contact.replica_address, contact.client_address, contact.http_address, contact.zone)

@@ -1,0 +1,61 @@
+"""The latest notices of all nodes. A notice describes one replica: its group, its epoch and its progress.
+
+Notices are hints for routing, for creating replicas and for deciding when a move may proceed. Consensus does not depend
+on them. Each node sends the notices of all its replicas with every report (`status/reporter.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
+
+from ostraka.clock import Clock
+from ostraka_server.membership.directory import NodeId
+from ostraka_server.wire.membership_pb2 import Move, Notice, Notices
+
+EXPIRY_S = 3.5
+"""A node's notices are disregarded once they are this old. They are sent at least once per second."""
+
+
+class _Posted(NamedTuple):
+    notices: Notices
+    by_group: dict[int, Notice]
+    at: float
+
+
+class NoticeBoard:
+    """Keeps the latest notices of each node, including this one."""
+
+    def __init__(self, clock: Clock) -> None:
+        self.listeners: list[Callable[[NodeId, Notices], object]] = []
+        """Called with each set of notices that is posted."""
+        self.requested_moves: Sequence[Move] = ()
+        """The moves that this node requests with its own notices. Only the leader of the system group sets any."""
+        self.on_news: Callable[[], object] = lambda: None
+        """Call this when one of this node's notices or its `requested_moves` has changed, to send them promptly."""
+        self._clock = clock
+        self._posted: dict[NodeId, _Posted] = {}
+
+    def post(self, node: NodeId, notices: Notices) -> None:
+        """Replace the notices of a node."""
+        self._posted[node] = _Posted(notices, {each.group: each for each in notices.replicas}, self._clock.now())
+        for listener in self.listeners:
+            listener(node, notices)
+
+    def of_node(self, node: NodeId) -> Notices | None:
+        """Return the current notices of a node, or None if it has not sent any recently."""
+        posted = self._current(node)
+        return None if posted is None else posted.notices
+
+    def of_replica(self, node: NodeId, group: int) -> Notice | None:
+        """Return the current notice about a node's replica of a group, or None."""
+        posted = self._current(node)
+        return None if posted is None else posted.by_group.get(group)
+
+    def current(self) -> Iterator[tuple[NodeId, Notices]]:
+        """Yield each node that has sent notices recently, with those notices."""
+        return ((node, notices) for node in self._posted if (notices := self.of_node(node)) is not None)
+
+    def _current(self, node: NodeId) -> _Posted | None:
+        posted = self._posted.get(node)
+        return posted if posted is not None and self._clock.now() <= posted.at + EXPIRY_S else None

@@ -1,0 +1,77 @@
+"""This node's current view of the cluster's nodes: who they are, where they are, and who is waiting to join."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+from ostraka_server.membership.directory import Contact, Directory, NodeId, NodeRecord
+from ostraka_server.values import ReplicaId
+
+
+@dataclass(frozen=True, slots=True)
+class Applicant:
+    """A node that has contacted this node, but is not in the node directory."""
+
+    record: NodeRecord
+    problem: str = ""
+    """Why the node cannot be admitted, with the remedy. It is empty for a pending node that can be admitted."""
+
+
+class Roster:
+    """The newest node directory that this node has seen, combined with the current addresses of the nodes.
+
+    The mappings are live: they are updated in place, so other components may keep them.
+    """
+
+    def __init__(self, own: NodeRecord, directory: Directory) -> None:
+        self.own = own
+        """This node, as it introduces itself to others. Its state is in `directory`, which lacks a pending node."""
+        self.directory = directory
+        self.applicants: dict[str, Applicant] = {}
+        """The nodes that have recently tried to join, by name."""
+        self.listeners: list[Callable[[], object]] = []
+        """Called when the directory or an address has changed."""
+        self._contacts = {own.id: own.contact}
+        self._names: dict[ReplicaId, str] = {}
+        self._client_addresses: dict[str, str] = {}
+        self._changed()
+
+    @property
+    def names(self) -> Mapping[ReplicaId, str]:
+        """The node name for every replica ID of an admitted node."""
+        return self._names
+
+    @property
+    def client_addresses(self) -> Mapping[str, str]:
+        """The client address of every admitted node, by name."""
+        return self._client_addresses
+
+    def replicas_in(self, group: int) -> frozenset[ReplicaId]:
+        """Return the IDs of the replicas that the admitted nodes have in a group, as voters or learners."""
+        return frozenset(node.replica_in(group) for node in self.directory.admitted)
+
+    def contact(self, node: NodeRecord) -> Contact:
+        """Return the most recently learned addresses and zone of a node."""
+        return self._contacts.get(node.id, node.contact)
+
+    def adopt(self, directory: Directory) -> None:
+        """Use a stored version of the node directory if it is newer than the current one."""
+        if directory.version > self.directory.version:
+            self.directory = directory
+            self._changed()
+
+    def locate(self, node: NodeId, contact: Contact) -> None:
+        """Record the current addresses and zone of a node."""
+        if self._contacts.get(node) != contact:
+            self._contacts[node] = contact
+            self._changed()
+
+    def _changed(self) -> None:
+        self._names.clear()
+        self._client_addresses.clear()
+        for node in self.directory.admitted:
+            self._names[node.id] = self._names[node.system_replica] = node.name
+            self._client_addresses[node.name] = self.contact(node).client_address
+        for listener in tuple(self.listeners):
+            listener()

@@ -1,0 +1,1 @@
+"""Decides which nodes vote in each group. All functions are pure."""
