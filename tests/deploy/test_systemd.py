@@ -54,6 +54,7 @@ def test_a_node_is_exposed_to_little() -> None:
     assert float(exposure[1]) <= EXPOSURE_MAX
 
 
+@pytest.mark.long
 def test_servers_become_a_cluster_that_does_nothing_which_the_unit_forbids(tmp_path: Path) -> None:
     if os.geteuid() != 0:
         pytest.skip("only root can set up a server: run it as root")

@@ -49,6 +49,7 @@ def test_a_violation_is_told_with_its_invariant_the_events_before_it_and_the_lin
     assert failed.failure is not None and failed.failure.last_events[-1] in told
 
 
+@pytest.mark.simulation
 def test_a_campaign_shrinks_what_fails_draws_it_and_ends_in_a_line_of_json(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:

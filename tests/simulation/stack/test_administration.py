@@ -8,6 +8,8 @@ from ostraka.errors import DeadlineExceeded, OutcomeUnknown
 from ostraka_server.paxos.messages import TakeOver
 from tests.simulation.stack.cluster import Cluster, run
 
+pytestmark = pytest.mark.simulation
+
 
 @pytest.mark.parametrize("is_forwarded", [False, True])
 def test_a_transfer_to_a_node_that_is_down_definitely_fails(is_forwarded):

@@ -9,7 +9,7 @@ from tests.simulation.stack.tier import StackTier
 from tests.simulation.subject import Subject
 from tests.simulation.swarm import Size, Summary, Unit, campaign
 
-pytestmark = pytest.mark.simulation
+pytestmark = [pytest.mark.simulation, pytest.mark.long]
 
 SUBJECT = Subject("stack")
 SEEDS = 100

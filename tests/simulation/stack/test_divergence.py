@@ -14,6 +14,8 @@ from ostraka_server.status.overview import Overview
 from tests.simulation.stack.cluster import ROUGH, Cluster, run
 from tests.simulation.stack.host import Host
 
+pytestmark = pytest.mark.simulation
+
 ROUND_S = 2.0
 DETECTED_WITHIN_S = ROUND_S + 4.0
 

@@ -17,6 +17,8 @@ from tests.simulation.stack.process import adopt
 from tests.simulation.timeline import Timeline
 from tests.simulation.trace import Trace
 
+pytestmark = pytest.mark.simulation
+
 
 def from_the_start(scenario: Callable[[Cluster], Coroutine[Any, Any, None]]) -> None:
     """Live through the scenario from before the first hello."""

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
+import pytest
+
 from ostraka.v1.cluster_pb2 import StatusResponse
 from ostraka_server.cluster import leader_balancer
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from tests.simulation.stack.cluster import Cluster, run
+
+pytestmark = pytest.mark.simulation
 
 
 def led_by(node):

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import pytest
+
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
 from tests.shard.asking import bounded_get, get_since, local_get
 from tests.simulation.stack.cluster import Cluster, run
 from tests.simulation.stack.host import Host
+
+pytestmark = pytest.mark.simulation
 
 APART_S = 3.0
 

@@ -8,6 +8,8 @@ from ostraka_server.peers.links import GRACE_S, REPORT_EXPIRY_S
 from tests.simulation.stack.cluster import Cluster, run
 from tests.simulation.stack.host import Host
 
+pytestmark = pytest.mark.simulation
+
 SETTLED_S = GRACE_S + REPORT_EXPIRY_S + 2.0
 
 

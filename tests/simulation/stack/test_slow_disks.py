@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from ostraka.v1.common_pb2 import DEADLINE, SHUTTING_DOWN
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import PutRequest
 from tests.simulation.stack.cluster import Cluster, run
+
+pytestmark = pytest.mark.simulation
 
 
 def test_a_sync_that_takes_longer_than_an_election_timeout_deposes_nobody() -> None:

@@ -6,6 +6,8 @@ import pytest
 
 from tests.simulation.stack.cluster import Cluster, run
 
+pytestmark = pytest.mark.simulation
+
 
 def put_behind(node, seconds):
     """All that happens to the node waits so much longer in a queue: its heartbeats are late, but none is missing."""

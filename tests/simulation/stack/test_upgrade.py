@@ -14,6 +14,8 @@ from tests.simulation.stack.process import adopt
 from tests.simulation.timeline import Timeline
 from tests.simulation.trace import Trace
 
+pytestmark = pytest.mark.simulation
+
 
 def from_older_releases(scenario: Scenario) -> None:
     """Live through the scenario with three nodes that know the first feature level only."""
