@@ -75,5 +75,5 @@ def test_only_acknowledged_writes_end_a_gap() -> None:
 
 
 def test_time_that_runs_backwards_is_refused() -> None:
-    with pytest.raises(ValueError, match="end must not be before begin"):
+    with pytest.raises(ValueError, match="must not be before its begin"):
         longest_gap([], 2, 1)

@@ -20,8 +20,8 @@ def test_a_stale_read_is_explained_with_a_picture() -> None:
     )
     assert str(found) == textwrap.dedent(
         """\
-        key b'k': no order explains p2 get -> b'a' at revision 2
-          after the 3 operations that can be ordered before it, the key is b'b' at revision 3
+        key b'k': no sequential order of its operations explains p2 get -> b'a' at revision 2
+          after the 3 operations that can be linearized before the offending one, the key is b'b' at revision 3
              p1 put b'a' -> ok at revision 2  |--|
              p1 put b'b' -> ok at revision 3        |--------|
              p2 get -> b'b' at revision 3              |--|
@@ -46,9 +46,9 @@ def test_the_culprit_is_found_by_the_times_that_callers_saw() -> None:
 
 
 def test_what_a_read_value_came_from_is_named() -> None:
-    assert "no put wrote that value" in str(violation(get(0, 1, b"a")))
-    assert "every put of that value had failed" in str(violation(failed_put(0, 1, b"a"), get(2, 3, b"a")))
-    assert "every put of that value started after the get returned" in str(violation(get(0, 1, b"a"), put(2, 3, b"a")))
+    assert "a value that no put wrote" in str(violation(get(0, 1, b"a")))
+    assert "written only by puts that failed" in str(violation(failed_put(0, 1, b"a"), get(2, 3, b"a")))
+    assert "before any put of that value had started" in str(violation(get(0, 1, b"a"), put(2, 3, b"a")))
 
 
 def test_the_writer_of_a_stale_value_is_shown_however_long_ago_it_was() -> None:

@@ -76,7 +76,7 @@ def test_a_cancelled_task_leaves_an_unknown_write() -> None:
 
 def test_a_body_that_tells_nothing_is_a_mistake() -> None:
     history = History(ticking())
-    with pytest.raises(RuntimeError, match="must end with ok"), history.get(1, b"k"):
+    with pytest.raises(RuntimeError, match="ended without an outcome"), history.get(1, b"k"):
         pass
 
 

@@ -56,7 +56,7 @@ def test_lines_are_lines_whatever_the_bytes() -> None:
 )
 def test_a_malformed_line_is_named(line: str) -> None:
     good = next(dump_operations([get(0, 1, None)]))
-    with pytest.raises(ValueError, match="line 2 is not an operation"):
+    with pytest.raises(ValueError, match="line 2 of the history is not an operation"):
         load_operations([good, line])
 
 

@@ -19,7 +19,7 @@ class LostWrite(NamedTuple):
     """An acknowledged write that is missing, although no later write explains the key's final value."""
 
     write: Operation
-    """The key's acknowledged write with the highest revision. Without revisions, it is the one that was called last."""
+    """The key's acknowledged write with the highest revision or, without revisions, the one that started last."""
     found: bytes | None
     """The key's final value, or None if the key was absent."""
 
@@ -32,7 +32,7 @@ class Gap(NamedTuple):
 
     @property
     def seconds(self) -> float:
-        """The length of the interval."""
+        """The length in seconds of this interval without acknowledged writes."""
         return self.end - self.begin
 
 
@@ -79,7 +79,9 @@ def longest_gap(operations: Iterable[Operation], begin: float, end: float) -> Ga
         ValueError: `end` is before `begin`.
     """
     if end < begin:
-        raise ValueError(f"end must not be before begin; got begin={begin} and end={end}")
+        raise ValueError(
+            f"the end of the period to examine must not be before its begin; got begin={begin} and end={end}"
+        )
     acknowledged = sorted(
         operation.returned
         for operation in operations
@@ -93,7 +95,10 @@ def longest_gap(operations: Iterable[Operation], begin: float, end: float) -> Ga
 
 
 def _possible_last_values(writes: Sequence[Operation], acknowledged: Sequence[Operation]) -> set[bytes | None]:
-    """Return the key's possible final values: those of the writes that no acknowledged write definitely followed."""
+    """Return the values that a key may hold after all its `writes`.
+
+    A value is possible unless one of the `acknowledged` writes definitely took effect after the write of that value.
+    """
     last_call = max(write.call for write in acknowledged)
     last_revision = max(write.revision or 0 for write in acknowledged)
     return {

@@ -1,7 +1,7 @@
-"""The record of one call, and the building blocks that all recorders share.
+"""Base classes for recording client calls to a store, so that their consistency can be checked afterwards.
 
-Rule 1. If a call takes effect, it does so between its invocation and its return.
-Rule 2. One `Stamps` object never gives two events the same time. The event that is recorded first is earlier.
+The checkers assume that a call that takes effect does so between its invocation and its return. To keep that order
+unambiguous, one `Stamps` object never gives two events the same time.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Generic, Self, TypeVar
 
 
 class Outcome(Enum):
-    """The caller's knowledge of whether a call took effect. `OK` means that it did."""
+    """What a client knows about whether its call to the store took effect. `OK` means that it did."""
 
     OK = "ok"
     FAILED = "failed"
@@ -26,32 +26,42 @@ class Outcome(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Recorded:
-    """The fields that every recorded call has. `call` and `returned` are seconds on a clock that all callers share.
+    """The base class of a recorded call to a store: its caller, its start and return times, and its outcome.
+
+    `call` and `returned` are seconds on a clock that all callers share.
 
     Raises:
         ValueError: `returned` is before `call`, or does not agree with `outcome`.
     """
 
     process: int
-    """The number of the logical caller. Each process has at most one call in flight."""
+    """The ID of the logical client that made the call. Each such client has at most one call in flight."""
     call: float
     returned: float | None
-    """The return time. It is None if and only if the outcome is unknown, in which case the call can take effect at any
-    time after its invocation."""
+    """The time at which the call returned, or None if its outcome is unknown.
+
+    A call with an unknown outcome can take effect at any time after its invocation.
+    """
     outcome: Outcome
 
     def __post_init__(self) -> None:
         if (self.returned is None) != (self.outcome is Outcome.UNKNOWN):
-            raise ValueError("returned must be None if and only if the outcome is unknown")
+            raise ValueError(
+                "invalid recorded call: set returned=None if the outcome is UNKNOWN, and set it to "
+                "the return time otherwise"
+            )
         if self.returned is not None and self.returned < self.call:
-            raise ValueError(f"returned must not be before call; got call={self.call} and returned={self.returned}")
+            raise ValueError(
+                "a recorded call cannot return before it starts: take both times from one clock; got "
+                f"call={self.call} and returned={self.returned}"
+            )
 
 
 Record = TypeVar("Record", bound=Recorded)
 
 
 class OpenCall(Generic[Record]):
-    """A context manager that records one call. Its body makes the call and then reports the outcome.
+    """A context manager that records one call to a store. The `with` block makes the call and reports its outcome.
 
     If an exception or a cancellation ends the body before an outcome is reported, the outcome stays unknown and the
     exception propagates.
@@ -67,7 +77,7 @@ class OpenCall(Generic[Record]):
 
     @property
     def record(self) -> Record:
-        """The record so far. Its outcome is unknown until another outcome is reported."""
+        """The call as recorded so far. Its outcome is UNKNOWN until `ok` or `failed` is called."""
         return self._record
 
     def failed(self) -> None:
@@ -75,7 +85,7 @@ class OpenCall(Generic[Record]):
         self._report(replace(self._record, returned=self._now(), outcome=Outcome.FAILED))
 
     def unknown(self) -> None:
-        """Report that the call may or may not take effect."""
+        """Record that the call may or may not take effect, for example because it timed out."""
         self._report(self._record)
 
     def _report(self, told: Record) -> None:
@@ -91,7 +101,10 @@ class OpenCall(Generic[Record]):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if error is None and not self._is_reported:
-            raise RuntimeError("the body of a recorded call must end with ok(), failed() or unknown()")
+            raise RuntimeError(
+                "the `with` block that records a call ended without an outcome: call ok(), "
+                "failed() or unknown() inside it"
+            )
 
 
 class Stamps:

@@ -1,6 +1,6 @@
-"""Preprocessing that derives constraints from one key's operations before the search starts.
+"""Preprocessing for the linearizability check: derives ordering constraints from one key's operations.
 
-The search is exponential in the number of operations that are undecided at the same time. This module fixes only facts
+The search for a valid order takes time exponential in the number of concurrent operations. This module uses only facts
 that hold in every valid order, so it never changes a verdict. `settle` handles writes with an unknown outcome, and
 `narrow` handles changes with a known revision.
 """
@@ -17,7 +17,7 @@ from .register import UNREAD, Effect
 
 
 def settle(operations: Sequence[Operation]) -> list[Effect]:
-    """Convert one key's operations into the effects that a linearization must include or may include.
+    """Convert one key's operations into the input of the linearizability search: one `Effect` for each that matters.
 
     Failed operations, gets without a result, and unknown writes that no operation can have observed are dropped. If an
     unknown write's value was read and no other put writes that value, the write took effect before the first such read
@@ -37,7 +37,7 @@ def settle(operations: Sequence[Operation]) -> list[Effect]:
 
 
 def narrow(effects: Iterable[Effect]) -> list[Effect]:
-    """Return `effects` with the time interval of each change narrowed to agree with the order of revisions.
+    """Return `effects` with the time interval in which each write can take effect narrowed by the order of revisions.
 
     A change takes effect after every operation with a lower revision was called. It takes effect before any operation
     with a higher revision returned, and before any get that read it returned. Effects with equal times stay in revision
@@ -50,7 +50,7 @@ def narrow(effects: Iterable[Effect]) -> list[Effect]:
 
 
 class _ObservedStates:
-    """Indexes the states that one key's successful operations observed, and the latest time of each observation."""
+    """Indexes when one key was seen with each value, or absent, to infer which unacknowledged writes were applied."""
 
     def __init__(self, operations: Sequence[Operation]) -> None:
         self._writers = Counter(
@@ -71,9 +71,9 @@ class _ObservedStates:
             self._absent_until = max(self._absent_until, returned)
 
     def unknown(self, write: Operation) -> Effect | None:
-        """Return the possible effect of an operation with an unknown outcome, or None if no result depends on it.
+        """Return the possible effect of `write`, an operation whose outcome is unknown.
 
-        No result ever depends on a get.
+        Return None if no other operation can have observed the effect, which is always the case for a get.
         """
         undecided = Effect(write, write.call, math.inf, write.value, None)
         if write.kind is Kind.GET:
@@ -91,12 +91,12 @@ class _ObservedStates:
 
 
 def _by_revision(effect: Effect) -> tuple[float, bool]:
-    """Return a sort key that puts each change before the gets that read it, and effects without a revision last."""
+    """Return a key that sorts operations by revision: a write before its readers, and unknown revisions last."""
     return math.inf if effect.revision is None else effect.revision, effect.operation.kind is Kind.GET
 
 
 def _after_lower(ordered: Iterable[Effect]) -> Iterator[Effect]:
-    """Delay the call time of each change to the latest call time that precedes it in revision order."""
+    """Raise each write's start time to the latest start time of the operations before it in revision order."""
     last_call = -math.inf
     for effect in ordered:
         if effect.revision is not None:
@@ -107,7 +107,7 @@ def _after_lower(ordered: Iterable[Effect]) -> Iterator[Effect]:
 
 
 def _before_higher(backwards: Iterable[Effect]) -> Iterator[Effect]:
-    """Advance the deadline of each change to the earliest deadline that follows it in revision order.
+    """Lower the time by which each write must take effect to the earliest such time of any later revision's operation.
 
     `backwards` and the result are in descending revision order.
     """

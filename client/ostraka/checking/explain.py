@@ -12,9 +12,9 @@ from .register import Effect, Register, Unread
 from .wgl import Search
 
 ROWS = 16
-"""The maximum number of operations in a diagram."""
+"""The maximum number of operations in the timeline diagram of a linearizability violation."""
 TAIL = 4
-"""The number of operations from the end of the longest valid order that are shown even if they overlap nothing."""
+"""The number of operations preceding a violation that its report shows even if they do not overlap it in time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,14 +29,17 @@ class Violation:
     order: tuple[Operation, ...]
     """The longest linearizable prefix of the history, in linearization order."""
     held: Register
-    """The state of the key at the end of `order`."""
+    """The key's value and revision after the longest linearizable prefix of its history (`order`)."""
     window: tuple[Operation, ...]
-    """The operations that the report shows, in call order: the culprit, the puts of its value, the operations that
-    overlap it, and the end of `order`."""
+    """The operations that the violation's report shows, in the order in which they started.
+
+    They are the offending operation (`culprit`), the puts of its value, the operations that overlap it in time, and the
+    last operations that could be linearized.
+    """
 
     @staticmethod
     def of(key: bytes, history: Sequence[Operation], found: Search[Effect, Register]) -> Violation:
-        """Build the violation for `key` from its `history` and the search result `found`, which must have a culprit."""
+        """Build the violation for `key` from its `history` and the failed linearizability search `found`."""
         assert found.culprit is not None
         culprit = found.culprit.operation
         placed = tuple(effect.operation for effect in found.order)
@@ -54,26 +57,30 @@ class Violation:
             held += f" at revision {self.held.revision}"
         return "\n".join(
             [
-                f"key {self.key!r}: no order explains {describe(self.culprit)}",
+                f"key {self.key!r}: no sequential order of its operations explains {describe(self.culprit)}",
                 *(f"  {hint}" for hint in self._hints()),
-                f"  after the {len(self.order)} operations that can be ordered before it, the key is {held}",
+                f"  after the {len(self.order)} operations that can be linearized before the "
+                f"offending one, the key is {held}",
                 *(f"  {row}" for row in picture(((describe(op), op) for op in self.window), self.culprit)),
             ]
         )
 
     def _hints(self) -> Iterator[str]:
-        """Yield short explanations for the cases that have an obvious cause."""
+        """Yield likely causes of the linearizability violation, such as a read of a value that was never written."""
         if self.culprit.outcome is Outcome.UNKNOWN:
-            yield "its outcome is unknown, but a get had already returned its value"
+            yield (
+                "the offending put has an unknown outcome, but it must have been applied, "
+                "because a get returned its value"
+            )
         if self.culprit.kind is not Kind.GET or self.culprit.value is None:
             return
         writers = [op for op in self.window if _wrote(op, self.culprit.value)]
         if not writers:
-            yield "no put wrote that value"
+            yield "the get returned a value that no put wrote"
         elif all(op.outcome is Outcome.FAILED for op in writers):
-            yield "every put of that value had failed"
+            yield "the get returned a value that was written only by puts that failed"
         elif self.culprit.returned is not None and min(map(_call, writers)) > self.culprit.returned:
-            yield "every put of that value started after the get returned"
+            yield "the get returned a value before any put of that value had started"
 
 
 def describe(operation: Operation) -> str:

@@ -10,7 +10,7 @@ from .calls import OpenCall, Outcome, Recorded, Stamps
 
 
 class Kind(Enum):
-    """The type of an operation."""
+    """The type of a recorded single-key operation: get, put or delete."""
 
     GET = "get"
     PUT = "put"
@@ -38,16 +38,20 @@ class Operation(Recorded):
     def __post_init__(self) -> None:
         Recorded.__post_init__(self)
         if self.kind is Kind.PUT and self.value is None:
-            raise ValueError("a put must have a value")
+            raise ValueError("a recorded put must have a value: pass the bytes that were written")
         if self.kind is Kind.DELETE and self.value is not None:
-            raise ValueError("a delete must not have a value")
+            raise ValueError("a recorded delete must not have a value: omit the value argument")
         if self.existed is not None and self.kind is not Kind.DELETE:
-            raise ValueError("existed can be set only for a delete")
+            raise ValueError("existed can be recorded only for a delete: omit it for a get or a put")
         if self.outcome is not Outcome.OK and self._has_answer():
-            raise ValueError(f"an operation whose outcome is {self.outcome.value} must not have a result")
+            raise ValueError(
+                f"a recorded operation whose outcome is {self.outcome.value} cannot have a result: omit revision, "
+                "existed and the value of a get"
+            )
         if self.revision is not None and not (self.existed or self.value is not None):
             raise ValueError(
-                "revision can be set only for a put, a get that found the key, or a delete with existed=True"
+                "a revision can be recorded only for a put, a get that found the key, or a delete with "
+                "existed=True: omit it for this operation"
             )
 
     def _has_answer(self) -> bool:
@@ -56,11 +60,11 @@ class Operation(Recorded):
 
 
 class Call(OpenCall[Operation]):
-    """An operation in flight. Use it as a context manager, and end the body with `ok`, `failed` or `unknown`."""
+    """Records one get, put or delete. Use it in a `with` block that ends by calling `ok`, `failed` or `unknown`."""
 
     @property
     def operation(self) -> Operation:
-        """The operation as recorded so far. Its outcome is unknown until another outcome is reported."""
+        """The operation as recorded so far. Its outcome is UNKNOWN until `ok` or `failed` is called."""
         return self._record
 
     def ok(self, *, value: bytes | None = None, revision: int | None = None, existed: bool | None = None) -> None:
@@ -92,7 +96,9 @@ class Call(OpenCall[Operation]):
 
 
 class History:
-    """Records the operations of any number of tasks on one event loop. It is not thread-safe.
+    """Records the gets, puts and deletes that clients perform, as input for `check_linearizable`.
+
+    Any number of tasks on one event loop may share a history. It is not thread-safe.
 
     `get`, `put` and `delete` each return a `Call`. Their `process` argument numbers the logical caller, which must have
     at most one operation in flight.
@@ -116,7 +122,7 @@ class History:
     def put(self, process: int, key: bytes, value: bytes) -> Call:
         """Start recording a put of `value` to `key`. Finish with `ok(revision=...)`.
 
-        Unique values make the check faster and let it detect more violations.
+        Unique values make the linearizability check faster and let it detect more violations.
         """
         return self._begin(process, Kind.PUT, key, value)
 

@@ -39,7 +39,10 @@ def load_operations(lines: Iterable[str]) -> list[Operation]:
         try:
             operations.append(_decode(json.loads(line)))
         except (AttributeError, KeyError, RecursionError, TypeError, ValueError) as error:
-            raise ValueError(f"line {number} is not an operation: {error!r}") from error
+            raise ValueError(
+                f"line {number} of the history is not an operation in the JSON format that "
+                f"dump_operations() writes: {error!r}"
+            ) from error
     return operations
 
 

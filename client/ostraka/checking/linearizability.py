@@ -23,7 +23,7 @@ class Verdict(Enum):
     LINEARIZABLE = "linearizable"
     VIOLATION = "violation"
     UNKNOWN = "unknown"
-    """The search reached `max_steps` before every key was decided."""
+    """The check used up its budget, `max_steps`, before it could prove or refute linearizability for every key."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,10 +37,10 @@ class Result:
     operations: int
     keys: int
     steps: int
-    """The number of search configurations tried, over all keys."""
+    """The number of partial orders of operations that the linearizability search tried, summed over all keys."""
     violation: Violation | None = None
     undecided: tuple[bytes, ...] = ()
-    """The keys that were not decided within `max_steps`, ordered by ascending number of operations."""
+    """The keys for which the check reached no verdict within `max_steps`, those with the fewest operations first."""
 
     @property
     def ok(self) -> bool:
@@ -53,7 +53,7 @@ class Result:
             return f"not linearizable ({size})\n{self.violation}"
         if self.undecided:
             return (
-                f"undecided ({size}): the search reached max_steps on {len(self.undecided)} keys, "
+                f"undecided ({size}): the linearizability check reached max_steps on {len(self.undecided)} keys, "
                 f"starting with {self.undecided[0]!r}; raise max_steps or use fewer concurrent callers per key"
             )
         return f"linearizable ({size})"

@@ -1,4 +1,4 @@
-"""Draws calls as bars on a timeline, for violation reports."""
+"""Draws recorded calls as text bars on a timeline, for the reports of consistency violations."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from .calls import Recorded
 
 TEXT_BYTES = 24
-"""The length at which a value is truncated in a report."""
+"""The length in bytes at which a stored value is truncated in the report of a consistency violation."""
 
 
 def picture(rows: Iterable[tuple[str, Recorded]], marked: Recorded | None) -> list[str]:

@@ -1,7 +1,7 @@
-"""The sequential model of one key. A put always changes the key, and a delete of an absent key changes nothing.
+"""The sequential specification of one key (a register), against which linearizability is checked.
 
-One model state represents all registers that are consistent with the operations so far. They have the same value. If
-the revision of the last change was not reported, their revisions differ, and `revision` is the lowest possible.
+A put always changes the key, and a delete of an absent key changes nothing. If the store did not report the revision of
+the last change, the model tracks only a lower bound on that revision.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from .history import Kind, Operation
 
 
 class Unread(Enum):
-    """A placeholder for all values that no get returned. The history cannot distinguish such values."""
+    """A placeholder for any written value that no get returned. The checker treats all such values as equal."""
 
     UNREAD = "a value that no get returned"
 
@@ -22,7 +22,7 @@ UNREAD: Literal[Unread.UNREAD] = Unread.UNREAD
 
 
 class Register(NamedTuple):
-    """The state of a key between two operations."""
+    """The value and revision of one key between two operations, as the linearizability checker models them."""
 
     value: bytes | Unread | None
     """The key's value, or None if the key is absent."""
@@ -37,12 +37,15 @@ ABSENT = Register(None, 0, False)
 
 
 class Effect(NamedTuple):
-    """A successful operation, or a write that may have been applied, with the time interval of its effect."""
+    """An operation prepared for the linearizability search, with the time interval in which it can take effect.
+
+    It is either a successful operation or a write that may have been applied.
+    """
 
     operation: Operation
     call: float
     before: float
-    """The latest time at which the operation can take effect. It is infinite if the operation is optional."""
+    """The latest time at which the operation can take effect, or infinity if it may never have taken effect."""
     value: bytes | Unread | None
     """The key's value after the operation."""
     revision: int | None
@@ -50,12 +53,12 @@ class Effect(NamedTuple):
 
 
 class RegisterModel:
-    """The model of one key, for use with `wgl.search`."""
+    """Specifies how get, put and delete act on one key, for the linearizability search in `wgl.search`."""
 
     initial = ABSENT
 
     def step(self, state: Register, effect: Effect) -> Register | None:
-        """Return the state after `effect`, or None if the operation's result is impossible in `state`."""
+        """Return the key's state after the operation `effect`, or None if its result is impossible in `state`."""
         operation = effect.operation
         if operation.kind is Kind.GET:
             return _get(state, effect.value, effect.revision)
@@ -66,7 +69,7 @@ class RegisterModel:
         return _change(state, effect.value, effect.revision)
 
     def is_read(self, effect: Effect) -> bool:
-        """Return whether `effect` leaves the key unchanged in every state in which it is possible."""
+        """Return whether the operation `effect` never changes the key: it is a get, or a delete that found nothing."""
         return effect.operation.kind is Kind.GET or effect.operation.existed is False
 
 

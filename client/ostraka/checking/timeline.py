@@ -10,7 +10,9 @@ from itertools import pairwise
 
 
 class Timeline:
-    """The events of n operations that all return. Operations are numbered from 0 in call order.
+    """A time-ordered linked list of the calls and returns of n operations that remain to be linearized.
+
+    Operations are numbered from 0 in call order.
 
     Entry 0 is both head and tail. Entries 1 to n are the calls, and entries n+1 to 2n are the corresponding returns.
     """
@@ -31,11 +33,13 @@ class Timeline:
         return self._next[0] != 0
 
     def first(self) -> int:
-        """Return the remaining operation that was called first, or n if none remains."""
+        """Return the number of the remaining operation that started first, or the total count if none remains."""
         return self._next[0] - 1 if self else self._n
 
     def window(self) -> tuple[list[int], int]:
-        """Return the operations called before the first return, and the operation to which that return belongs.
+        """Return the remaining operations that can be linearized next, and the one among them that returns first.
+
+        An operation can be next if it started before any remaining operation returned.
 
         The timeline must not be empty.
         """
@@ -47,14 +51,14 @@ class Timeline:
         return calls, entry - self._n - 1
 
     def remove(self, operation: int) -> None:
-        """Unlink the call and the return of `operation`."""
+        """Remove the call and return events of `operation` from the timeline, because it has been linearized."""
         for entry in (1 + operation, 1 + self._n + operation):
             left, right = self._previous[entry], self._next[entry]
             self._next[left] = right
             self._previous[right] = left
 
     def restore(self, operation: int) -> None:
-        """Undo the most recent `remove` that has not been undone. Unlinked entries still point to their neighbours."""
+        """Put `operation`, which must be the most recently removed one, back into the timeline when backtracking."""
         for entry in (1 + self._n + operation, 1 + operation):
             self._next[self._previous[entry]] = entry
             self._previous[self._next[entry]] = entry

@@ -16,7 +16,10 @@ from .timeline import Timeline
 
 
 class Timed(Protocol):
-    """An operation to be linearized in [call, before]. `before` is infinite if the operation is optional."""
+    """An operation that takes effect at one instant between the times `call` and `before`.
+
+    `before` is infinite if the operation may never have taken effect.
+    """
 
     @property
     def call(self) -> float: ...
@@ -30,9 +33,11 @@ State = TypeVar("State")
 
 
 class Model(Protocol[OpIn, State]):
-    """The sequential specification of the operations. States must be hashable and must not be None.
+    """The sequential specification that linearizability is checked against.
 
-    If two optional operations lead from one state to the same state, they must do so from every state.
+    Its states must be hashable and must not be None.
+
+    If two operations with unknown outcomes lead from one state to the same state, they must do so from every state.
     """
 
     @property
@@ -42,23 +47,29 @@ class Model(Protocol[OpIn, State]):
         """Return the state after `operation`, or None if the operation is impossible in `state`."""
 
     def is_read(self, operation: OpIn, /) -> bool:
-        """Return whether `operation` never leads to a state that allows more than the state before it."""
+        """Return whether `operation` acts as a read, which means that it never enables another operation."""
 
 
 @dataclass(frozen=True, slots=True)
 class Search(Generic[Op, State]):
-    """The result of a search. `order` explains every result unless `exhausted_budget` or `culprit` is set."""
+    """The result of a linearizability search.
+
+    `order` is a valid linearization unless `exhausted_budget` or `culprit` is set.
+    """
 
     steps: int
     """The number of search configurations (partial orders with their resulting states) that were tried."""
     exhausted_budget: bool
-    """Whether the search exhausted its budget without reaching a verdict."""
+    """Whether the linearizability search stopped at its limit, `max_steps`, without reaching a verdict."""
     culprit: Op | None
     """The offending operation, if any. The history is linearizable only until just before this operation returned."""
     order: tuple[Op, ...]
-    """The linearization. If none was found, this is the longest of the partial orders that got furthest in time."""
+    """The operations in linearization order.
+
+    If there is no linearization, this is the valid prefix that got furthest in time.
+    """
     state: State
-    """The model's state after `order`."""
+    """The state of the sequential model after the operations in `order` have been applied."""
 
 
 def search(model: Model[Op, State], operations: Iterable[Op], max_steps: int) -> Search[Op, State]:
@@ -70,7 +81,11 @@ def search(model: Model[Op, State], operations: Iterable[Op], max_steps: int) ->
 
 
 class _Searcher(Generic[Op, State]):
-    """One depth-first search. Operations that returned are numbered first, in call order, and then optional ones."""
+    """A depth-first search for a linearization.
+
+    Operations that must take effect are numbered first, in call order, followed by those that may never have taken
+    effect.
+    """
 
     def __init__(self, model: Model[Op, State], operations: Iterable[Op]) -> None:
         self._model = model
@@ -131,7 +146,10 @@ class _Searcher(Generic[Op, State]):
         yield from self._optional(state, operations[first_to_return].before)
 
     def _optional(self, state: State, deadline: float) -> Iterator[tuple[int, State]]:
-        """Yield the optional operations called by `deadline`, one for each distinct resulting state."""
+        """Yield the operations with unknown outcomes that can be linearized next, each with the state that it leads to.
+
+        Only operations that started by `deadline` qualify, and only one is yielded for each resulting state.
+        """
         reached = {state}
         for number, operation in enumerate(self._operations[self._returned :]):
             if operation.call > deadline:
@@ -156,16 +174,19 @@ class _Searcher(Generic[Op, State]):
             self._taken ^= 1 << (operation - self._returned)
 
     def _placed_set(self) -> tuple[int, int, int]:
-        """Return the set of linearized operations in compact form.
+        """Return the set of operations linearized so far, in a compact form for memoizing the search.
 
         It consists of the first operation that is not linearized, a bit mask of the operations from there on, and a bit
-        mask of the optional operations.
+        mask of the operations that may never have taken effect.
         """
         first = self._timeline.first()
         return first, self._placed >> first, self._taken
 
     def _note_dead_end(self, state: State) -> None:
-        """Remember the current partial order if it got furthest in time, or equally far with more operations."""
+        """Before backtracking, save the current partial linearization for the report if it is the best so far.
+
+        The best one gets furthest in time or, in a tie, has the most operations.
+        """
         _, culprit = self._timeline.window()
         reached = (self._operations[culprit].before, culprit, len(self._path))
         if reached > self._furthest:

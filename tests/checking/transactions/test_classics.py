@@ -25,17 +25,17 @@ def test_every_phenomenon_has_a_case() -> None:
 def test_an_anomaly_reads_like_this() -> None:
     assert str(LISTS["G-single"].result()) == textwrap.dedent(
         """\
-        G-single (1 found in 3 transactions)
-        G-single, forbidden by snapshot isolation
-          T1 rw T2: T1 read the initial state of 'x'; T2 wrote the next version
-          T2 wr T1: T1 read 1 of 'y', which T2 wrote
+        isolation anomalies: G-single (1 found in 3 transactions)
+        isolation anomaly G-single, forbidden by snapshot isolation
+          T1 rw T2: transaction T1 read the initial state of key 'x'; transaction T2 wrote the next version
+          T2 wr T1: transaction T1 read 1 of key 'y', which transaction T2 wrote
              T1 p2 ok: read 'x' -> [], read 'y' -> [1]  |--|
              T2 p1 ok: append 'x' 1, append 'y' 1       |--|"""
     )
 
 
 def test_a_result_without_anomalies_is_one_line() -> None:
-    assert str(check_lists([ok(1, 0, 1, append("x", 1))])) == "no anomaly in 1 transactions"
+    assert str(check_lists([ok(1, 0, 1, append("x", 1))])) == "no isolation anomaly in 1 transactions"
 
 
 def test_a_weaker_order_finds_no_more() -> None:
@@ -48,14 +48,14 @@ def test_a_weaker_order_finds_no_more() -> None:
 
 
 def test_values_that_are_not_unique_are_refused() -> None:
-    with pytest.raises(ValueError, match="1 was written twice to 'x'"):
+    with pytest.raises(ValueError, match="1 was written twice to key 'x'"):
         check_lists([ok(1, 0, 1, append("x", 1)), ok(2, 0, 1, append("x", 1))])
-    with pytest.raises(ValueError, match="1 was written twice to 'x'"):
+    with pytest.raises(ValueError, match="1 was written twice to key 'x'"):
         check_registers([ok(1, 0, 1, write("x", 1), write("x", 2), write("x", 1, 3))])
 
 
 def test_a_register_read_without_its_revision_is_refused() -> None:
-    with pytest.raises(ValueError, match="1 of 'x' was read without its revision"):
+    with pytest.raises(ValueError, match="1 of key 'x' was read without its revision"):
         check_registers([ok(1, 0, 1, write("x", 1, 2)), ok(2, 0, 1, saw("x", 1))])
 
 

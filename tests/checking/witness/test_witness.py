@@ -73,45 +73,52 @@ GOOD: dict[str, Run] = {
 }
 
 BAD: dict[str, tuple[Run, str]] = {
-    "a lost write": (run(put(0, 1, ONE, 2), order=""), "acknowledged but is not in the decided order"),
+    "a lost write": (run(put(0, 1, ONE, 2), order=""), "acknowledged but is not in the store's log"),
     "a failed write that took effect": (run(failed(0, 1, ONE)), "was reported as failed"),
     "a write that took effect twice": (run(put(0, 1, ONE, 2), order="00"), "took effect twice, at positions 1 and 2"),
     "an unknown write that took effect twice": (run(unknown(0, ONE), order="00"), "took effect twice"),
     "another request than was asked": (
         Run([put(0, 1, ONE, 2)], [Decided(TWO, 0)]),
-        "appears as Put(key=b'k', value=b'2'",
+        "a different write than the client sent: Put(key=b'k', value=b'2'",
     ),
     "a wrong answer": (
         run(put(0, 1, ONE, 3)),
-        "differs from the model, which returns Changed(revision=2, prev=None) at position 1",
+        "replaying the store's log gives Changed(revision=2, prev=None) at position 1",
     ),
     "writes in an order against real time": (
         run(put(0, 1, ONE, 3), put(2, 3, TWO, 2), order="10"),
-        "is at position 1 in the decided order, but state 2 was observed before the call started",
+        "is at position 1 of the store's log, but a client had observed position 2 before the write started",
     ),
     "a write decided before it was called": (
         run(ok(0, 1, READ, FIRST), put(2, 3, ONE, 2)),
-        "is at position 1 in the decided order, but state 1 was observed before the call started",
+        "is at position 1 of the store's log, but a client had observed position 1 before the write started",
     ),
-    "a stale read that must not be": (run(put(0, 1, ONE, 2), ok(2, 3, READ, None)), "state 1 returns Row("),
-    "a read of what never was": (run(ok(0, 1, READ, FIRST)), "state 0 returns None"),
+    "a stale read that must not be": (
+        run(put(0, 1, ONE, 2), ok(2, 3, READ, None)),
+        "at log position 1 the read returns Row(",
+    ),
+    "a read of what never was": (run(ok(0, 1, READ, FIRST)), "at log position 0 the read returns None"),
     "reads that go back": (
         run(put(0, 9, ONE, 2), ok(1, 2, READ, FIRST), ok(3, 4, READ, None)),
-        "state 0 was the last to return this result",
+        "the read's result was last correct at log position 0",
     ),
     "a stale read from the future": (
         run(ok(0, 1, READ, SECOND, stale=True), put(2, 3, ONE, 2), put(4, 5, TWO, 3)),
-        "is at position 1 in the decided order, but state 2 was observed before the call started",
+        "is at position 1 of the store's log, but a client had observed position 2 before the write started",
     ),
     "a read told from a state too low": (
         run(put(0, 1, ONE, 2), ok(2, 3, READ, None, at=0)),
-        "(reportedly served from state 0): state 0 returns None, state 1 was observed before the read started",
+        "(reportedly served at log position 0): at log position 0 the read returns None, "
+        "a client had observed log position 1 before the read started",
     ),
     "a read told from a state that answers otherwise": (
         run(put(0, 5, ONE, 2), ok(1, 2, READ, FIRST, at=0)),
-        "(reportedly served from state 0): state 0 returns None",
+        "(reportedly served at log position 0): at log position 0 the read returns None",
     ),
-    "a read told from a state that never was": (run(ok(0, 1, READ, None, at=7)), "(reportedly served from state 7)"),
+    "a read told from a state that never was": (
+        run(ok(0, 1, READ, None, at=7)),
+        "(reportedly served at log position 7)",
+    ),
 }
 
 
@@ -136,7 +143,7 @@ def test_a_violation_reads_like_this() -> None:
     assert str(found) == textwrap.dedent(
         """\
         p1 Get(key=b'k') -> Row(key=b'k', value=b'1', create_revision=2, mod_revision=2, version=1)
-          returned an impossible result: state 2 returns Row(key=b'k', value=b'2', create_revision=2, mod_revision=3, version=2), state 1 was the last to return this result
+          the read returned an impossible result: at log position 2 the read returns Row(key=b'k', value=b'2', create_revision=2, mod_revision=3, version=2), the read's result was last correct at log position 1
              p1 Put(key=b'k', value=b'2', prev=False) -> Changed(revision=3, prev=None)                   |--|
           -> p1 Get(key=b'k') -> Row(key=b'k', value=b'1', create_revision=2, mod_revision=2, version=1)        |--|"""  # noqa: E501
     )

@@ -14,23 +14,25 @@ from ..picture import picture
 from .transaction import Transaction
 
 ROW_CHARACTERS = 120
-"""The length at which a transaction is truncated in a report."""
+"""The length at which the description of a transaction is truncated in the report of an isolation anomaly."""
 
 
 class Order(Enum):
-    """The order that a store promises to respect in addition to data dependencies."""
+    """The ordering guarantee to check for transactions, in addition to serializability."""
 
     DATA = ""
-    """No additional order. This checks serializability."""
+    """Check plain serializability: only the data that transactions read and write constrains their order."""
     PROCESS = "-process"
-    """The order of each process's own transactions. This checks strong session serializability."""
+    """Check strong session serializability: each client's transactions must take effect in the order it ran them."""
     REALTIME = "-realtime"
     """A transaction that returned before another started comes first. This checks strict serializability."""
 
 
 class Phenomenon(Enum):
-    """A kind of anomaly. `title` is its name, and `forbidden_by` is the weakest common isolation level that forbids
-    it."""
+    """A kind of transaction isolation anomaly, such as a lost update.
+
+    `title` is its name, and `forbidden_by` is the weakest common isolation level that forbids it.
+    """
 
     GARBAGE_READ = "garbage read", "every level"
     DUPLICATES = "duplicates", "every level"
@@ -57,18 +59,18 @@ _STRONG = {Order.DATA: "", Order.PROCESS: "strong session ", Order.REALTIME: "st
 
 @dataclass(frozen=True, slots=True)
 class Anomaly:
-    """One anomaly, with the transactions that exhibit it. `str(anomaly)` is a readable report."""
+    """One violation of transaction isolation, with the transactions involved. `str(anomaly)` is a readable report."""
 
     phenomenon: Phenomenon
     transactions: tuple[Transaction, ...]
     """The transactions involved. `reasons` refers to them as T1, T2 and so on, in this order."""
     reasons: tuple[str, ...]
     order: Order = Order.DATA
-    """For a cycle, the order that is needed in addition to data dependencies to close it."""
+    """The ordering guarantee that a dependency cycle violates. It is DATA if data dependencies alone form the cycle."""
 
     @property
     def name(self) -> str:
-        """The name of the phenomenon with the suffix of the order, such as `G-single-realtime`."""
+        """The anomaly's name, with a suffix if it involves process or real-time order, as in `G-single-realtime`."""
         return self.phenomenon.title + self.order.value
 
     def __str__(self) -> str:
@@ -76,4 +78,4 @@ class Anomaly:
         labels = (f"T{i} {transaction}" for i, transaction in enumerate(self.transactions, start=1))
         cut = (label if len(label) <= ROW_CHARACTERS else label[:ROW_CHARACTERS] + "..." for label in labels)
         rows = picture(list(zip(cut, self.transactions, strict=True)), None)
-        return "\n  ".join([f"{self.name}, forbidden by {level}", *self.reasons, *rows])
+        return "\n  ".join([f"isolation anomaly {self.name}, forbidden by {level}", *self.reasons, *rows])

@@ -1,4 +1,4 @@
-"""Checks whether a serial order of all transactions explains their reads and respects the promised order."""
+"""The serializability checks: does a serial order of the recorded transactions explain everything they read?"""
 
 from __future__ import annotations
 
@@ -15,32 +15,34 @@ from .transaction import Transaction
 from .versions import Versions
 
 SHOWN = 8
-"""The maximum number of anomalies in the text of a result."""
+"""The maximum number of isolation anomalies that `str(result)` describes in detail."""
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The result of a check. `str(result)` is a one-line summary, followed by reports of the anomalies."""
+    """The result of a serializability check. `str(result)` is a summary, followed by a report of each anomaly found."""
 
     transactions: int
     anomalies: tuple[Anomaly, ...]
-    """One example of each phenomenon that is a cycle, and every occurrence of the other phenomena."""
+    """The isolation anomalies found: one example of each kind of dependency cycle, and all anomalies of other kinds."""
 
     @property
     def ok(self) -> bool:
-        """Whether no anomaly was found."""
+        """Whether the transactions passed the check, which means that no isolation anomaly was found."""
         return not self.anomalies
 
     def __str__(self) -> str:
         if self.ok:
-            return f"no anomaly in {self.transactions} transactions"
+            return f"no isolation anomaly in {self.transactions} transactions"
         names = ", ".join(dict.fromkeys(anomaly.name for anomaly in self.anomalies))
         shown = [str(anomaly) for anomaly in self.anomalies[:SHOWN]]
-        return "\n".join([f"{names} ({len(self.anomalies)} found in {self.transactions} transactions)", *shown])
+        return "\n".join(
+            [f"isolation anomalies: {names} ({len(self.anomalies)} found in {self.transactions} transactions)", *shown]
+        )
 
 
 def check_lists(transactions: Sequence[Transaction], order: Order = Order.REALTIME) -> Result:
-    """Check transactions that consist of `Append` and `ReadList` steps.
+    """Check that transactions on append-only lists (`Append` and `ReadList` steps) are serializable.
 
     Args:
         transactions: All recorded transactions, including those that failed or have an unknown outcome.
@@ -57,7 +59,9 @@ def check_lists(transactions: Sequence[Transaction], order: Order = Order.REALTI
 
 
 def check_registers(transactions: Sequence[Transaction], order: Order = Order.REALTIME) -> Result:
-    """Check transactions that consist of `Write` and `ReadValue` steps. Keys must never be deleted.
+    """Check that transactions on single values (`Write` and `ReadValue` steps) are serializable.
+
+    Keys must never be deleted.
 
     Args:
         transactions: All recorded transactions, including those that failed or have an unknown outcome.

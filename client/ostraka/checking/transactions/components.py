@@ -9,7 +9,7 @@ from .graph import Graph
 
 
 def cyclic_components(graph: Graph, nodes: Iterable[int], kinds: int) -> Iterator[list[int]]:
-    """Yield the components that contain a cycle, which are those with at least two nodes."""
+    """Yield the strongly connected components of `graph` that contain a cycle, which have at least two nodes."""
     return (component for component in components(graph, nodes, kinds) if len(component) > 1)
 
 
@@ -25,7 +25,7 @@ def components(graph: Graph, nodes: Iterable[int], kinds: int) -> Iterator[list[
 
 
 _DONE: Final = 1 << 62
-"""A value above every discovery index. It marks finished nodes and nodes outside the subgraph."""
+"""The discovery index that marks a node as finished or excluded in Tarjan's algorithm. It exceeds all others."""
 
 
 class _Tarjan:
@@ -40,7 +40,7 @@ class _Tarjan:
         self._stack: list[int] = []
 
     def from_root(self, root: int) -> Iterator[list[int]]:
-        """Yield the components that are reachable from `root` and have not been yielded yet."""
+        """Yield the strongly connected components that are reachable from `root` and have not been yielded yet."""
         order, lowest, kinds = self._order, self._lowest, self._kinds
         if order[root]:
             return

@@ -1,4 +1,4 @@
-"""Finds the shortest dependency cycle of each kind, and classifies it by its edges."""
+"""Finds the shortest cycles in the dependency graph of transactions, and names the isolation anomaly of each."""
 
 from __future__ import annotations
 
@@ -11,12 +11,15 @@ from .components import components, cyclic_components
 from .graph import DATA, ONWARD, PROCESS, REALTIME, RW, WR, WW, Graph
 
 STATES_MAX = 300_000
-"""The maximum number of search states visited for one pattern in one component, which bounds the running time. If the
-limit is reached, the reported cycle may not be the shortest, or may be found by a later pattern."""
+"""The maximum number of states visited in one search for a dependency cycle, which bounds the running time.
+
+The limit applies to each kind of cycle in each strongly connected component. If it is reached, the reported cycle may
+not be the shortest, or may be of a less severe kind.
+"""
 
 
 class Edge(NamedTuple):
-    """One edge of a cycle. `source` and `target` are transaction numbers."""
+    """One edge of a dependency cycle: transaction number `source` must precede transaction number `target`."""
 
     source: int
     kind: int
@@ -24,7 +27,7 @@ class Edge(NamedTuple):
 
 
 class Cycle(NamedTuple):
-    """A sequence of edges that leads from a transaction back to itself, with its classification."""
+    """A cycle of dependencies between transactions, which rules out a serial order, and the anomaly that it shows."""
 
     phenomenon: Phenomenon
     order: Order
@@ -32,7 +35,7 @@ class Cycle(NamedTuple):
 
 
 class _Pattern(NamedTuple):
-    """The shape of a cycle: the kind of its first edge, and the kinds of edges that may lead back."""
+    """A kind of dependency cycle to search for, as bit masks of the kinds allowed for its first and its other edges."""
 
     begins: int
     back: int
@@ -47,15 +50,16 @@ _PATTERNS = (
     _Pattern(RW, WW | WR | RW, rw_apart=True),
     _Pattern(RW, WW | WR | RW),
 )
-"""The patterns of G0, G1c, G-single, G-nonadjacent and G2-item, in order of decreasing severity."""
+"""The kinds of dependency cycles to search for, most severe first: G0, G1c, G-single, G-nonadjacent and G2-item."""
 _EXTRA = {Order.DATA: 0, Order.PROCESS: PROCESS, Order.REALTIME: PROCESS | REALTIME}
 
 
 def find_cycles(graph: Graph, order: Order) -> list[Cycle]:
-    """Return the shortest cycle found for each phenomenon, preferring cycles that use only data dependencies.
+    """Return the shortest dependency cycle found in `graph` for each kind of isolation anomaly.
 
-    Only the most severe phenomenon of each strongly connected component is reported, because the others are often its
-    consequences. The result is empty only if `graph` has no cycle that contradicts `order`.
+    Cycles that use only data dependencies are preferred. Only the most severe anomaly of each strongly connected
+    component is reported, because the others are often its consequences. The result is empty only if no cycle
+    contradicts the ordering guarantee `order`.
     """
     orders = list(Order)
     everything = range(len(graph.out))
@@ -72,21 +76,23 @@ def find_cycles(graph: Graph, order: Order) -> list[Cycle]:
 
 
 def _edge_kinds(order: Order) -> int:
-    """Return the bit mask of the edge kinds that can occur in a cycle that contradicts `order`."""
+    """Return the bit mask of the kinds of dependency edges that count when checking the ordering guarantee `order`."""
     return DATA | ONWARD | _EXTRA[order]
 
 
 def _most_severe_cycle(graph: Graph, component: list[int], order: Order) -> Cycle:
-    """Return the shortest cycle of the most severe pattern that occurs in the strongly connected `component`."""
+    """Return the shortest dependency cycle of the most severe isolation anomaly in a strongly connected `component`."""
     for pattern in _PATTERNS:
         edges = _Search(graph, component, pattern, pattern.back | _EXTRA[order]).shortest()
         if edges:
             return _classify(edges)
-    raise AssertionError("found no cycle in a strongly connected component")
+    raise AssertionError(
+        "bug in the serializability checker: found no cycle in a strongly connected component; please report it"
+    )
 
 
 def _classify(edges: tuple[Edge, ...]) -> Cycle:
-    """Classify a cycle by the kinds of its edges."""
+    """Determine from a dependency cycle's edges which isolation anomaly it shows, such as G0 or G-single."""
     kinds = [edge.kind for edge in edges]
     order = Order.REALTIME if REALTIME in kinds else Order.PROCESS if PROCESS in kinds else Order.DATA
     rw_after_rw = any(kinds[at - 1] == kinds[at] == RW for at in range(len(kinds)))
@@ -100,7 +106,7 @@ def _classify(edges: tuple[Edge, ...]) -> Cycle:
 
 
 class _State(NamedTuple):
-    """The end of a path in the search."""
+    """A state of the breadth-first search for a dependency cycle: the graph node reached, and how it was reached."""
 
     node: int
     after_rw: bool
@@ -108,7 +114,7 @@ class _State(NamedTuple):
 
 
 class _Search:
-    """Searches one strongly connected component for cycles of one pattern."""
+    """Searches one strongly connected component of the dependency graph for cycles with given kinds of edges."""
 
     def __init__(self, graph: Graph, component: list[int], pattern: _Pattern, back: int) -> None:
         self._graph = graph
@@ -130,7 +136,7 @@ class _Search:
         return best
 
     def _first_edges(self) -> Iterator[Edge]:
-        """Yield the edges that can start a cycle: those whose source may be reachable from their target."""
+        """Yield the edges that can start a dependency cycle: those whose source may be reachable from their target."""
         begins = self._pattern.begins
         for source in sorted(self._rank):
             for target, kinds in self._graph.out[source].items():
@@ -160,8 +166,10 @@ class _Search:
         return ()
 
     def _steps(self, state: _State, lowest: int) -> Iterator[tuple[Edge, _State]]:
-        """Yield the permitted edges from `state` to nodes whose rank is at least `lowest`, with the resulting
-        states."""
+        """Yield each edge that can extend the cycle search from `state`, with the search state that it leads to.
+
+        Nodes with a topological rank below `lowest` are skipped, because they cannot lead back to the start.
+        """
         allowed = self._back | ONWARD
         if state.after_rw:
             allowed &= ~RW
@@ -176,7 +184,9 @@ class _Search:
         return 1 if node < self._graph.transactions else 0
 
     def _collapsed(self, came_by: dict[_State, tuple[Edge, _State]], state: _State, begin: _State) -> tuple[Edge, ...]:
-        """Return the path from `begin` to `state`, merging each passage through auxiliary nodes into one edge.
+        """Return the edges between transactions on the path from `begin` to `state`.
+
+        Consecutive edges through auxiliary nodes, which are not transactions, are merged into one.
 
         The result is empty if the path visits a transaction twice.
         """

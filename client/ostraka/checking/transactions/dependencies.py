@@ -1,4 +1,4 @@
-"""Builds the edges of the dependency graph from data dependencies, process order and real-time order."""
+"""Builds the graph of which transactions must precede which, from their data, their clients and real time."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from .transaction import Key
 from .versions import NOBODY, Versions
 
 UNREAD = -2
-"""A placeholder for all writers whose versions of a key were never read. They follow the versions that were read."""
+"""A placeholder transaction number for all writers of a key whose values were never read.
+
+Their versions of the key come after all versions that were read.
+"""
 
 
 class Dependency(NamedTuple):
@@ -21,7 +24,7 @@ class Dependency(NamedTuple):
 
     source: int
     target: int
-    """A transaction number, or UNREAD."""
+    """The number of the transaction that must come later, or UNREAD for all writers whose values were never read."""
     kind: int
     key: Key
     position: int
@@ -29,7 +32,7 @@ class Dependency(NamedTuple):
 
 
 def dependencies(versions: Versions) -> Iterator[Dependency]:
-    """Yield the data dependencies of all keys between transactions that took effect."""
+    """Yield the write-write, write-read and read-write dependencies between the transactions that committed."""
     following = {key: _following(versions, key) for key in versions.orders.keys() | versions.unread.keys()}
     for key, order in versions.orders.items():
         placed = [(at, each.writer) for at, each in enumerate(order, start=1) if _took_effect(versions, each.writer)]
@@ -50,7 +53,7 @@ def dependencies(versions: Versions) -> Iterator[Dependency]:
 
 
 def dependency_graph(versions: Versions, order: Order) -> Graph:
-    """Return the graph of the data dependencies and of the edges that `order` adds."""
+    """Return the graph of which transactions must precede which, given their data and the guarantee `order`."""
     graph = Graph(len(versions.transactions))
     unread = {key: graph.auxiliary() for key in versions.unread}
     for key, writers in versions.unread.items():
@@ -96,7 +99,7 @@ def _took_effect(versions: Versions, writer: int) -> bool:
 
 
 def _add_returns(graph: Graph, versions: Versions, numbers: Iterable[int], kind: int) -> None:
-    """Connect each transaction in `numbers` to all of those that started after it returned, using O(n) edges.
+    """Add edges from each transaction in `numbers` to all that started after it returned, using only O(n) edges.
 
     Each return gets an auxiliary node. It leads to the node of the next return and to the transactions that started in
     between.

@@ -1,4 +1,7 @@
-"""The dependency graph. Its nodes are transactions, and auxiliary nodes that each replace many edges."""
+"""The dependency graph of transactions, in which an edge means that one transaction must precede another.
+
+The graph also has auxiliary nodes, which are not transactions and serve only to reduce the number of edges.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,10 @@ NAMES: Final = {WW: "ww", WR: "wr", RW: "rw", PROCESS: "process", REALTIME: "rea
 
 
 class Graph:
-    """A directed graph. Transactions are numbered from 0, and auxiliary nodes follow them."""
+    """A directed graph of dependencies between transactions, which are its nodes and are numbered from 0.
+
+    Higher numbers are auxiliary nodes, which serve only to reduce the number of edges.
+    """
 
     def __init__(self, transactions: int) -> None:
         self.transactions = transactions

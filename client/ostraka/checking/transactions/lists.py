@@ -1,4 +1,4 @@
-"""Infers the version order of append-only lists.
+"""Infers the order in which transactions appended to each list, for the serializability check.
 
 A read of a list reveals all earlier versions, so the longest read of a key gives the key's whole order.
 """
@@ -25,7 +25,7 @@ class _Seen(NamedTuple):
 
 
 def list_versions(transactions: Sequence[Transaction]) -> tuple[Versions, list[Anomaly]]:
-    """Return the versions of all keys, and the anomalies that can be detected without searching for cycles.
+    """Infer the order of each list's appends, and find the isolation anomalies that need no search for cycles.
 
     Raises ValueError if a value was appended to the same key twice.
     """
@@ -54,9 +54,10 @@ class _Lists:
         return self._versions, self._anomalies
 
     def _gather(self) -> None:
-        """Collect the reads of all transactions that took effect.
+        """Collect the reads of all committed transactions.
 
-        A transaction with an unknown outcome took effect if one of them read its writes, so this runs to a fixed point.
+        A transaction with an unknown outcome counts as committed if a committed transaction read one of its writes, so
+        the collection repeats until it finds no more such transactions.
         """
         happened = self._versions.happened
         new = [number for number, did in enumerate(happened) if did]
@@ -76,7 +77,10 @@ class _Lists:
                 happened[number] = True
 
     def _external(self, number: int) -> Iterator[_Seen]:
-        """Yield what a transaction read from others for each key, and check its reads against its own earlier steps."""
+        """Yield, for each list that transaction `number` read, the elements that other transactions had appended.
+
+        Record an anomaly if a read contradicts the transaction's own earlier reads or appends.
+        """
         transaction = self._transactions[number]
         known: dict[Key, tuple[Value, ...]] = {}
         appended: defaultdict[Key, tuple[Value, ...]] = defaultdict(tuple)
@@ -88,32 +92,50 @@ class _Lists:
                 others = max(0, len(step.values) - len(own))
                 before = step.values[:others]
                 if step.values[others:] != own or known.setdefault(step.key, before) != before:
-                    reason = f"T1 read {shortened(step.values)} of {step.key!r}, contradicting its earlier steps"
+                    reason = (
+                        f"transaction T1 read {shortened(step.values)} from the list {step.key!r}, which contradicts "
+                        "its own earlier reads or appends"
+                    )
                     self._wrong(Phenomenon.INTERNAL, [number], reason)
                 elif before and self._writes.writer(step.key, before[-1]) == number:
-                    reason = f"T1 read {before[-1]!r} of {step.key!r} before appending that value itself"
+                    reason = (
+                        f"transaction T1 read {before[-1]!r} in the list {step.key!r} before "
+                        "appending that value itself"
+                    )
                     self._wrong(Phenomenon.FUTURE_READ, [number], reason)
         for key, before in known.items():
             yield _Seen(number, key, before)
 
     def _wrong_values(self, seen: _Seen, writers: Sequence[int]) -> Iterator[Anomaly]:
-        """Yield the anomalies in the values of one list, which is normally the longest read of its key."""
+        """Yield the anomalies in one read of a list, such as duplicates or elements from aborted transactions."""
         reader, key, values = seen
         if len(set(values)) < len(values):
             twice = next(value for at, value in enumerate(values) if value in values[:at])
-            yield self._anomaly(Phenomenon.DUPLICATES, [reader], f"T1 read {twice!r} twice in {key!r}")
+            yield self._anomaly(
+                Phenomenon.DUPLICATES,
+                [reader],
+                f"transaction T1 read the list {key!r} and found the element {twice!r} in it twice",
+            )
         for value, writer in zip(values, writers, strict=True):
             if writer == NOBODY:
                 yield self._anomaly(
-                    Phenomenon.GARBAGE_READ, [reader], f"T1 read {value!r} of {key!r}, which no transaction wrote"
+                    Phenomenon.GARBAGE_READ,
+                    [reader],
+                    f"transaction T1 read the list {key!r} and found the element {value!r}, which no transaction wrote",
                 )
             elif self._failed(writer):
-                reason = f"T1 read {value!r} of {key!r}, appended by T2, which had failed"
+                reason = (
+                    f"transaction T1 read {value!r} in the list {key!r}, but transaction T2, which appended "
+                    "that element, was aborted"
+                )
                 yield self._anomaly(Phenomenon.G1A, [reader, writer], reason)
         yield from self._wrong_steps(seen, writers)
         for (value, writer), (after, follower) in pairwise(zip(values, writers, strict=True)):
             if NOBODY not in (writer, follower) and self._failed(writer) and not self._failed(follower):
-                reason = f"T2 appended {after!r} to {key!r} right after {value!r} of T1, which had failed"
+                reason = (
+                    f"transaction T2 appended {after!r} to the list {key!r} directly after {value!r}, an element from "
+                    "the aborted transaction T1"
+                )
                 yield self._anomaly(Phenomenon.DIRTY_UPDATE, [writer, follower], reason)
 
     def _wrong_steps(self, seen: _Seen, writers: Sequence[int]) -> Iterator[Anomaly]:
@@ -124,18 +146,22 @@ class _Lists:
             appended = self._writes.values(writer, key)[counts[writer] : counts[writer] + 1]
             if appended and appended[0] != value:
                 reason = (
-                    f"T1 read {value!r} in the list {key!r} without T2's earlier append of {appended[0]!r} before it"
+                    f"transaction T1 read {value!r} in the list {key!r} without {appended[0]!r} before it, although "
+                    "transaction T2 appended both in that order"
                 )
                 yield self._anomaly(Phenomenon.INCOMPATIBLE_ORDER, [reader, writer], reason)
                 return
             counts[writer] += 1
 
     def _place(self, seen: _Seen) -> None:
-        """Assign the read its position in the key's version order, or report that it does not fit that order."""
+        """Record which version of a list a read returned, or an anomaly if it is not a prefix of the longest read."""
         reader, key, values = seen
         longest = self._longest[key]
         if values != longest.values[: len(values)]:
-            reason = f"T1 read {shortened(values)} of {key!r}, T2 {shortened(longest.values)}: the orders conflict"
+            reason = (
+                f"transaction T1 read the list {key!r} as {shortened(values)} and transaction T2 read it as "
+                f"{shortened(longest.values)}, but neither is a prefix of the other"
+            )
             self._wrong(Phenomenon.INCOMPATIBLE_ORDER, [reader, longest.reader], reason)
             writers = [self._writes.writer(key, value) for value in values]
             self._anomalies += self._wrong_values(seen, writers)
@@ -144,11 +170,14 @@ class _Lists:
         if values:
             writer = self._writes.writer(key, values[-1])
             if writer not in (NOBODY, reader) and self._writes.values(writer, key)[-1] != values[-1]:
-                reason = f"T1 read {values[-1]!r} as the last element of {key!r}, but T2 appended more after it"
+                reason = (
+                    f"transaction T1 saw only part of transaction T2: it read {values[-1]!r} as the last element of "
+                    f"the list {key!r}, but T2 appended more after it"
+                )
                 self._wrong(Phenomenon.G1B, [reader, writer], reason)
 
     def _gather_unread(self) -> None:
-        """Collect the appends that took effect but were never read. They follow all versions that were read."""
+        """Collect the committed appends that no transaction read. They are ordered after all appends that were read."""
         placed = {(key, version.value) for key, order in self._versions.orders.items() for version in order}
         unread: defaultdict[Key, dict[int, None]] = defaultdict(dict)
         for key, value, writer in self._writes:

@@ -13,9 +13,9 @@ from .versions import Versions
 
 
 class Reasons:
-    """Recomputes the dependencies behind the edges of the given cycles.
+    """Explains in words why each transaction in a dependency cycle must precede the next one.
 
-    Storing this information for every edge would take more memory than the graph itself.
+    The dependencies are recomputed, because storing them for every edge would take more memory than the graph itself.
     """
 
     def __init__(self, versions: Versions, cycles: Iterable[Cycle]) -> None:
@@ -27,7 +27,7 @@ class Reasons:
                 self._dependencies[dependency.source].append(dependency)
 
     def of(self, cycle: Cycle) -> Iterator[str]:
-        """Yield one line for each edge of `cycle`. Its transactions are named T1, T2 and so on, in cycle order."""
+        """Yield one line of explanation for each edge of `cycle`, naming its transactions T1, T2 and so on."""
         names = {edge.source: f"T{number}" for number, edge in enumerate(cycle.edges, start=1)}
         for edge in cycle.edges:
             source, target = names[edge.source], names[edge.target]
@@ -36,19 +36,28 @@ class Reasons:
     def _why(self, edge: Edge, source: str, target: str) -> str:
         first, second = self._versions.transactions[edge.source], self._versions.transactions[edge.target]
         if edge.kind == REALTIME:
-            return f"{source} returned at {first.returned}, {target} was called at {second.call}"
+            return (
+                f"transaction {source} returned at time {first.returned}, before transaction {target} "
+                f"started at time {second.call}"
+            )
         if edge.kind == PROCESS:
-            return f"process {first.process} began {target} after {source} had returned"
+            return (
+                f"client process {first.process} began transaction {target} after its transaction {source} had returned"
+            )
         dependency = next(each for each in self._dependencies[edge.source] if self._leads(each, edge))
         version = self._version(dependency.key, dependency.position)
         if edge.kind == WR:
-            return f"{target} read {version} of {dependency.key!r}, which {source} wrote"
+            return f"transaction {target} read {version} of key {dependency.key!r}, which transaction {source} wrote"
         did = "read" if edge.kind == RW else "wrote"
         if dependency.target == UNREAD:
             return (
-                f"{source} {did} {version} of {dependency.key!r}; {target} wrote a later version, which was never read"
+                f"transaction {source} {did} {version} of key {dependency.key!r}; transaction {target} wrote a later "
+                "version, which was never read"
             )
-        return f"{source} {did} {version} of {dependency.key!r}; {target} wrote the next version"
+        return (
+            f"transaction {source} {did} {version} of key {dependency.key!r}; transaction "
+            f"{target} wrote the next version"
+        )
 
     def _leads(self, dependency: Dependency, edge: Edge) -> bool:
         if dependency.kind != edge.kind:

@@ -1,4 +1,4 @@
-"""Infers the version order of registers from their revisions. The values alone would not reveal that order."""
+"""Infers the order of the writes to each single-value key from their revisions, for the serializability check."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class _Seen(NamedTuple):
 
 
 def register_versions(transactions: Sequence[Transaction]) -> tuple[Versions, list[Anomaly]]:
-    """Return the versions of all keys, and the anomalies that can be detected without searching for cycles.
+    """Infer the order of each key's writes, and find the isolation anomalies that need no search for cycles.
 
     Raises ValueError if a value was written to the same key twice, or if a read of a value has no revision.
     """
@@ -49,9 +49,10 @@ class _Registers:
         return self._versions, self._anomalies
 
     def _gather(self) -> None:
-        """Collect the reads of all transactions that took effect.
+        """Collect the reads of all committed transactions.
 
-        A transaction with an unknown outcome took effect if one of them read its writes, so this runs to a fixed point.
+        A transaction with an unknown outcome counts as committed if a committed transaction read one of its writes, so
+        the collection repeats until it finds no more such transactions.
         """
         happened = self._versions.happened
         new = [number for number, did in enumerate(happened) if did]
@@ -68,7 +69,10 @@ class _Registers:
                     new.append(writer)
 
     def _external(self, number: int) -> Iterator[_Seen]:
-        """Yield what a transaction read from others for each key, and check its reads against its own earlier steps."""
+        """Yield the first read by transaction `number` of each key that the transaction had not written before.
+
+        Record an anomaly if a read contradicts the transaction's own earlier reads or writes.
+        """
         held: dict[Key, tuple[Value | None, int | None]] = {}
         for step in self._transactions[number].steps:
             if isinstance(step, Write):
@@ -79,34 +83,57 @@ class _Registers:
                     held[step.key] = step.value, step.revision
                 value, revision = held[step.key]
                 if step.value != value or (step.revision is not None and step.revision != revision):
-                    reason = f"T1: {step}, contradicting its earlier steps"
+                    reason = (
+                        f"the step `{step}` of transaction T1 contradicts the transaction's own earlier reads or writes"
+                    )
                     self._wrong(Phenomenon.INTERNAL, [number], reason)
 
     def _check(self, seen: _Seen, value: Value) -> int:
-        """Record the anomalies of one read. Return the number of the transaction that wrote the value, or NOBODY."""
+        """Record the isolation anomalies of the read `seen`, which returned `value`.
+
+        Return the number of the transaction that wrote the value, or NOBODY if none did.
+        """
         reader, key, _, revision = seen
         if revision is None:
-            raise ValueError(f"{value!r} of {key!r} was read without its revision: set revision in the ReadValue")
+            raise ValueError(
+                f"the value {value!r} of key {key!r} was read without its revision: set revision in the ReadValue"
+            )
         self._learn(reader, key, value, revision)
         writer = self._writes.writer(key, value)
         if writer == NOBODY:
-            self._wrong(Phenomenon.GARBAGE_READ, [reader], f"T1 read {value!r} of {key!r}, which no transaction wrote")
+            self._wrong(
+                Phenomenon.GARBAGE_READ,
+                [reader],
+                f"transaction T1 read the value {value!r} of key {key!r}, which no transaction wrote",
+            )
         elif writer == reader:
-            reason = f"T1 read {value!r} of {key!r} before writing that value itself"
+            reason = f"transaction T1 read the value {value!r} of key {key!r} before writing that value itself"
             self._wrong(Phenomenon.FUTURE_READ, [reader], reason)
         elif self._transactions[writer].outcome is Outcome.FAILED:
-            reason = f"T1 read {value!r} of {key!r}, written by T2, which had failed"
+            reason = (
+                f"transaction T1 read the value {value!r} of key {key!r}, but transaction T2, which "
+                "wrote that value, was aborted"
+            )
             self._wrong(Phenomenon.G1A, [reader, writer], reason)
         elif self._writes.values(writer, key)[-1] != value:
-            reason = f"T1 read {value!r} of {key!r}, which T2 wrote and overwrote"
+            reason = (
+                f"transaction T1 read the value {value!r} of key {key!r}, an intermediate value that transaction T2 "
+                "overwrote before it committed"
+            )
             self._wrong(Phenomenon.G1B, [reader, writer], reason)
         return writer
 
     def _learn(self, number: int, key: Key, value: Value, revision: int) -> None:
-        """Record that transaction `number` reported `revision` for this version, and detect conflicting reports."""
+        """Record that transaction `number` saw `value` of `key` at `revision`.
+
+        Record an anomaly if a different revision was reported for the same value.
+        """
         known = self._revisions.setdefault((key, value), revision)
         if known != revision:
-            reason = f"T1 reported revision {revision} for {value!r} of {key!r}, but {known} was also reported"
+            reason = (
+                f"transaction T1 saw the value {value!r} of key {key!r} at revision {revision}, but the same write "
+                f"was also seen at revision {known}"
+            )
             self._wrong(Phenomenon.INCOMPATIBLE_ORDER, [number], reason)
 
     def _order(self) -> dict[tuple[Key, Value], int]:
@@ -120,7 +147,10 @@ class _Registers:
             for (revision, version), (next_revision, other) in pairwise(versions):
                 if revision == next_revision:
                     writers = [each.writer for each in (version, other) if each.writer != NOBODY]
-                    reason = f"{version.value!r} and {other.value!r} of {key!r} both have revision {revision}"
+                    reason = (
+                        f"two different values of key {key!r}, {version.value!r} and {other.value!r}, "
+                        f"both have revision {revision}"
+                    )
                     self._wrong(Phenomenon.INCOMPATIBLE_ORDER, writers, reason)
             self._versions.orders[key] = [version for _, version in versions]
             positions |= {(key, version.value): at for at, (_, version) in enumerate(versions, start=1)}

@@ -1,4 +1,4 @@
-"""Recorded transactions. Each is a sequence of steps, and each read step includes its result."""
+"""The input of the serializability checks: recorded transactions, each a sequence of reads and writes (steps)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ Value: TypeAlias = Hashable
 
 @dataclass(frozen=True, slots=True)
 class Append:
-    """A step that appends `value` to the list at `key`. A value must be appended to a key only once in a history."""
+    """A transaction step that appends `value` to the list at `key`.
+
+    The same value must not be appended to the same key twice in a recorded history.
+    """
 
     key: Key
     value: Value
@@ -25,7 +28,7 @@ class Append:
 
 @dataclass(frozen=True, slots=True)
 class ReadList:
-    """A step that read the whole list at `key` and got `values`. Every key starts as an empty list."""
+    """A transaction step that read the whole list at `key` and got `values`. Every key starts as an empty list."""
 
     key: Key
     values: tuple[Value, ...]
@@ -36,7 +39,10 @@ class ReadList:
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """A step that sets the register `key` to `value`. A value must be written to a key only once in a history."""
+    """A transaction step that sets `key` to `value`.
+
+    The same value must not be written to the same key twice in a recorded history.
+    """
 
     key: Key
     value: Value
@@ -50,7 +56,7 @@ class Write:
 
 @dataclass(frozen=True, slots=True)
 class ReadValue:
-    """A step that read the register `key`. `value` and `revision` are both None if the key had never been written."""
+    """A transaction step that read `key`. `value` and `revision` are both None if the key had never been written."""
 
     key: Key
     value: Value | None
@@ -78,6 +84,6 @@ class Transaction(Recorded):
 
 
 def shortened(values: tuple[Value, ...]) -> str:
-    """Format a list for a report. Only the last 8 values are shown, because lists differ at their ends."""
+    """Format a list for an anomaly report. Only its last 8 values are shown, because reads of it differ at the end."""
     shown = ", ".join(map(repr, values[-8:]))
     return f"[{shown}]" if len(values) <= 8 else f"[...{len(values) - 8} more, {shown}]"

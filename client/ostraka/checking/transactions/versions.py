@@ -1,4 +1,4 @@
-"""The facts inferred from reads: the order of each key's versions, and their writers and readers."""
+"""The version history that the serializability check infers for each key: who wrote and read each version."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Version(NamedTuple):
 
 
 class Read(NamedTuple):
-    """A transaction's read of the version at `position` in the key's order. Position 0 is the initial state."""
+    """A transaction's read of one version of `key`. `position` counts the key's versions; 0 is the initial state."""
 
     reader: int
     key: Key
@@ -39,13 +39,13 @@ class Versions:
     orders: dict[Key, list[Version]] = field(default_factory=dict)
     """For each key, the versions whose order is known, in that order."""
     unread: dict[Key, list[int]] = field(default_factory=dict)
-    """For each key, the writers of the versions that follow those in `orders`, in an unknown order."""
+    """For each key, the transactions whose writes were never read. These writes follow all versions in `orders`."""
     reads: list[Read] = field(default_factory=list)
-    """The external reads, which are reads of versions that the reader did not write itself."""
+    """The reads in which a transaction saw a version of a key that it did not write itself."""
 
 
 class Writes:
-    """An index of the writes of all transactions.
+    """An index that maps each written key and value to the transaction that wrote it, and the reverse.
 
     Raises ValueError if a value was written to the same key twice, because a read could then not be attributed to one
     writer.
@@ -58,12 +58,15 @@ class Writes:
             for step in transaction.steps:
                 if isinstance(step, Append | Write):
                     if (step.key, step.value) in self._writers:
-                        raise ValueError(f"{step.value!r} was written twice to {step.key!r}: use unique values")
+                        raise ValueError(
+                            f"the value {step.value!r} was written twice to key {step.key!r}, so the checker "
+                            "cannot tell which write a read saw: use unique values"
+                        )
                     self._writers[step.key, step.value] = number
                     self._values.setdefault((number, step.key), []).append(step.value)
 
     def writer(self, key: Key, value: Value) -> int:
-        """Return the number of the transaction that wrote `value` to `key`, or NOBODY."""
+        """Return the number of the transaction that wrote `value` to `key`, or NOBODY if no transaction did."""
         return self._writers.get((key, value), NOBODY)
 
     def writes(self, number: int, key: Key) -> bool:
@@ -90,5 +93,8 @@ def lost_updates(versions: Versions, writes: Writes) -> Iterator[Anomaly]:
             updaters[key, position].append(reader)
     for (key, position), numbers in updaters.items():
         if len(numbers) > 1:
-            reason = f"all of them read version {position} of {key!r} and wrote {key!r}"
+            reason = (
+                f"several transactions read version {position} of key {key!r} and then wrote the key, so all but one "
+                "overwrote an update that they had not seen"
+            )
             yield Anomaly(Phenomenon.LOST_UPDATE, tuple(versions.transactions[number] for number in numbers), (reason,))

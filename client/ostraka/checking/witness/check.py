@@ -26,14 +26,14 @@ Answer = TypeVar("Answer")
 
 
 class Decided(NamedTuple, Generic[Request]):
-    """One command in the order in which the store applied them.
+    """One entry in the sequence of write commands that the store applied, which is the input of `check_witness`.
 
     Omit commands that were rejected when applied, because they had no effect.
     """
 
     request: Request
     observation: int | None = None
-    """The index of the observation that requested this command, or None if no recorded call requested it."""
+    """The index of the recorded client call that sent this command, or None if no recorded call sent it."""
 
 
 def check_witness(
@@ -41,7 +41,9 @@ def check_witness(
     observations: Sequence[Observation[Request, Answer]],
     decided: Sequence[Decided[Request]],
 ) -> WitnessViolation | None:
-    """Check recorded calls against the decided order, using the four rules in this module's documentation.
+    """Check that the order in which a store applied its writes explains the result of every recorded client call.
+
+    The module's documentation lists the four rules that are checked.
 
     Args:
         model: A model in its initial state, such as a new `Keyspace`. The check modifies it, so it cannot be reused.
@@ -65,34 +67,48 @@ class _Check(Generic[Request, Answer]):
         self._seen = observations
         self._decided = decided
         self._places: dict[int, int] = {}
-        """For each recorded call, its command's position in the applied order, or the state that served its read."""
+        """For each recorded call, its write's position in the store's log, or the log position that its read saw."""
 
     def violations(self) -> Iterator[WitnessViolation]:
-        """Yield at least one violation if any exists. Later violations may be consequences of the first."""
+        """Yield the recorded calls that contradict the order of applied writes.
+
+        At least one is yielded if any exists. Later violations may be consequences of the first.
+        """
         for place, command in enumerate(self._decided, start=1):
             answer = self._model.apply(command.request)
             if command.observation is not None:
                 yield from self._applied(place, command.observation, command.request, answer)
         for number, seen in enumerate(self._seen):
             if seen.outcome is Outcome.OK and number not in self._places and not self._model.is_read(seen.request):
-                yield self._violation(1, "was acknowledged but is not in the decided order", number)
+                yield self._violation(
+                    1, "the write was acknowledged but is not in the store's log of applied writes", number
+                )
         yield from self._real_time()
 
     def _applied(self, place: int, number: int, request: Request, answer: Answer) -> Iterator[WitnessViolation]:
-        """Check that the command at index `place` of the applied order matches its call and the model's result."""
+        """Check that the write applied at position `place` matches recorded call `number` in its request and result."""
         seen = self._seen[number]
         first = self._places.setdefault(number, place)
         if request != seen.request:
-            yield self._violation(1, f"appears as {brief(request)} in the decided order, at position {place}", number)
+            yield self._violation(
+                1,
+                f"the store applied a different write than the client sent: {brief(request)}, at log position {place}",
+                number,
+            )
         if first != place:
             yield self._violation(
-                1, f"took effect twice, at positions {first} and {place} of the decided order", number
+                1, f"the write took effect twice, at positions {first} and {place} of the store's log", number
             )
         if seen.outcome is Outcome.FAILED:
-            yield self._violation(1, f"was reported as failed but is in the decided order, at position {place}", number)
+            yield self._violation(
+                1, f"the write was reported as failed, but the store applied it at log position {place}", number
+            )
         if seen.outcome is Outcome.OK and seen.answer != answer:
             yield self._violation(
-                2, f"differs from the model, which returns {brief(answer)} at position {place}", number
+                2,
+                "the write returned a wrong result: replaying the store's log gives "
+                f"{brief(answer)} at position {place}",
+                number,
             )
 
     def _real_time(self) -> Iterator[WitnessViolation]:
@@ -115,7 +131,7 @@ class _Check(Generic[Request, Answer]):
                 self._places[number] = state
 
     def _events(self) -> list[tuple[int, bool]]:
-        """Return (observation index, is_return) for applied commands and successful reads, in time order.
+        """Return the starts and returns of all applied writes and successful reads as (call index, is_return), by time.
 
         Calls sort before returns at equal times.
         """
@@ -129,7 +145,11 @@ class _Check(Generic[Request, Answer]):
         return [(number, is_return) for _, is_return, number in sorted(events)]
 
     def _state(self, seen: Observation[Request, Answer], floor: int) -> int | None:
-        """Return the earliest permitted state that produces the read's result, or None if there is none."""
+        """Return the lowest number of applied writes after which the model gives the result of the read `seen`.
+
+        The number is at least `floor` unless the read may be stale. Return None if no permitted number gives that
+        result.
+        """
         lowest = 0 if seen.stale else floor
         highest = len(self._decided)
         if seen.at is not None:
@@ -139,26 +159,28 @@ class _Check(Generic[Request, Answer]):
 
     def _too_low(self, number: int, floor: int, shown_by: int) -> WitnessViolation:
         reason = (
-            f"is at position {self._places[number]} in the decided order, "
-            f"but state {floor} was observed before the call started"
+            f"the write violates real-time order: it is at position {self._places[number]} of the store's log, "
+            f"but a client had observed position {floor} before the write started"
         )
         return self._violation(3, reason, number, shown_by)
 
     def _unexplained(self, number: int, floor: int, shown_by: int | None) -> WitnessViolation:
-        """Report a read that no state explains, with the expected result and the last state that matches the read."""
+        """Build the violation for a read whose result matches no state of the store that it was allowed to see."""
         seen = self._seen[number]
         state = floor if seen.at is None else min(seen.at, len(self._decided))
-        answers = [f"state {state} returns {brief(self._model.read(seen.request, state))}"]
+        answers = [f"at log position {state} the read returns {brief(self._model.read(seen.request, state))}"]
         if state < floor:
-            answers.append(f"state {floor} was observed before the read started")
+            answers.append(f"a client had observed log position {floor} before the read started")
         older = (state for state in range(floor - 1, -1, -1) if self._model.read(seen.request, state) == seen.answer)
         involved = [] if shown_by is None else [shown_by]
         if (last := next(older, None)) is not None:
-            answers.append(f"state {last} was the last to return this result")
+            answers.append(f"the read's result was last correct at log position {last}")
             changed_by = self._decided[last].observation
             involved += [] if changed_by is None else [changed_by]
-        told = "" if seen.at is None else f" (reportedly served from state {seen.at})"
-        return self._violation(4, f"returned an impossible result{told}: {', '.join(answers)}", number, *involved)
+        told = "" if seen.at is None else f" (reportedly served at log position {seen.at})"
+        return self._violation(
+            4, f"the read returned an impossible result{told}: {', '.join(answers)}", number, *involved
+        )
 
     def _violation(self, rule: int, reason: str, number: int, *others: int) -> WitnessViolation:
         involved = sorted({number, *others})

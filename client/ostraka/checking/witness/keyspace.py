@@ -17,7 +17,10 @@ _HOLDS: Final[dict[Operator, Callable[[Any, Any], bool]]] = {
 
 
 class Keyspace:
-    """A `Model` of a shard that starts empty at revision 1. It keeps all past states readable."""
+    """An in-memory reference model of one shard, through which `check_witness` replays the applied writes.
+
+    It starts empty at revision 1, and keeps all past states readable.
+    """
 
     def __init__(self) -> None:
         self._length = 0
@@ -29,7 +32,7 @@ class Keyspace:
 
     @property
     def revision(self) -> int:
-        """The revision of the latest state."""
+        """The modelled shard's revision after all writes that have been applied so far."""
         return self._revision
 
     def is_read(self, request: Request) -> bool:
@@ -39,14 +42,14 @@ class Keyspace:
         return isinstance(request, Get | Range | Count)
 
     def apply(self, command: Request) -> Answer:
-        """Execute `command`, which must not be read-only, as the next command and return its result."""
-        assert not self.is_read(command), f"{command} is not a write"
+        """Apply the write `command` to the modelled shard, and return the result that a correct store would give."""
+        assert not self.is_read(command), f"Keyspace.apply() accepts only writes; use read() for {command}"
         self._length += 1
         self._raised = False
         return self._execute(command)
 
     def _execute(self, request: Request) -> Answer:
-        """Execute a command or one operation of a transaction."""
+        """Execute a request, or one operation of a transaction, on the model's latest state and return its result."""
         if isinstance(request, Put):
             return self._put(request)
         if isinstance(request, Delete):
@@ -64,7 +67,7 @@ class Keyspace:
             return Done(succeeded, tuple(self.read(each, index) for each in done))
         if isinstance(request, Get):
             return self._row(request.key, index)
-        assert isinstance(request, Range | Count), f"{request} is not a read"
+        assert isinstance(request, Range | Count), f"Keyspace.read() accepts only reads; use apply() for {request}"
         rows = self._rows(request.start, request.end, index)
         if isinstance(request, Count):
             return sum(1 for _ in rows)
@@ -72,9 +75,9 @@ class Keyspace:
         return tuple(replace(row, value=b"") if request.keys_only else row for row in found)
 
     def since(self, request: Request, answer: Answer) -> int:
-        """Return the first state that has the newest revision in `answer`, which is the result of `request`.
+        """Return the number of writes that must have been applied before the read `request` could return `answer`.
 
-        If no command created that revision, the returned index is beyond the last state.
+        This is the first state with the newest revision in `answer`, or a number beyond the last state if none has it.
         """
         return self._states.get(_newest(answer), self._length + 1)
 

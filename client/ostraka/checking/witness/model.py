@@ -15,13 +15,13 @@ class Model(Protocol[Request, Answer]):
         """Return whether `request` is read-only. Such requests do not appear in the order of applied commands."""
 
     def apply(self, command: Request, /) -> Answer:
-        """Execute `command` as the next command and return its result."""
+        """Apply the write `command` to the model, and return the result that a correct store would give."""
 
     def read(self, request: Request, index: int, /) -> Answer:
-        """Return the result of the read-only `request` in state `index`."""
+        """Return the result of the read-only `request` in the state after the first `index` writes."""
 
     def since(self, request: Request, answer: Answer | None, /) -> int:
-        """Return a lower bound on the states in which `request` returns `answer`.
+        """Return a lower bound on the number of applied writes after which the read `request` can return `answer`.
 
         The search for a matching state starts there. Returning 0 is always correct, but slower.
         """

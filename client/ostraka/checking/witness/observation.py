@@ -1,4 +1,4 @@
-"""Recorded calls with arbitrary request and result types, and their recorder."""
+"""Records client calls with arbitrary request and result types, as input for `check_witness`."""
 
 from __future__ import annotations
 
@@ -14,29 +14,31 @@ Answer = TypeVar("Answer")
 
 @dataclass(frozen=True)  # With slots, `Observation[Request, Answer](...)` fails on Python 3.11.
 class Observation(Recorded, Generic[Request, Answer]):
-    """One recorded call. Requests and results use the model's own types and are compared by value.
+    """One recorded client call, with its request and result, as input for `check_witness`.
+
+    Requests and results use the types of the reference model, such as `Keyspace`, and are compared by value.
 
     See `Recorded` for the process, the times and the outcome.
     """
 
     request: Request
     answer: Answer | None = None
-    """The result. It is meaningful only if the outcome is OK."""
+    """The result that the store returned for the call. It is meaningful only if the outcome is OK."""
     stale: bool = False
     """Whether this is a read that may be served from any past state."""
     at: int | None = None
-    """For a read, the number of commands that the serving state had applied, or None if that is unknown."""
+    """For a read, the number of writes that the serving replica had applied, or None if that is unknown."""
 
 
 class OpenObservation(OpenCall[Observation[Request, Answer]]):
-    """A call in flight. Use it as a context manager, and end the body with `ok`, `failed` or `unknown`."""
+    """Records one client call. Use it in a `with` block that ends by calling `ok`, `failed` or `unknown`."""
 
     def ok(self, answer: Answer, *, at: int | None = None) -> None:
         """Report that the call succeeded.
 
         Args:
             answer: The result of the call.
-            at: For a read, the number of commands that the serving state had applied, if it is known.
+            at: For a read, the number of writes that the serving replica had applied, if it is known.
 
         Raises:
             RuntimeError: An outcome was already reported.
@@ -45,7 +47,9 @@ class OpenObservation(OpenCall[Observation[Request, Answer]]):
 
 
 class Observations(Generic[Request, Answer]):
-    """Records the calls of any number of tasks on one event loop. It is not thread-safe.
+    """Records client calls and their results, as input for `check_witness`.
+
+    Any number of tasks on one event loop may share the recorder. It is not thread-safe.
 
     Example:
         seen: Observations[Request, Answer] = Observations(clock.now)

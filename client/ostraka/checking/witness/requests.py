@@ -11,7 +11,7 @@ Operator: TypeAlias = Literal["==", "!=", ">", "<"]
 
 @dataclass(frozen=True, slots=True)
 class Get:
-    """Reads `key`. The result is its `Row`, or None if the key is absent."""
+    """A request to read `key`. The result is a `Row` with the value and revisions, or None if the key is absent."""
 
     key: bytes
 
@@ -41,12 +41,12 @@ class Count:
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """Sets `key` to `value`. The result is a `Changed`."""
+    """A request to set `key` to `value`. The result is a `Changed`, which holds the new revision."""
 
     key: bytes
     value: bytes
     prev: bool = False
-    """Whether the result includes the key's previous row."""
+    """Whether the put's result includes the key's previous value and revisions."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +73,7 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class Changed:
-    """The result of a `Put`: the shard revision that it created, and the previous row if that was requested."""
+    """The result of a `Put`: the revision that it created and, if requested, the key's previous value and revisions."""
 
     revision: int
     prev: Row | None = None
@@ -94,7 +94,9 @@ class Compare:
 
 @dataclass(frozen=True, slots=True)
 class Txn:
-    """Executes `then` if all `compares` hold, and `otherwise` if not. The result is a `Done`.
+    """A transaction request, which executes `then` if all `compares` hold, and `otherwise` if not.
+
+    The result is a `Done`, which holds the results of the executed operations.
 
     The branch executes atomically, and all its changes share one revision. Its reads see its earlier writes.
     """

@@ -1,4 +1,4 @@
-"""Converts observations to single-key operations, so that `check_linearizable` can check them without a decided order.
+"""Converts calls recorded for `check_witness` into the single-key operations that `check_linearizable` takes.
 
 An operation on several keys becomes one operation per key, so its atomicity is not checked.
 """
@@ -28,7 +28,10 @@ def single_key_operations(observations: Iterable[Seen]) -> list[Operation]:
 
 
 def _operations(seen: Seen, keys: Sequence[bytes]) -> Iterator[Operation]:
-    """Yield the operations of one call. `keys` is the sorted list of all keys that were ever put."""
+    """Yield one single-key operation for each key of the recorded call `seen`.
+
+    `keys` is the sorted list of all keys that were ever put.
+    """
     request, answer = seen.request, seen.answer
     if isinstance(request, Put):
         revision = answer.revision if isinstance(answer, Changed) else None

@@ -10,17 +10,20 @@ from ..picture import picture
 from .observation import Observation
 
 TEXT_CHARACTERS = 90
-"""The length at which a request or result is truncated in a report."""
+"""The length at which a request or result is truncated in the text of a `WitnessViolation`."""
 
 
 @dataclass(frozen=True, slots=True)
 class WitnessViolation:
-    """A call, `culprit`, that the order of applied commands cannot explain. `str(violation)` is a readable report."""
+    """A recorded client call, `culprit`, that contradicts the order in which the store applied its writes.
+
+    `str(violation)` is a readable report.
+    """
 
     culprit: Observation[Any, Any]
     reason: str
     involved: tuple[Observation[Any, Any], ...]
-    """The culprit and the other calls that `reason` refers to, in call order."""
+    """The offending call and the other calls that `reason` refers to, in the order in which they started."""
     rule: int
     """The number of the violated rule, as listed in `ostraka.checking.witness.check`."""
 
@@ -30,7 +33,7 @@ class WitnessViolation:
 
 
 def describe(observation: Observation[Any, Any]) -> str:
-    """Return a one-line summary of `observation`."""
+    """Return a one-line summary of a recorded call: its client, its request, and its result or outcome."""
     ended = brief(observation.answer) if observation.outcome is Outcome.OK else observation.outcome.value
     stale = " (may be stale)" if observation.stale else ""
     return f"p{observation.process} {brief(observation.request)}{stale} -> {ended}"
