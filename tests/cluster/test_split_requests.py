@@ -102,7 +102,10 @@ def test_what_cannot_be_split_is_refused_by_name() -> None:
         Reason.INVALID,
         "key and shard are both unset: pass the first key of the new shard, or the shard to split",
     )
-    assert ask.refused(shard=7) == (Reason.NO_SUCH_SHARD, "there is no shard 7")
+    assert ask.refused(shard=7) == (
+        Reason.NO_SUCH_SHARD,
+        "there is no shard 7: see `ostraka shards` for the shard numbers",
+    )
     ask.splitter.result = errors.invalid("too few keys")
     assert ask.refused(shard=1) == (Reason.INVALID, "too few keys")
 

@@ -72,9 +72,9 @@ def test_only_who_shows_a_good_certificate_is_let_in(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("stranger", "days", "why"),
     [
-        ("n3", EXPIRED, "its certificate was rejected: certificate has expired"),
+        ("n3", EXPIRED, "the peer's certificate was rejected: certificate has expired"),
         ("n4", 1, "the peer's certificate is for localhost, n4, not for n3"),
-        (None, 1, "its certificate was rejected: unable to get local issuer certificate"),
+        (None, 1, "the peer's certificate was rejected: unable to get local issuer certificate"),
     ],
 )
 def test_a_node_without_its_own_good_certificate_is_refused_by_name_of_the_cause(

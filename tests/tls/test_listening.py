@@ -94,9 +94,9 @@ def test_who_has_a_certificate_is_heard_and_others_are_told_of(
     with caplog.at_level(logging.WARNING, "ostraka.tls"):
         run(loop, connect())
     reasons = [record.fields["why"] for record in caplog.records]  # type: ignore[attr-defined]
-    assert reasons[0] == "it presented no certificate"
+    assert reasons[0] == "the peer presented no certificate"
     assert "unable to get local issuer certificate" in reasons[1] or "self-signed" in reasons[1]
-    assert reasons[2] == "its certificate was rejected: certificate has expired"
+    assert reasons[2] == "the peer's certificate was rejected: certificate has expired"
     assert len(reasons) == 4
 
 

@@ -107,7 +107,7 @@ def named_leader(reply: Reply) -> str:
 
 
 def is_transient(reply: Reply) -> bool:
-    """Return whether an error reply was caused by a split, a leader change or a timeout, so that a retry may succeed."""
+    """Return whether an error reply was caused by a split, a leader change or a timeout, so a retry may succeed."""
     detail = reply.error.detail
     return detail.reason in _TRANSIENT or not detail.surely_not_done
 

@@ -97,7 +97,7 @@ class DeadlineQueue(Generic[V]):
         return calls
 
     def drop(self, call: Call) -> None:
-        """Remove a call from this queue and run the `on_drop` callback, for example because the call has got its reply."""
+        """Remove a call from this queue and run the `on_drop` callback, for example because the call has its reply."""
         value = self.remove(call)
         if self._on_drop is not None:
             self._on_drop(call, value)

@@ -64,7 +64,7 @@ def future_revision(message: str) -> Reply:
 
 def no_such_shard(shard: int) -> Reply:
     """Build the error for a request that names a shard that does not exist."""
-    return Condition.NO_SUCH_SHARD.reply(f"there is no shard {shard}")
+    return Condition.NO_SUCH_SHARD.reply(f"there is no shard {shard}: see `ostraka shards` for the shard numbers")
 
 
 def no_such_node(node: str) -> Reply:
@@ -164,7 +164,7 @@ def connection_lost(node: str, *, surely_not_done: bool) -> Reply:
 
 
 def outcome_unknown(shard: int) -> Reply:
-    """Build the error for a write whose outcome is unknown because the proposing replica was rebuilt from a snapshot."""
+    """Build the error for a write whose outcome is unknown because its proposer was rebuilt from a snapshot."""
     message = f"the replica of shard {shard} was rebuilt from a snapshot; whether the write took effect is unknown"
     return Condition.REPLICA_REBUILT.reply(message, surely_not_done=False)
 
@@ -280,7 +280,7 @@ def transfer_failed(shard: int, node: str, why: str, *, surely_not_done: bool) -
 
 
 def no_shard_number(shard: int) -> Reply:
-    """Build the error for a shard split that cannot start because no number has been allocated for the new shard yet."""
+    """Build the error for a split that cannot start because no number has been allocated for the new shard yet."""
     return Condition.NO_SHARD_NUMBER.reply(
         f"shard {shard} cannot be split yet, because no number has been allocated for the new shard: check that "
         "the system group has a leader with free disk space and is at the latest feature level (see `ostraka "

@@ -104,7 +104,7 @@ def _incomplete(request: TxnRequest) -> str | None:
         if compare.WhichOneof("target") is None:
             return "a compare has no target: set one field of its `target` oneof"
         if compare.operator not in OPERATORS:
-            return "a compare has an invalid operator"
+            return "a compare has an invalid operator: use EQUAL, NOT_EQUAL, GREATER or LESS"
         if compare.HasField("unchanged_since") and compare.operator != Compare.EQUAL:
             return "an unchanged_since compare must use the operator EQUAL"
         if compare.range_end and compare.HasField("held"):

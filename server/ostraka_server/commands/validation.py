@@ -76,7 +76,7 @@ INTERNAL = invalid("this request is internal to the cluster: use a txn request i
 
 
 def check_key(request: _HasKey) -> Rejected | None:
-    return None if request.key else invalid("key is empty")
+    return None if request.key else invalid("key is empty: pass a key of at least one byte")
 
 
 def check_bounds(request: kv.RangeRequest | kv.DeleteRequest | kv.Compare) -> Rejected | None:
@@ -91,16 +91,20 @@ def check_get(request: kv.GetRequest | kv.RangeRequest) -> Rejected | None:
         return check_key(request)
     if request.revision and request.at_unix_ms:
         return invalid("revision and at_unix_ms are both set: set only one of them")
-    return None if request.strength in _STRENGTHS else invalid(f"strength {request.strength} is not a valid value")
+    return (
+        None
+        if request.strength in _STRENGTHS
+        else invalid(f"strength {request.strength} is not a valid read consistency: use a value of the Strength enum")
+    )
 
 
 def check_range(request: kv.RangeRequest) -> Rejected | None:
     if (rejected := check_bounds(request) or check_get(request)) is not None:
         return rejected
     if request.sort_order not in kv.SortOrder.values():
-        return invalid(f"sort_order {request.sort_order} is not a valid value")
+        return invalid(f"sort_order {request.sort_order} is not a valid value: use one from the SortOrder enum")
     if request.sort_target not in kv.SortTarget.values():
-        return invalid(f"sort_target {request.sort_target} is not a valid value")
+        return invalid(f"sort_target {request.sort_target} is not a valid value: use one from the SortTarget enum")
     return None
 
 
@@ -109,7 +113,7 @@ def check_keys(request: kv.GetsRequest | kv.PutsRequest) -> Rejected | None:
     keys = request.keys
     if not 0 < len(keys) <= KEYS_TOGETHER_MAX:
         return invalid(f"the request must have 1 to {KEYS_TOGETHER_MAX} keys; got {len(keys)}")
-    return None if all(keys) else invalid("a key is empty")
+    return None if all(keys) else invalid("a key is empty: every key in the batch needs at least one byte")
 
 
 def check_puts(request: kv.PutsRequest) -> Rejected | None:
@@ -133,13 +137,13 @@ def check_part(part: Part) -> Rejected | None:
             if (rejected := check_bounds(compare)) is not None:
                 return rejected
             if compare.WhichOneof("target") is None or compare.operator not in OPERATORS:
-                return invalid("a compare has no target or an invalid operator")
+                return invalid("a compare of the cross-shard transaction has no target or an invalid operator")
     for operation in part.operations:
         name = operation.WhichOneof("request") or "txn"
         if name == "txn" or _check_piece(
             operation.leased_put.put if name == "leased_put" else getattr(operation, name)
         ):
-            return invalid("an operation is empty or malformed")
+            return invalid("an operation of the cross-shard transaction is empty or malformed")
     return None
 
 
@@ -179,7 +183,11 @@ def check_fenced(request: FencedRequest) -> Rejected | None:
         return invalid(f"a fenced write must have 1 to {FENCES_MAX} fences; got {len(request.fences)}")
     if not all(fence.name and fence.token for fence in request.fences):
         return invalid("each fence must have a lock name and the non-zero token with which the lock was acquired")
-    return None if request.WhichOneof("request") else invalid("the fenced request contains no write: set one")
+    return (
+        None
+        if request.WhichOneof("request")
+        else invalid("the fenced request contains no write: set one field of its `request` oneof")
+    )
 
 
 def check_lease(request: GrantRequest | RevokeRequest) -> Rejected | None:
@@ -199,7 +207,7 @@ def check_renew(request: RenewRequest) -> Rejected | None:
 
 
 def check_name(request: _HasName) -> Rejected | None:
-    return None if request.name else invalid("the lock name is empty")
+    return None if request.name else invalid("the lock name is empty: pass a name of at least one byte")
 
 
 def check_lock_value(request: AcquireRequest | ProclaimRequest) -> Rejected | None:
@@ -214,7 +222,9 @@ def check_acquire(request: AcquireRequest) -> Rejected | None:
     if not request.owner:
         return invalid("owner must not be 0: choose a random 64-bit id")
     if request.by.ByteSize() > LOCK_VALUE_BYTES_MAX:
-        return _too_large(f"host and label together exceed {LOCK_VALUE_BYTES_MAX} bytes: shorten them")
+        return _too_large(
+            f"the lock client's host and label together exceed {LOCK_VALUE_BYTES_MAX} bytes: shorten them"
+        )
     return check_lock_value(request) or _check_ttl(request.ttl_ms)
 
 
@@ -271,7 +281,11 @@ def limit_puts(request: kv.PutsRequest, limits: Limits) -> Rejected | None:
 
 
 def limit_compact(request: kv.CompactRequest, limits: Limits) -> Rejected | None:
-    return None if request.revision else invalid("revision must be at least 1: pass the oldest revision to keep")
+    return (
+        None
+        if request.revision
+        else invalid("revision must be at least 1: pass the oldest revision that the compaction should keep")
+    )
 
 
 def limit_transaction(request: kv.TxnRequest, limits: Limits) -> Rejected | None:
@@ -306,7 +320,9 @@ _PIECE_LIMITS: Mapping[type, Callable[[Any, Limits], Rejected | None]] = {
 def _limit_bytes(key: int, value: int, limits: Limits, key_allowance: int = 0) -> Rejected | None:
     """Return an error if a request's longest key or value, given in bytes, exceeds the configured limit."""
     if key > limits.key_bytes_max + key_allowance:
-        return _too_large(f"a key of {key} bytes exceeds key_bytes_max ({limits.key_bytes_max})")
+        return _too_large(f"a key of {key} bytes exceeds key_bytes_max ({limits.key_bytes_max}): use a shorter key")
     if value > limits.value_bytes_max:
-        return _too_large(f"a value of {value} bytes exceeds value_bytes_max ({limits.value_bytes_max})")
+        return _too_large(
+            f"a value of {value} bytes exceeds value_bytes_max ({limits.value_bytes_max}): divide it among several keys"
+        )
     return None

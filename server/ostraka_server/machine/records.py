@@ -19,7 +19,7 @@ class MalformedRecord(ValueError):
 
 
 class Part(Protocol):
-    """A component of a shard's state machine, such as its lease table, that saves its state as records in checkpoints."""
+    """A component of a shard's state machine, such as its lease table, that saves its state in checkpoints."""
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
         """Load the state from all records of a checkpoint.
@@ -32,7 +32,7 @@ class Part(Protocol):
 
 
 class Records:
-    """Loads the state machine's components (leases, sessions and so on) from a checkpoint, and collects their changes."""
+    """Loads the state machine's components (such as leases) from a checkpoint, and collects their changes."""
 
     def __init__(self, stored: Mapping[bytes, bytes], parts: Sequence[Part]) -> None:
         self._parts = parts

@@ -34,7 +34,7 @@ _STAGE = Struct("<c8pI")
 
 
 class StateDigest:
-    """Hashes the effects of one log entry onto the previous hash, so that replicas can detect that they have diverged."""
+    """Hashes the effects of one log entry onto the previous hash, so that replicas can detect divergence."""
 
     def __init__(self, previous: bytes, slot: int) -> None:
         self._hash = blake2b(_SLOT.pack(previous, slot), digest_size=DIGEST_BYTES)

@@ -21,17 +21,17 @@ from ostraka_server.metrics.histogram import Histogram
 S = TypeVar("S")
 Family = CounterMetricFamily | GaugeMetricFamily | HistogramMetricFamily
 Labels = tuple[str, ...]
-"""A tuple of label names or of label values."""
+"""A tuple of Prometheus label names or label values."""
 Value = float | Histogram
 Labelled = Mapping[Labels, Value]
-"""The samples of a metric, keyed by the values of the metric's own labels."""
+"""The samples of one Prometheus metric from one source, keyed by their label values."""
 
 
 @dataclass(frozen=True, slots=True)
 class Metric(Generic[S]):
-    """The definition of a metric that is read from a source of type S.
+    """The definition of a Prometheus metric, whose value `read` gets from an object of type S on each scrape.
 
-    `labels` are the metric's own labels. They follow the labels that identify the source.
+    `labels` are the metric's own labels. They follow the labels that identify that object, such as its shard.
     """
 
     family: type[Family]
@@ -74,7 +74,7 @@ class Metrics(Collector):
 
 
 def _families(metric: Metric[S], labels: Labels, of: Callable[[], Mapping[Labels, S]]) -> Iterator[Family]:
-    """Yield the metric's family, unless it has no samples."""
+    """Read one metric from all its sources and yield it as a Prometheus metric family, unless it has no samples."""
     family = metric.family(metric.name, metric.help, labels=(*labels, *metric.labels))
     for values, source in of().items():
         read = metric.read(source)

@@ -24,7 +24,7 @@ class Certificates:
             "a validated TLS configuration has a certificate, a key and a CA"
         )
         self.as_client = Tls(ca, cert, key)
-        """The settings for gRPC calls to other nodes."""
+        """The CA, certificate and key with which this node makes gRPC calls to other nodes."""
         self.client_authorities = (settings.client_ca, ca) if settings.client_ca is not None else ()
         """The CAs of the certificates that the client port accepts. If empty, clients need no certificate."""
         http_authorities = () if settings.http_ca is None else (settings.http_ca, ca)
@@ -38,7 +38,7 @@ class Certificates:
         return self._period.get()[1]
 
     def start(self) -> float:
-        """Return the start of the validity period that `expiry` ends, in seconds since 1970."""
+        """Return when the first-expiring certificate in the node's chain became valid, in seconds since 1970."""
         return self._period.get()[0]
 
 

@@ -122,21 +122,21 @@ class _SecureServer:
 
 
 def reason(error: ssl.SSLError) -> str:
-    """Explain why a handshake failed. In the result, "it" is the peer."""
+    """Explain for the log why a TLS handshake with a peer failed."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"its certificate was rejected: {error.verify_message}"
+        return f"the peer's certificate was rejected: {error.verify_message}"
     return _REASONS.get(error.reason, str(error.reason).lower().replace("_", " "))
 
 
 _REASONS: Final = {
-    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it presented no certificate",
-    "HTTP_REQUEST": "it does not use TLS",
-    "WRONG_VERSION_NUMBER": "it does not use TLS",
-    "UNSUPPORTED_PROTOCOL": "it uses a TLS version older than 1.2",
-    "TLSV1_ALERT_UNKNOWN_CA": "it does not trust the CA that signed this node's certificate",
-    "TLSV1_ALERT_PROTOCOL_VERSION": "it uses a TLS version older than 1.2",
-    "SSLV3_ALERT_BAD_CERTIFICATE": "it rejected this node's certificate",
-    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "it rejected this node's certificate as expired",
-    "SSLV3_ALERT_CERTIFICATE_UNKNOWN": "it rejected this node's certificate",
-    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "it requires a client certificate",
+    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "the peer presented no certificate",
+    "HTTP_REQUEST": "the peer does not use TLS",
+    "WRONG_VERSION_NUMBER": "the peer does not use TLS",
+    "UNSUPPORTED_PROTOCOL": "the peer uses a TLS version older than 1.2",
+    "TLSV1_ALERT_UNKNOWN_CA": "the peer does not trust the CA that signed this node's certificate",
+    "TLSV1_ALERT_PROTOCOL_VERSION": "the peer uses a TLS version older than 1.2",
+    "SSLV3_ALERT_BAD_CERTIFICATE": "the peer rejected this node's certificate",
+    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "the peer rejected this node's certificate as expired",
+    "SSLV3_ALERT_CERTIFICATE_UNKNOWN": "the peer rejected this node's certificate",
+    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "the peer requires a client certificate",
 }

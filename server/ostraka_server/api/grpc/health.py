@@ -96,7 +96,7 @@ class Health:
         return HealthCheckResponse(status=status)
 
     async def Watch(self, request: HealthCheckRequest, context: Any) -> None:
-        """Stream a service's health status to the client: the current status, and then every change until cancellation."""
+        """Stream a service's health status to the client: the current one, and then every change until cancellation."""
         sent = None
         while True:
             changed = self._changed  # Read this before the status, so that no change is missed.

@@ -71,7 +71,9 @@ class Malformed:
 
     def error(self) -> Error:
         """Return the INVALID_ARGUMENT error for a request that could not be parsed."""
-        return errors.invalid(f"the request is not a valid {self._expected} message").error
+        return errors.invalid(
+            f"the request is not a valid {self._expected} message: check that the client uses this API's .proto files"
+        ).error
 
 
 def lenient(deserialize: Callable[[bytes], Any], expected: str = "") -> Callable[[bytes], Any]:
@@ -180,7 +182,7 @@ class _Rpc:
         if isinstance(request, Malformed):
             return request.error()
         if interceptor.running >= interceptor.rpcs_max:
-            return errors.overloaded(f"this node's rpcs_max ({interceptor.rpcs_max})").error
+            return errors.overloaded(f"this node's quota of concurrent RPCs, rpcs_max ({interceptor.rpcs_max}),").error
         interceptor.running += 1
         self._is_admitted = True
         return None

@@ -33,7 +33,7 @@ def service_names(front_end: FrontEnd) -> list[str]:
 def add_services(
     server: grpc.aio.Server, front_end: FrontEnd, health: Health, load: LoadService, *, reflection: bool
 ) -> None:
-    """Register the services of a client API (`front_end`) with a gRPC server, plus health, load reports and reflection."""
+    """Register the services of a client API with a gRPC server, plus health, load reports and reflection."""
     front_end.add_to(server)
     server.add_generic_rpc_handlers((health.handler(), load.handler()))
     if reflection:

@@ -53,10 +53,13 @@ class ClusterService(ClusterServicer):
         return await self._respond(context, await admin.finish_upgrade(timeout_s(context, FINISH_TIMEOUT_S)))
 
     async def _serving(self, context: Context) -> Serving:
-        """Return the node's components that exist only after startup, or reject the RPC if the node is still starting."""
+        """Return the node's components that exist only after startup, or reject the RPC if it is still starting."""
         serving = self._status.serving()
         if serving is None:
-            await abort(context, (self._gateway.rejection or errors.not_ready("the first epoch")).error)
+            await abort(
+                context,
+                (self._gateway.rejection or errors.not_ready("all initial nodes to confirm the membership")).error,
+            )
         return serving
 
     async def _respond(self, context: Context, result: Response | Reply) -> Response:

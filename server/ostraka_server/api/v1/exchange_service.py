@@ -95,7 +95,10 @@ class ExchangeService:
         """Serve one stream until it breaks, or until the client has half-closed it and received all replies."""
         limits, clock = self._limits, self._clock
         if self.streams >= limits.streams_max:
-            await abort(context, errors.overloaded(f"this node's streams_max ({limits.streams_max})").error)
+            await abort(
+                context,
+                errors.overloaded(f"this node's quota of open streams, streams_max ({limits.streams_max}),").error,
+            )
         stream = _Stream(self, self._gateway, limits)
         writer = asyncio.create_task(stream.write(context, self._load))
         retire_at = clock.now() + self._random.uniform(*RETIRE_AGE_FACTORS) * limits.connection_age_ms / 1000
@@ -126,8 +129,8 @@ class ExchangeService:
                 if isinstance(frame, Malformed):
                     return Reply(error=frame.error())
                 if max(len(frame.calls), len(frame.cancel)) > FRAME_CALLS_MAX:
-                    why = f"a frame has more than {FRAME_CALLS_MAX} calls or cancellations"
-                    return errors.too_large(f"{why}: divide them among several frames")
+                    why = f"an ExchangeRequest has more than {FRAME_CALLS_MAX} calls or cancellations"
+                    return errors.too_large(f"{why}: divide them among several messages")
                 if stream.reject_if_overloaded(frame):
                     await self._clock.sleep(OVERLOAD_PAUSE_S)
                 else:
@@ -267,7 +270,9 @@ class _Stream:
             why = f"call id {call_id} is in use on this stream: give each call in flight a unique id"
             return self._reject(call_id, errors.invalid(why))
         if len(self._calls) >= (limit := self._limits.calls_per_stream_max):
-            return self._reject(call_id, errors.overloaded(f"this stream's calls_per_stream_max ({limit})"))
+            return self._reject(
+                call_id, errors.overloaded(f"this stream's quota of concurrent calls, calls_per_stream_max ({limit}),")
+            )
         on_reply = partial(self._on_reply, call_id)
         submitted = self._gateway.submit(
             call.command, call.timeout_ms, on_reply, forwarded=call.forwarded, prefers_other_node=call.elsewhere
@@ -300,12 +305,15 @@ class _Stream:
         self._enqueue(data)
 
     def _exceeded_limit(self, size: int) -> str | None:
-        """Return the name of the limit on unsent bytes that queuing a read reply of `size` bytes would exceed, or None."""
+        """Describe the limit on unsent bytes that queuing a read reply of `size` bytes would exceed, or None."""
         limits = self._limits
         if self.unsent_bytes + size > limits.unsent_bytes_per_stream_max // 2:
-            return f"half of this stream's unsent_bytes_per_stream_max ({limits.unsent_bytes_per_stream_max})"
+            return (
+                "this stream's buffer for unread responses, "
+                f"half of unsent_bytes_per_stream_max ({limits.unsent_bytes_per_stream_max}),"
+            )
         if self._service.unsent_bytes + size > limits.unsent_bytes_max:
-            return f"this node's unsent_bytes_max ({limits.unsent_bytes_max})"
+            return f"this node's buffer for unread responses, unsent_bytes_max ({limits.unsent_bytes_max}),"
         return None
 
     def _enqueue(self, data: bytes) -> None:
@@ -316,7 +324,7 @@ class _Stream:
             self._terminate(errors.responses_unread(self._limits.unsent_bytes_per_stream_max))
 
     def _take_frame(self) -> tuple[list[bytes], int]:
-        """Dequeue as many unsent replies as fit in one stream message (frame), and return them with their total size."""
+        """Dequeue as many unsent replies as fit in one stream message, and return them with their total size."""
         size = count = 0
         for reply in self._replies:
             if count and size + len(reply) > FRAME_BYTES_MAX:

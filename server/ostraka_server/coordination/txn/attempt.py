@@ -191,7 +191,7 @@ class AttemptRun:
         return Retry.GUESSED
 
     async def _reply(self, commit: CommitResponse) -> Reply:
-        """Build the client's reply to a committed cross-shard transaction, which an earlier attempt may have committed."""
+        """Build the client's reply to a cross-shard transaction that this or an earlier attempt has committed."""
         command, others, plan = self._call.parsed, commit.others, self._plan
         if commit.attempt != self.attempt:
             plan = Plan(as_transaction(command), others.guesses, [Slice(part.start, part.end) for part in others.parts])
@@ -208,7 +208,9 @@ class AttemptRun:
             token = locks[0].holder.token if locks else 0
             if token != fence.token:
                 break
-        return errors.fenced(f"lock {fence.name!r} is not held with token {fence.token}", token)
+        return errors.fenced(
+            f"lock {fence.name!r} is not held with token {fence.token}: acquire it again and use the new token", token
+        )
 
     def _in_session(self, request: CommitRequest) -> Command:
         """Wrap a transaction's commit request in a command with the client's session and sequence number, for
@@ -224,5 +226,5 @@ class AttemptRun:
 
 
 def _after_error(reply: Reply) -> Reply | Retry:
-    """Return the reason to retry a cross-shard transaction after a shard's error, or the error itself if it is final."""
+    """Return the reason to retry a cross-shard transaction after a shard's error, or the error if it is final."""
     return Retry.CLAIMED if is_claimed(reply) else Retry.MOVED if is_transient(reply) else reply

@@ -58,7 +58,7 @@ def as_reply(command: Command, response: TxnResponse) -> Reply:
 
 
 class _Location(NamedTuple):
-    """Where a piece of a cross-shard operation runs: the index of its shard, and its index in that shard's operations."""
+    """Where a piece of a cross-shard operation runs: the index of its shard, and its index in that shard's work."""
 
     part: int
     operation: int

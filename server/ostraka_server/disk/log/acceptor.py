@@ -263,7 +263,7 @@ class AcceptorLog:
                         self._append_all()
                     self._segment.confirm(self._last, [1 - self._last.sequence % 2])
         finally:
-            self._failure = self._failure or "the log is closed"
+            self._failure = self._failure or "the acceptor log is closed and can no longer be used"
             self._segment.file.close()
             self._reader.close()
 

@@ -128,7 +128,7 @@ class Image:
         return manifest
 
     def has_blank(self, piece: Unreadable) -> bool:
-        """Return whether the unreadable byte range `piece` overlaps a sector of the log segment that was never written."""
+        """Return whether the unreadable byte range `piece` overlaps a never-written sector of the log segment."""
         first = piece.at // SECTOR * SECTOR
         return any(self.data[at : at + SECTOR] == self._blank for at in range(first, piece.at + piece.length, SECTOR))
 

@@ -97,7 +97,7 @@ class Unreadable(Exception):
     def __init__(self, at: int, length: int) -> None:
         self.at = at
         self.length = length
-        super().__init__(f"unreadable at offset {at}, {length} bytes")
+        super().__init__(f"{length} bytes at offset {at} of a log segment failed verification")
 
 
 # The identity of a segment.
@@ -288,7 +288,7 @@ class Manifest:
         return self.end - align(_BODY_AT + len(self.states) + len(self.headers), SECTOR)
 
     def groups(self) -> dict[int, GroupState]:
-        """Return each Paxos group's promised ballot, decided slot and truncated slot as of this batch of log records."""
+        """Return each Paxos group's promised ballot, decided slot and truncated slot as of this log write."""
         rows = _STATE.iter_unpack(self.states)
         return {row[0]: GroupState(Ballot(*row[1:4]), row[4], row[5]) for row in rows}
 

@@ -234,7 +234,7 @@ def _is_torn(image: Image, piece: Unreadable, last: Manifest, listed: Sequence[M
 
 
 def _damage(image: Image, batch: Manifest) -> Iterator[Damage]:
-    """Yield a `Damage` for each unreadable entry in a batch of log records, and for its footer if that is unreadable."""
+    """Yield a `Damage` for each unreadable entry in a batch of log records, and for an unreadable footer."""
     for at, record in batch.records():
         try:
             intact = unpack_header(image.view, at) == record

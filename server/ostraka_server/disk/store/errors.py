@@ -1,4 +1,4 @@
-"""The errors of a store. Each message names the store and the problem, and gives a remedy if there is one."""
+"""The errors of a shard's SQLite store. Each message names the store and the problem, and any remedy."""
 
 from __future__ import annotations
 
@@ -7,22 +7,26 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 _DAMAGED = {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR}
-"""The SQLite result codes that indicate damage. SQLITE_ERROR means that a statement is invalid. The statements are
-fixed, so the schema must have changed."""
+"""The SQLite result codes that indicate a damaged store.
+
+SQLITE_ERROR means that a statement is invalid. The store's statements are fixed, so its schema must have changed.
+"""
 _PRIMARY_CODE = 0xFF  # The higher bits hold the extended result code.
 
 
 UNDERLYING = (sqlite3.Error, UnicodeDecodeError)
-"""The exceptions that sqlite3 raises if a store cannot be read or written. `named` translates them. UnicodeDecodeError
-occurs when SQLite's error message quotes corrupted text."""
+"""The exceptions that sqlite3 raises if a store cannot be read or written.
+
+`named` converts them to StoreError. UnicodeDecodeError occurs when SQLite's error message quotes corrupted text.
+"""
 
 
 class StoreError(Exception):
-    """The store is unusable, and the replica must stop using it."""
+    """Raised if a shard's SQLite store cannot be read or written. The replica must stop using that store."""
 
 
 class DamagedStore(StoreError):
-    """The data that was read differs from the data that was written. `detail` describes the damage."""
+    """Raised if a shard's SQLite store is corrupted. `detail` describes the damage."""
 
     def __init__(self, name: str, detail: str) -> None:
         super().__init__(
@@ -33,11 +37,11 @@ class DamagedStore(StoreError):
 
 
 class UnknownStore(StoreError):
-    """The store has an unsupported format, or the database is not a store."""
+    """Raised if a SQLite database is not an Ostraka store, or has a format that this release does not support."""
 
 
 class ForeignStore(StoreError):
-    """The store belongs to another cluster, node or group."""
+    """Raised if a shard's SQLite store belongs to another cluster, node or Paxos group."""
 
 
 def named(name: str, error: sqlite3.Error | UnicodeDecodeError) -> StoreError:
@@ -49,7 +53,7 @@ def named(name: str, error: sqlite3.Error | UnicodeDecodeError) -> StoreError:
         return DamagedStore(name, str(error))
     if code is None and isinstance(error, sqlite3.OperationalError):  # Raised by Python for invalid UTF-8.
         return DamagedStore(name, str(error))
-    return StoreError(f"{name} cannot be read or written: {error}")
+    return StoreError(f"{name} cannot be read or written: {error}. Check the disk, its free space and file permissions")
 
 
 @contextmanager

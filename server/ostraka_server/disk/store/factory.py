@@ -13,12 +13,18 @@ from ostraka_server import file_system
 from ostraka_server.disk.store.snapshot import FileImage, Image, MemoryImage
 
 PAGE_BYTES = 8192
-"""The page size of new store files. A row that is longer than 25 % of a page spills into overflow pages, which are
-mostly empty if the row is not much longer. Existing files keep their page size, so no other code may assume one."""
+"""The SQLite page size of new store files, in bytes.
+
+A row that is longer than 25 % of a page spills into overflow pages, which are mostly empty if the row is not much
+longer. Existing files keep their page size, so no other code may assume one.
+"""
 
 _WAL_BYTES = 64 << 20
-"""The WAL is copied into the database file when it holds this much. The copy syncs both files, which delays the log's
-syncs on the same disk, so it should be rare. A page that several flushes changed is copied only once."""
+"""The size at which SQLite's WAL is copied into the database file.
+
+The copy syncs both files, which delays the Paxos log's syncs on the same disk, so it should be rare. A page that
+changed several times is copied only once.
+"""
 
 _SYNC_BYTES = 8 << 20
 """A copy of a store is synced after each piece of this size, because one large sync would delay the log's syncs."""
@@ -37,7 +43,7 @@ class Connections(NamedTuple):
 
 
 class ConnectionFactory(Protocol):
-    """Opens one store and manages its temporary copies, called images.
+    """Opens the SQLite connections of one shard's store, and manages its files and temporary copies (images).
 
     `name` identifies the store in error messages.
     """
@@ -55,57 +61,72 @@ class ConnectionFactory(Protocol):
 
     @property
     def slack_allowed(self) -> int:
-        """The number of unused bytes that are not worth returning to the file system."""
+        """How many unused bytes the store's files may hold before they are shrunk."""
 
     def connect(self) -> Connections:
-        """Open new connections. Raises sqlite3.Error."""
+        """Open a writer and a reader connection to the store's SQLite database. Raises sqlite3.Error."""
 
     def committed(self, writer: sqlite3.Connection) -> None:
         """Run a WAL checkpoint if the WAL has grown too long. Call this after each commit. Raises sqlite3.Error."""
 
     def save(self, writer: sqlite3.Connection) -> bool:
-        """Make all commits durable, without waiting for readers. Return False if a reader prevents it. Raises
-        sqlite3.Error."""
+        """Sync all commits to the store's SQLite database to disk. Raises sqlite3.Error.
+
+        Return False, instead of waiting, if an open read transaction prevents this.
+        """
 
     def shrink(self, writer: sqlite3.Connection) -> bool:
-        """Copy the WAL into the database file and truncate both, without waiting for readers. Return False if a reader
-        prevents it. Raises sqlite3.Error."""
+        """Copy SQLite's WAL into the database file, and truncate both files. Raises sqlite3.Error.
+
+        Return False, instead of waiting, if an open read transaction prevents this.
+        """
 
     def copy(self) -> Image:
-        """Copy the last checkpoint into a temporary database (an `Image`), replacing the previous copy.
+        """Return a temporary copy of the store's committed content, replacing the previous copy.
 
         Raises sqlite3.Error, OSError.
         """
 
     def copy_into(self, target: sqlite3.Connection) -> None:
-        """Copy the last checkpoint page by page into the empty database `target`. This is about three times as fast as
-        `copy`. Raises sqlite3.Error."""
+        """Copy the store's committed content page by page into the empty database `target`.
+
+        This is about three times as fast as `copy`. Raises sqlite3.Error.
+        """
 
     def clean(self) -> None:
         """Remove the temporary copies of the store that an earlier process left behind. Raises OSError."""
 
     def receive(self) -> Image:
-        """Return an empty `Image` for a snapshot from another node, replacing the previous one. Raises OSError."""
+        """Return an empty temporary database file in which to receive a snapshot from another node.
+
+        It replaces the previous such file. Raises OSError.
+        """
 
     def begin(self) -> Image:
-        """Return an empty `Image` for a store that this node copies itself. It can coexist with that of `receive`."""
+        """Return an empty temporary database file into which this node can copy one of its own stores.
+
+        It is a different file from the one in which `receive` stores a snapshot.
+        """
 
     def set_aside(self) -> None:
-        """Durably move the store out of the way, keeping its files for inspection. All connections must be closed.
-        Raises OSError."""
+        """Rename the files of a damaged store, so that a new store can be created and they can be inspected.
+
+        All connections must be closed. Raises OSError.
+        """
 
     def replace(self, image: Image) -> None:
-        """Durably replace the store with a synced image from `receive` or `begin`. All connections must be closed.
+        """Durably replace the store with `image`, a synced temporary database from `receive` or `begin`.
 
-        An interruption leaves either the old store or the new one. Raises OSError, sqlite3.Error.
+        All connections must be closed. An interruption leaves either the old store or the new one. Raises OSError,
+        sqlite3.Error.
         """
 
 
 class FileFactory:
-    """A store in a file. It uses WAL mode, so that a flush in one thread does not block reads in another."""
+    """Opens a shard's store as a SQLite file in WAL mode, so that writes do not block another thread's reads."""
 
     slack_allowed = 1 << 20
-    """The unused bytes that are tolerated, because returning space to the file system costs several syncs."""
+    """How many unused bytes the store's files may hold before they are shrunk, which costs several syncs."""
 
     def __init__(self, path: Path, *, page_bytes: int = PAGE_BYTES) -> None:
         """Create a factory of connections to a store's SQLite file. `page_bytes` applies only if the file is new."""
@@ -244,14 +265,15 @@ class FileFactory:
 
 
 class MemoryFactory:
-    """A store in memory, for use by one thread. It has no WAL, and its reader and writer are the same connection.
+    """Opens a shard's store as an in-memory SQLite database, for the simulator and tests.
 
-    `image` is the result of an earlier factory's `serialize`, and may be damaged. `saved` is called with each image
-    that must survive a power loss.
+    It is for one thread only: it has no WAL, and its reader and writer are the same connection. `image` is the initial
+    database from an earlier factory's `serialize`, and may be damaged. `saved` is called with the database's bytes
+    whenever they must survive a power loss.
     """
 
     page_bytes = 4096
-    """The page size. It is small, so that serialized stores are small and each table still uses several pages."""
+    """The SQLite page size of an in-memory store. It is small, so that even small tables use several pages."""
 
     wal_size = slack_allowed = 0
 
@@ -285,14 +307,14 @@ class MemoryFactory:
         return self._connection.serialize() if self._connection is not None else self._image or b""
 
     def committed(self, writer: sqlite3.Connection) -> None:
-        """Do nothing, because there is no WAL."""
+        """Do nothing after a commit, because an in-memory SQLite database has no WAL to checkpoint."""
 
     def save(self, writer: sqlite3.Connection) -> bool:
         self._saved(writer.serialize())
         return True
 
     def shrink(self, writer: sqlite3.Connection) -> bool:
-        """Report success, because there are no files to shrink."""
+        """Return True without doing anything, because an in-memory store has no files to shrink."""
         return True
 
     def copy(self) -> MemoryImage:
@@ -303,7 +325,7 @@ class MemoryFactory:
         self._connection.backup(target)
 
     def clean(self) -> None:
-        """Do nothing, because images in memory do not outlive their process."""
+        """Do nothing, because an in-memory store leaves no temporary files behind."""
 
     def receive(self) -> MemoryImage:
         return MemoryImage(name=f"{self.name}, received")

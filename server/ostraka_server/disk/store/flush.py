@@ -1,4 +1,4 @@
-"""Writes the changed rows and metadata records of a flush to the store."""
+"""Writes a shard's changed rows and metadata records to the tables of its SQLite store."""
 
 from __future__ import annotations
 
@@ -58,7 +58,9 @@ def _delete_some(connection: sqlite3.Connection, which: str, bounds: Mapping[str
 def write_records(
     connection: sqlite3.Connection, records: Mapping[bytes, bytes | None], before: Total, name: str
 ) -> Total:
-    """Apply `records` to the table `record`, and return its new row count and CRC sum, which were `before`.
+    """Write changed metadata records to the store, and return their table's new row count and CRC sum.
+
+    None deletes a record. `before` holds the previous count and sum.
 
     Raises DamagedStore.
     """

@@ -35,21 +35,20 @@ Sorting more rows would hold the GIL for over 20 ms. One million versions occupy
 
 MERGED_ROWS_MAX = 16_384
 MERGED_BYTES_MAX = 16 << 20
-"""Sorted runs of old versions are not merged if the result would exceed this size or MERGED_ROWS_MAX rows."""
+"""The maximum size of a merged run, which is a sorted sequence of old row versions in the store."""
 
 PAGES_MAX = 256
-"""The number of free pages that one transaction releases. Each may be filled with the last page of the file."""
+"""The maximum number of free SQLite pages that one transaction returns to the file system."""
 
 _KEY: Final = itemgetter(0)
 _END: Final = itemgetter(5)
 
 
 def append(connection: sqlite3.Connection, rows: Sequence[PastFields], before: Total, name: str) -> Total:
-    """Append old versions to the table `past`, and return its new row count and CRC sum, which were `before`.
+    """Append old row versions to the store, and return the new row count and CRC sum of their table.
 
-    Raises DamagedStore.
-
-    `rows` must be sorted by end revision, and must have ended after all stored versions.
+    `before` holds the previous count and sum. `rows` must be sorted by the revision at which they ended, and must have
+    ended after all stored versions. Raises DamagedStore.
     """
     if not rows:
         return before
@@ -78,7 +77,10 @@ def _cut(rows: Sequence[PastFields]) -> Iterator[Sequence[PastFields]]:
 def _take_runs_to_merge(
     connection: sqlite3.Connection, rows: Sequence[PastFields], name: str
 ) -> tuple[list[PastFields], Total]:
-    """Delete the latest sorted runs that should be merged with `rows`. Return their rows and their `Total`."""
+    """Remove the newest small runs (sorted sequences) of old row versions, to merge them with `rows`.
+
+    Return the removed versions, and their count and CRC sum.
+    """
     taken: list[PastFields] = []
     gone = Total()
     size = sum(len(row[1]) for row in rows) if len(rows) < MERGED_ROWS_MAX else MERGED_BYTES_MAX
@@ -130,7 +132,10 @@ def scan(
 
 
 def count(connection: sqlite3.Connection, start: bytes, end: bytes | None, revision: int, name: str) -> int:
-    """Return the number of rows that `scan` would produce. The same conditions apply."""
+    """Count the old row versions in `[start, end)` that were current at `revision`.
+
+    Call this inside a transaction. Raises DamagedStore, sqlite3.Error.
+    """
     with _runs(connection, start, end, revision, name, descending=False) as runs:
         return sum(len(alive) for run in runs for _, alive in run)
 
@@ -140,7 +145,7 @@ WITH RECURSIVE runs (run) AS (
     SELECT min(run) FROM past WHERE run > :revision
     UNION ALL SELECT (SELECT min(run) FROM past WHERE run > runs.run) FROM runs WHERE run IS NOT NULL
 )"""
-"""Selects the sorted runs that contain versions that ended after a revision, followed by NULL."""
+"""SQL that lists the runs (sorted sequences of old row versions) that end after `:revision`, and then NULL."""
 
 _FIND = f"""{_RUNS}
 SELECT {", ".join(f"past.{column}" for column in COLUMNS.split(", "))} FROM runs CROSS JOIN past
@@ -149,7 +154,7 @@ ON past.run = runs.run AND (past.key, past.end_revision) = (
     WHERE later.run = runs.run AND (later.key, later.end_revision) > (:key, :revision)
     ORDER BY key, end_revision LIMIT 1
 )"""
-"""Selects from each run the block that would contain the key's first version that ended after a revision."""
+"""SQL that selects the blocks of old row versions that may hold `:key` as it was at `:revision`."""
 
 _BLOCK_OF_END = """coalesce(
     (SELECT min(key) FROM past WHERE run = :run AND key >= :end), (SELECT max(key) FROM past WHERE run = :run)

@@ -1,4 +1,4 @@
-"""The tables of a store and its metadata: the format, the owner and the machine's state.
+"""The SQLite tables of a shard's store, and its metadata: format, owner and last applied log slot.
 
 To inspect the schema of a store, run `sqlite3 -readonly FILE .schema`.
 
@@ -130,10 +130,10 @@ def prepare(connection: sqlite3.Connection, name: str, owner: Owner) -> None:
 
 
 def adopt(connection: sqlite3.Connection, name: str, owner: Owner, slot: int, *, group: int | None = None) -> None:
-    """Transfer a copy of another replica's store, which holds the state after `slot`, to `owner`.
+    """Make `owner` the owner of a copy of another replica's store, which holds the state after `slot`.
 
-    The copy must come from the owner's group, or from `group` if that is given. Raises DamagedStore, UnknownStore,
-    ForeignStore, sqlite3.Error.
+    The copy must come from the owner's Paxos group, or from `group` if that is given. Raises DamagedStore,
+    UnknownStore, ForeignStore, sqlite3.Error.
     """
     sender = owner._replace(node=_meta(connection).get("node", ""), group=owner.group if group is None else group)
     prepare(connection, name, sender)
@@ -146,7 +146,7 @@ def installed_slot(connection: sqlite3.Connection) -> int:
 
 
 def level_of(connection: sqlite3.Connection) -> int:
-    """Return the feature level of a store that `prepare` has checked. Raises sqlite3.Error."""
+    """Return the feature level (format version) of a validated store. Raises sqlite3.Error."""
     return int(_meta(connection)["format"])
 
 
@@ -186,11 +186,11 @@ def _crc(connection: sqlite3.Connection, meta: Mapping[str, str]) -> str:
 _STATE_NUMBERS = struct.Struct(">8q")
 
 STATE = "applied_slot, revision, digest, kv_rows, kv_crcs, past_rows, past_crcs, record_rows, record_crcs, crc"
-"""The columns of `state`, in the order that `checked_state` expects."""
+"""The columns of the SQLite table `state`, which holds the last applied slot and each table's checksum."""
 
 
 class Totals(NamedTuple):
-    """The row count and CRC sum of each table."""
+    """The row count and the sum of row CRCs for each table of a store, which reveal lost or extra rows."""
 
     kv: Total = Total()
     past: Total = Total()
@@ -198,7 +198,9 @@ class Totals(NamedTuple):
 
 
 def read_state(connection: sqlite3.Connection, name: str) -> tuple[MachineState | None, Totals]:
-    """Return the machine's state and the tables' `Totals`, or None and zero totals before the first flush.
+    """Return a store's applied slot, revision and state hash, and each table's row count and CRC sum.
+
+    A store that was never written yields None and zero counts.
 
     Raises DamagedStore, sqlite3.Error.
     """
@@ -207,7 +209,10 @@ def read_state(connection: sqlite3.Connection, name: str) -> tuple[MachineState 
 
 
 def checked_state(row: Sequence[Any], name: str) -> tuple[MachineState, Totals]:
-    """Verify and decode the row of `state`. Raises DamagedStore."""
+    """Verify the CRC of the row that holds a store's applied slot and table checksums, and decode it.
+
+    Raises DamagedStore.
+    """
     state, totals = MachineState(*row[:3]), Totals(Total(*row[3:5]), Total(*row[5:7]), Total(*row[7:9]))
     try:
         if row[9] == _state_crc(state, totals):
@@ -218,7 +223,10 @@ def checked_state(row: Sequence[Any], name: str) -> tuple[MachineState, Totals]:
 
 
 def write_state(connection: sqlite3.Connection, state: MachineState, totals: Totals) -> None:
-    """Replace the stored state of the machine and the tables' `Totals`. Raises sqlite3.Error."""
+    """Store a shard's applied slot, revision and state hash, and each table's row count and CRC sum.
+
+    Raises sqlite3.Error.
+    """
     row = (0, *state[:3], *chain.from_iterable(totals), _state_crc(state, totals))
     connection.execute(f"INSERT OR REPLACE INTO state (id, {STATE}) VALUES ({', '.join('?' * len(row))})", row)
 
@@ -236,9 +244,10 @@ def remove(
     bounds: Mapping[str, Any] | Sequence[Any],
     name: str,
 ) -> Total:
-    """Delete the rows of `table` that match `which`, update the stored `Totals`, and return their count and CRC sum.
+    """Delete the rows of a store's `table` that match the SQL condition `which`.
 
-    `rows` is the SQL expression that counts them. Call this inside a transaction. Raises DamagedStore, sqlite3.Error.
+    The table's stored row count and CRC sum are updated, and those of the deleted rows are returned. `rows` is the SQL
+    expression that counts them. Call this inside a transaction. Raises DamagedStore, sqlite3.Error.
     """
     found = connection.execute(f"SELECT {rows}, coalesce(sum(crc), 0) FROM {table} WHERE {which}", bounds)
     gone = checked_total(found.fetchone(), name)

@@ -20,7 +20,10 @@ _PIECE_BYTES = 1 << 20
 
 
 class Image(Protocol):
-    """The bytes of a database, separate from the live store. It has a single user. Methods may raise OSError."""
+    """A temporary copy of a store's SQLite database, such as a snapshot that is being sent or received.
+
+    It has a single user. Its methods may raise OSError.
+    """
 
     @property
     def name(self) -> str: ...
@@ -29,42 +32,45 @@ class Image(Protocol):
     def size(self) -> int: ...
 
     def read(self, offset: int, length: int) -> bytes:
-        """Return the bytes in [offset, offset + length), or fewer if the image ends earlier."""
+        """Return the database copy's bytes in [offset, offset + length), or fewer if it ends earlier."""
 
     def write(self, offset: int, data: bytes) -> None:
-        """Write `data` at `offset`, extending the image if necessary."""
+        """Write `data` at `offset` of the database copy, extending it if necessary."""
 
     def sync(self) -> None:
-        """Make the image's content durable."""
+        """Sync the database copy to disk."""
 
     def open(self) -> sqlite3.Connection:
-        """Open the image as a database. Commits are part of the image once `close` has been called."""
+        """Open the database copy with SQLite. Its bytes include the commits once `close` has been called."""
 
     def close(self, connection: sqlite3.Connection) -> None:
         """Close a connection that `open` returned."""
 
     def verify(self) -> int:
-        """Verify the whole image and return its applied slot. Raises DamagedStore, StoreError."""
+        """Verify all checksums in the database copy, and return the last log slot that it includes.
+
+        Raises DamagedStore, StoreError.
+        """
 
     def remove(self) -> None:
-        """Delete the image."""
+        """Delete this temporary copy of the database."""
 
 
 class ImageSource(Protocol):
-    """The part of `ConnectionFactory` that copies a store."""
+    """A shard's SQLite store, as an interface for making snapshots and other copies of it."""
 
     @property
     def name(self) -> str: ...
 
     def copy(self) -> Image:
-        """Copy the last checkpoint into an image next to the store. Raises sqlite3.Error, OSError."""
+        """Copy the store's committed content into a new temporary database. Raises sqlite3.Error, OSError."""
 
     def copy_into(self, target: sqlite3.Connection) -> None:
-        """Copy the last checkpoint into the empty database `target`. Raises sqlite3.Error."""
+        """Copy the store's committed content into the empty database `target`. Raises sqlite3.Error."""
 
 
 class Snapshot(NamedTuple):
-    """A copy of the checkpoint at `slot`. `digest` is the SHA-256 hash of the image."""
+    """A copy (`image`) of a shard's store as of the log slot `slot`, with its SHA-256 hash (`digest`)."""
 
     slot: int
     digest: bytes
@@ -72,7 +78,7 @@ class Snapshot(NamedTuple):
 
 
 def take(source: ImageSource) -> Snapshot:
-    """Copy the last checkpoint, and verify the copy so that damage cannot spread to other replicas.
+    """Take a snapshot of a shard's store, and verify it so that damage cannot spread to other replicas.
 
     This may run in any thread, concurrently with flushes. Raises DamagedStore, StoreError, OSError.
     """
@@ -88,10 +94,10 @@ def take(source: ImageSource) -> Snapshot:
 
 
 def copy_for_child(source: ImageSource, group: int, image: Image, owner: Owner) -> None:
-    """Durably copy the last checkpoint of `group` into the empty `image` of another group, which `owner` names.
+    """Create the store of a shard that was split from `group`, by copying that group's store into `image`.
 
-    The source must not be written during the copy. The rows are not verified during the copy, but when they are read.
-    Raises StoreError, OSError.
+    `image` must be empty, and `owner` names the new shard. The source must not be written during the copy. The rows are
+    not verified during the copy, but when they are read. Raises StoreError, OSError.
     """
     try:
         connection = image.open()
@@ -120,7 +126,7 @@ def records_in(image: Image) -> Mapping[bytes, bytes]:
 
 
 def digest_of(image: Image) -> bytes:
-    """Return the 32-byte SHA-256 hash of the whole image."""
+    """Return the SHA-256 hash of all bytes of a store's copy, such as a snapshot."""
     digest = hashlib.sha256()
     for piece in _pieces(image):
         digest.update(piece)
@@ -155,7 +161,7 @@ def _pieces(image: Image) -> Iterator[bytes]:
 
 
 class FileImage:
-    """An `Image` in a file next to the store. The file is opened separately for each operation."""
+    """A temporary copy of a store's database in a file. The file is opened separately for each operation."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -201,7 +207,7 @@ class FileImage:
 
 
 class MemoryImage:
-    """An `Image` in memory."""
+    """A temporary copy of a store's database in memory, for the simulator and tests."""
 
     def __init__(self, data: bytes = b"", *, name: str) -> None:
         self.name = name

@@ -19,8 +19,10 @@ from ostraka_server.disk.store.errors import DamagedStore
 T = TypeVar("T")
 
 ROWS_MAX = 1024
-"""The maximum number of rows in a statement. Each has up to 7 parameters, and SQLite allows 32,766 parameters. Larger
-statements are no faster."""
+"""The maximum number of rows that one SQL statement writes or names.
+
+Each row has up to 7 parameters, and SQLite allows 32,766 parameters. Larger statements are no faster.
+"""
 
 
 def parts(items: Sequence[T]) -> Iterator[Sequence[T]]:
@@ -57,7 +59,7 @@ def transaction(connection: sqlite3.Connection) -> Iterator[sqlite3.Connection]:
 
 @contextmanager
 def reading(connection: sqlite3.Connection) -> Iterator[None]:
-    """Run the `with` block in a read transaction, so that all its reads see the same checkpoint."""
+    """Run the `with` block in a SQLite read transaction, so that all its reads see the same state."""
     if connection.in_transaction:  # An enclosing block already has a transaction.
         yield
         return

@@ -1,5 +1,4 @@
-"""The checkpoint of one group's state machine. The log makes writes durable, and the store avoids replaying all of
-it."""
+"""The SQLite store that holds a shard's checkpoint, so that a restart need not replay the whole Paxos log."""
 
 from __future__ import annotations
 
@@ -42,7 +41,7 @@ _SIZES = "page_count", "freelist_count", "page_size"
 
 
 class Store:
-    """An open checkpoint. It serves reads as the `machine.Base`, and receives the machine's flushes.
+    """A shard's checkpoint in SQLite. It serves the state machine's reads and stores its changes.
 
     `write`, `reclaim`, `delete_outside`, `trim`, `checkpoint` and `close_writer` may be called from any thread, one
     call at a time. All other methods belong to the thread that opened the store, and can run concurrently with those.
@@ -55,9 +54,9 @@ class Store:
         self._name = factory.name
         self._writer, self._reader = connections
         self.rows = self.past_rows = 0
-        """The numbers of current rows and of old versions in the last checkpoint."""
+        """The numbers of current rows and of old row versions in the store."""
         self.level = 0
-        """The feature level of the last checkpoint."""
+        """The shard's feature level (format version) as of the last write to the store."""
         self.has_slack = False
         """Whether the files hold unused space that `trim` would return to the file system."""
 
@@ -84,7 +83,7 @@ class Store:
         return store
 
     def state(self) -> MachineState | None:
-        """Return the machine's state as of the last write, or None if nothing has been written."""
+        """Return the shard's applied slot, revision, state hash and feature level, or None for an empty store."""
         with translating_errors(self._name), reading(self._reader):
             state = read_state(self._reader, self._name)[0]
             return None if state is None else state._replace(level=level_of(self._reader))
@@ -95,7 +94,7 @@ class Store:
             return installed_slot(self._reader)
 
     def records(self) -> Mapping[bytes, bytes]:
-        """Return all metadata records (the machine's state other than rows), by name."""
+        """Return all metadata records of the shard, such as its leases and sessions, by name."""
         with translating_errors(self._name):
             rows = self._reader.execute(f"SELECT {RECORD} FROM record ORDER BY name").fetchall()
         return dict(checked_record(row, self._name) for row in rows)
@@ -146,10 +145,7 @@ class Store:
             yield merge_overlay(ended_too, current, descending=descending)
 
     def count(self, start: bytes, end: bytes | None) -> tuple[int, int]:
-        """Return the number of keys in `[start, end)`, and the applied slot of the checkpoint that was counted.
-
-        The slot is 0 if nothing has been written.
-        """
+        """Return the number of keys in `[start, end)`, and the last log slot that the store includes (or 0)."""
         where, bounds = _between(start, end)
         return self._count(f"SELECT count(*) FROM kv WHERE {where}", bounds)
 
@@ -162,7 +158,7 @@ class Store:
         return row[0] if row is not None and start < row[0] else None
 
     def count_at(self, start: bytes, end: bytes | None, revision: int) -> tuple[int, int]:
-        """Return the number of keys in `[start, end)` at `revision`, and the applied slot of the checkpoint."""
+        """Return the number of keys in `[start, end)` at `revision`, and the last log slot that the store includes."""
         where, bounds = _between(start, end)
         query = f"SELECT count(*) FROM kv WHERE {where} AND mod_revision <= :revision"
         with translating_errors(self._name), reading(self._reader):
@@ -170,7 +166,7 @@ class Store:
             return current + past.count(self._reader, start, end, revision, self._name), slot
 
     def write(self, delta: Delta) -> None:
-        """Apply `delta` atomically. If the store has already reached the delta's slot, do nothing.
+        """Write a batch of the shard's changes in one transaction, unless the store already includes them.
 
         The write is not synced, because the log can replay it after a power loss.
         """
@@ -192,9 +188,9 @@ class Store:
         self.level = after.level
 
     def reclaim(self, compact_revision: int, blocks_max: int) -> bool:
-        """Remove up to `blocks_max` blocks of versions that ended by `compact_revision`. Return whether more remain.
+        """Delete up to `blocks_max` blocks of old row versions that ended by `compact_revision`.
 
-        The last checkpoint must already contain that compaction.
+        Return whether more remain. The compaction to that revision must already have been written to the store.
         """
         with translating_errors(self._name):
             more = past.reclaim(self._writer, compact_revision, blocks_max, self._name)
@@ -241,7 +237,10 @@ class Store:
         return int((sizes[0] - sizes[1]) * sizes[2])
 
     def checkpoint(self) -> int | None:
-        """Make all writes durable and return the durable applied slot, or None if a reader prevented this."""
+        """Sync the store to disk, and return the last log slot that it includes.
+
+        Return None if an open read transaction prevented the sync.
+        """
         with translating_errors(self._name):
             state, _ = read_state(self._writer, self._name)
             durable = self._factory.save(self._writer)
@@ -253,12 +252,12 @@ class Store:
         self.close_writer()
 
     def close_reader(self) -> None:
-        """Perform the first half of `close`, which does not block."""
+        """Close the store's read connection. This does not block, and must precede `close_writer`."""
         if self._reader is not self._writer:
             self._reader.close()
 
     def close_writer(self) -> None:
-        """Perform the second half of `close`, which may block on disk I/O."""
+        """Close the store's write connection, after `close_reader`. This may block on disk I/O."""
         self._writer.close()
 
     @contextmanager
@@ -287,8 +286,7 @@ class Store:
 
 
 def _batches(cursor: sqlite3.Cursor) -> Iterator[list[Any]]:
-    """Yield batches that double in size up to BATCH_ROWS, so a short read fetches at most twice the rows that it
-    uses."""
+    """Yield a cursor's rows in batches that double in size up to BATCH_ROWS, so short reads fetch little."""
     size = 1
     while rows := cursor.fetchmany(size):
         yield rows

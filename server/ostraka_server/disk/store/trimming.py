@@ -8,8 +8,10 @@ from ostraka_server.disk.store.factory import ConnectionFactory
 from ostraka_server.disk.store.past import release_pages
 
 _WAL_BYTES = 8 << 20
-"""Releasing pages writes to the WAL, so it waits while the WAL file is this large. This bounds the extra space that
-trimming needs, even while a reader prevents the WAL from being truncated."""
+"""The size of SQLite's WAL at which shrinking a store pauses, because releasing pages writes to the WAL.
+
+This bounds the extra space that shrinking needs, even while a reader prevents the WAL from being truncated.
+"""
 
 _INCREMENTAL = 2
 """The value of `PRAGMA auto_vacuum` with which free pages can be released."""
@@ -22,9 +24,12 @@ def has_slack(writer: sqlite3.Connection, factory: ConnectionFactory) -> bool:
 
 
 def trim(writer: sqlite3.Connection, factory: ConnectionFactory, pages_max: int) -> None:
-    """Take one step: either release up to `pages_max` free pages, or truncate the files. Never waits for a reader.
+    """Take one step of shrinking a store: release up to `pages_max` free pages, or truncate its files.
 
-    Raises sqlite3.Error, OSError."""
+    This never waits for a reader. Raises sqlite3.Error, OSError.
+
+    Raises sqlite3.Error, OSError.
+    """
     pages = min(_releasable_pages(writer), pages_max)
     if pages and factory.wal_size < _WAL_BYTES:
         release_pages(writer, pages)

@@ -18,11 +18,13 @@ from ostraka_server.disk.store.errors import UNDERLYING, DamagedStore, StoreErro
 from ostraka_server.disk.store.schema import Totals, read_state
 
 SOUND, FAILED, DAMAGED = 0, 1, 2
-"""The exit codes of `python -m ostraka_server.disk.store`."""
+"""The exit codes of the subprocess that verifies a store: it is intact, could not be checked, or is damaged."""
 
 
 def verify(connection: sqlite3.Connection, name: str) -> int:
-    """Verify the store `name` and return its applied slot. Raises DamagedStore, StoreError.
+    """Verify all checksums in the store `name`, and return the last log slot that it includes.
+
+    Raises DamagedStore, StoreError.
 
     The store must not be written during the verification.
     """
@@ -42,9 +44,10 @@ def verify(connection: sqlite3.Connection, name: str) -> int:
 
 
 def verify_file(path: Path) -> int:
-    """Run `verify` on a file in a subprocess. Any thread may call this. Raises DamagedStore, StoreError, OSError.
+    """Verify a store's file in a subprocess, and return the last log slot that it includes.
 
-    A thread would compete with the event loop for the GIL and wait up to 5 ms for each row (see `statements.py`).
+    Any thread may call this. A subprocess is used because a thread would compete with the event loop for the GIL and
+    wait up to 5 ms for each row. Raises DamagedStore, StoreError, OSError.
     """
     command = (sys.executable, "-P", "-m", "ostraka_server.store", str(path))
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
@@ -93,7 +96,7 @@ class _Order:
         self._last: tuple[Any, ...] = ()
 
     def follow(self, places: tuple[Any, ...]) -> None:
-        """Check the keys of the next rows. Raises DamagedStore."""
+        """Check that a table's next keys (`places`) continue in strictly increasing order. Raises DamagedStore."""
         places = self._last + places
         try:
             if all(map(lt, places, islice(places, 1, None))):

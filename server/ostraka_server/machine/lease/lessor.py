@@ -114,7 +114,7 @@ class Lessor:
         return self.leases.attached.get(row.key, 0)
 
     def lease_for(self, request: LeasedPutRequest, more: int = 0) -> Lease | Rejected:
-        """Return the lease that a put names, or an error if it does not exist or cannot hold the key plus `more` bytes."""
+        """Return the lease that a put names, or an error if it is gone or cannot hold the key plus `more` bytes."""
         lease = self.leases.get(request.lease)
         if lease is None:
             return no_such_lease(request.lease)
@@ -253,7 +253,7 @@ class Lessor:
     def proclaim(self, request: ProclaimRequest, revision: int, digest: StateDigest) -> Applied:
         lock, token = self.locks.get(request.name), self.locks.token(request.name)
         if lock is None or lock.holder is None or not token or token != request.token:
-            why = f"lock {request.name!r} is not held with token {request.token}"
+            why = f"lock {request.name!r} is not held with token {request.token}: acquire it again first"
             return Rejected(common_pb2.FENCED, why, token=token), revision
         revision += 1
         self.locks.proclaim(lock, lock.holder, request.value, revision)
@@ -308,7 +308,8 @@ def position_of(lock: Lock, owner: int) -> int:
 def no_such_lease(lease: int) -> Rejected:
     """Build the error for a lease that was never granted or has ended."""
     return Rejected(
-        common_pb2.NO_SUCH_LEASE, f"lease {lease} does not exist: it was never granted, has expired or was revoked"
+        common_pb2.NO_SUCH_LEASE,
+        f"lease {lease} does not exist: it was never granted, has expired or was revoked. Grant a new lease",
     )
 
 

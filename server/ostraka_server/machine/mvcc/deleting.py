@@ -29,7 +29,7 @@ DELETE_PREV_BYTES_MAX = 3 << 20
 
 
 class ToDelete(NamedTuple):
-    """The rows that a delete request removes, including their values, and the estimated memory needed to delete them."""
+    """The rows that a delete request removes, with their values, and the estimated memory needed to delete them."""
 
     rows: Sequence[Row]
     size: int

@@ -52,5 +52,7 @@ class History:
 
 
 def _future(revision: int, current: int) -> Rejected:
-    message = f"revision {revision} does not exist yet: the shard is at revision {current}"
+    message = (
+        f"revision {revision} does not exist yet: the shard is at revision {current}, so use that or an earlier one"
+    )
     return Rejected(common_pb2.FUTURE_REVISION, message)

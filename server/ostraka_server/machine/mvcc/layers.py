@@ -1,4 +1,4 @@
-"""Reads and writes a shard's rows through three layers: recent changes in memory, a cache, and the checkpoint on disk."""
+"""Accesses a shard's rows through three layers: recent changes in memory, a cache, and the checkpoint on disk."""
 
 from __future__ import annotations
 

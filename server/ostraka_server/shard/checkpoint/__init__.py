@@ -1,1 +1,1 @@
-"""Writes applied state to the store, and discards old versions."""
+"""Writes a shard's applied state to its SQLite store in the background, and discards old row versions."""

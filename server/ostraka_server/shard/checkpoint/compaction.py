@@ -23,7 +23,7 @@ MIN_SHARE_DIVISOR = 10
 
 
 class HistoryLimits(Protocol):
-    """How much history is kept. A value of 0 disables that limit."""
+    """How much of a shard's history automatic compaction keeps, by age and by revisions. 0 disables a limit."""
 
     @property
     def age_ms(self) -> int: ...
@@ -32,7 +32,7 @@ class HistoryLimits(Protocol):
 
 
 def due(machine: Machine, unix_ms: int, limits: HistoryLimits) -> int | None:
-    """Return the revision to compact to at this time, or None if too little would be discarded."""
+    """Return the revision to which a shard's history should be compacted, or None if that would discard too little."""
     revision = machine.revision
     by_age = machine.revision_at(unix_ms - limits.age_ms) if limits.age_ms else 1
     by_number = revision - limits.revisions if limits.revisions else 1
@@ -41,7 +41,7 @@ def due(machine: Machine, unix_ms: int, limits: HistoryLimits) -> int | None:
 
 
 class Compactor:
-    """Proposes the compactions of one group while its replica is the leader."""
+    """Periodically compacts the revision history of one shard, while this replica is its leader."""
 
     def __init__(self, group: Group, limits: HistoryLimits, clock: Clock, wall: WallClock) -> None:
         self._group = group
@@ -50,7 +50,7 @@ class Compactor:
         self._wall = wall
 
     async def run(self) -> None:
-        """Check periodically until cancelled."""
+        """Check every `CHECK_INTERVAL_S` whether the shard's history needs a compaction, and propose it if so."""
         while True:
             await self._clock.sleep(CHECK_INTERVAL_S)
             self._compact_if_due()

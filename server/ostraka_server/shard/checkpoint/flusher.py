@@ -1,8 +1,8 @@
-"""Writes the applied changes of a state machine to its store, many entries per transaction.
+"""Writes the applied changes of a shard to its SQLite store, many log entries per transaction.
 
-The log makes a write durable and the store is only a checkpoint, so nothing waits for a flush except a machine that has
-reached its limit of unflushed changes. A failed write stops the node, and the changes are replayed from the log at the
-next start. If the store turns out to be damaged, only that replica's state is lost.
+The Paxos log makes a write durable and the store is only a checkpoint, so nothing waits for a flush except a shard that
+has reached its limit of unflushed changes. A failed write stops the node, and the changes are replayed from the log at
+the next start. If the store turns out to be damaged, only that replica's state is lost.
 """
 
 from __future__ import annotations
@@ -21,22 +21,25 @@ from ostraka_server.values import Delta
 
 
 class Checkpoint(Protocol):
-    """The store of a state machine. Its methods block, so they are called in the store's thread."""
+    """The interface for writing to a shard's on-disk store. Its methods block, so they run in a worker thread."""
 
     def write(self, delta: Delta) -> None:
-        """Write the changes in one transaction. On any failure, raise an exception and change nothing."""
+        """Write a batch of a shard's changes to its store atomically. On failure, raise and change nothing."""
 
     def checkpoint(self) -> int | None:
-        """Make all writes durable. Return the applied slot that is now durable, or None if that is unknown."""
+        """Sync the store to disk. Return the last log slot that it durably includes, or None if that is unknown."""
 
     def reclaim(self, compact_revision: int, blocks_max: int) -> bool:
-        """Remove up to `blocks_max` blocks of compacted versions. Return whether more remain."""
+        """Delete up to `blocks_max` blocks of row versions that compaction made obsolete.
+
+        Return whether more remain.
+        """
 
     def delete_outside(self, start: bytes, end: bytes, rows_max: int) -> bool:
         """Remove up to `rows_max` rows whose keys are not in [start, end). Return whether more remain."""
 
     def trim(self, pages_max: int) -> bool:
-        """Take one step of returning unused space to the file system. Return whether another should follow."""
+        """Return up to `pages_max` unused pages of the store to the file system. Return whether to call this again."""
 
     @property
     def has_slack(self) -> bool:
@@ -44,15 +47,15 @@ class Checkpoint(Protocol):
 
     @property
     def rows(self) -> int:
-        """The number of current rows."""
+        """The number of keys in the store, not counting their old versions."""
 
     @property
     def past_rows(self) -> int:
-        """The number of old versions."""
+        """The number of old (overwritten or deleted) row versions in the store."""
 
     @property
     def level(self) -> int:
-        """The shard's feature level as of the last write."""
+        """The shard's feature level (format version) as of the last write to the store."""
 
 
 class Held(Protocol):
@@ -65,7 +68,7 @@ class Held(Protocol):
 
 
 class HoldingLog(Protocol):
-    """The queries of the acceptor log that are safe at any time, including during a sync."""
+    """Reports how much of a group's Paxos log is kept on disk. Its methods are safe to call during a sync."""
 
     def held(self, group: int) -> Held: ...
     def base(self, group: int) -> int: ...
@@ -100,7 +103,10 @@ class Retention:
 
     @property
     def surplus(self) -> int:
-        """The number of oldest entries to truncate, assuming that all have the same size, or 0 within the limits."""
+        """How many of the oldest log entries to truncate to reach half the retention limits, or 0 if within them.
+
+        The estimate assumes that all entries have the same size.
+        """
         held = self._log.held(self._group)
         share = min(self._entries_max / max(1, held.entries), self._bytes_max / max(1, held.bytes))
         return 0 if share >= 1 else held.entries - int(held.entries * share / 2)
@@ -116,7 +122,10 @@ class Retention:
 
 
 class Flusher:
-    """Flushes one group in the background. With a `retention`, it also truncates that group's log."""
+    """Writes one shard's applied changes to its store in the background.
+
+    With `retention`, it also truncates the log.
+    """
 
     def __init__(
         self,
@@ -141,13 +150,13 @@ class Flusher:
         self.busy = asyncio.Lock()
         """Held while the store is being written or replaced."""
         self.flushed = asyncio.Event()
-        """Set after each flush, and whenever the store may have been replaced."""
+        """An event that is set after changes were written to the store, and whenever it may have been replaced."""
         self.flush_seconds = seconds()
         self.checkpoint_seconds = seconds()
-        """The durations of flushes and of checkpoints. Both include the wait for the thread that all stores share."""
+        """The durations of writes to the store and of its syncs, including the wait for the shared worker thread."""
 
     def on_applied(self) -> None:
-        """Schedule a flush if the machine has unflushed changes."""
+        """Schedule a write to the store if the log entries just applied have left changes in memory."""
         if self._applier.lost:  # Nothing can be written until the store has been replaced.
             return
         machine = self._applier.machine
@@ -161,12 +170,12 @@ class Flusher:
             self._urgent.set()
 
     def hurry(self) -> None:
-        """Make `run` flush immediately."""
+        """Make the background task write the shard's changes to its store now, instead of after the interval."""
         self._work.set()
         self._urgent.set()
 
     async def run(self) -> None:
-        """Flush until cancelled: one interval after an entry was applied, or immediately after many changes."""
+        """Write the shard's changes to its store until cancelled: after an interval, or sooner if many accumulate."""
         while True:
             await self._work.wait()
             timer = self._clock.call_at(self._clock.now() + self._interval_s, self._urgent.set)
@@ -181,7 +190,7 @@ class Flusher:
             self.on_applied()
 
     async def flush(self) -> None:
-        """Write all changes applied so far.
+        """Write all changes that the shard has applied so far to its store.
 
         If this is cancelled, the next call first repeats the interrupted write, which is idempotent.
         """
@@ -195,10 +204,10 @@ class Flusher:
 
     @asynccontextmanager
     async def frozen_at_split(self) -> AsyncIterator[bool]:
-        """Flush the state directly after a split, resume applying, and keep the store unchanged while it is copied.
+        """Write the shard's state at a split to its store, and block further writes while the store is copied.
 
-        The context yields False if the replica has no usable store. If it ends with an exception, the store stays
-        frozen.
+        Log entries are applied again as soon as that state has been captured. The context yields False if the replica
+        has no usable store. If it ends with an exception, writes to the store stay blocked.
         """
         async with self.busy:
             self._applier.is_store_frozen = True
@@ -208,7 +217,7 @@ class Flusher:
         self.on_applied()
 
     async def _write_all(self, on_captured: Callable[[], None] = lambda: None) -> None:
-        """Write all changes. `on_captured` is called once further entries can no longer become part of this flush."""
+        """Write all applied changes to the store. `on_captured` is called once the set of changes is fixed."""
         await self._write()
         if not self._applier.lost:  # A lost machine may have applied a part of an entry.
             self._delta = self._applier.machine.begin_flush()
@@ -217,7 +226,7 @@ class Flusher:
 
     @asynccontextmanager
     async def idle(self) -> AsyncIterator[None]:
-        """Prevent flushes while the context is active, so that the store and the machine can be replaced."""
+        """Block writes to the store while the context is active, so that it and the state machine can be replaced."""
         async with self.busy:
             self._delta = None
             yield

@@ -15,22 +15,22 @@ from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.checkpoint.flusher import Checkpoint, Flusher
 
 BATCH_BLOCKS_MIN, BATCH_BLOCKS_MAX = 1, 128
-"""The bounds on the blocks of old versions that one batch removes. Batches start small and grow while they are fast.
+"""The minimum and maximum number of blocks of compacted row versions that one cleanup step deletes.
 
-A block holds 64 small rows, or one row of 1 MiB.
+Steps start small and grow while they are fast. A block holds 64 small rows, or one row of 1 MiB.
 """
 
 BLOCK_ROWS = 64
-"""The number of other shards' rows whose removal counts as much as that of one block of old versions."""
+"""How many rows left over from a split a cleanup step may delete in place of one block of old row versions."""
 
 BLOCK_PAGES = 32
-"""The number of free pages whose release counts as much as the removal of one block of old versions."""
+"""How many free SQLite pages a cleanup step may release in place of deleting one block of old row versions."""
 
 BATCH_S = 0.02
-"""If a batch of removals takes longer than this, the next batch is half as large."""
+"""The target duration of one step of deleting obsolete rows. After a slower step, the next is half as large."""
 
 PAUSE_S = 0.05
-"""The pause between two batches of removals.
+"""The pause between two steps of deleting obsolete rows from a store.
 
 It allows about 150,000 small rows per second, faster than history can grow.
 """
@@ -51,13 +51,16 @@ class Reclaimer:
         self._runner = runner
         self._clock = clock
         self._done: tuple[Checkpoint, int, tuple[bytes, bytes]] | None = None
-        """The store, compact revision and key range for which all garbage has been removed."""
+        """The store, compaction revision and key range for which all obsolete rows were last found to be deleted."""
         self._blocks = BATCH_BLOCKS_MIN
         self._next_trim_at = clock.now()
         self.batch_seconds = seconds()
 
     async def run(self) -> None:
-        """Free space until cancelled: at the start, after each flush, and when postponed shrinking of files is due."""
+        """Delete obsolete rows and shrink the store's files until cancelled.
+
+        This runs after each write to the store.
+        """
         flushed = self._flusher.flushed
         while True:
             while await self._batch():
@@ -84,10 +87,9 @@ class Reclaimer:
         )
 
     async def _batch(self) -> bool:
-        """Run one batch of removals, and return whether another should follow.
+        """Take one step of deleting obsolete rows or shrinking the store's files. Return whether more work remains.
 
-        All garbage is removed before the files are trimmed, because trimming would move pages that are about to be
-        freed.
+        Rows are deleted first, because shrinking would move pages that are about to be freed.
         """
         async with self._flusher.busy:
             if not self._may_write:
@@ -100,7 +102,7 @@ class Reclaimer:
                 return False
 
     async def _remove_garbage(self, store: Checkpoint) -> bool:
-        """Remove one batch of compacted versions or other shards' rows. Return False if none can be left."""
+        """Delete some compacted row versions and rows left over from a split. Return False if none were left."""
         machine = self._applier.machine
         revision, (start, end) = machine.reclaimable_revision, machine.flushed_range
         done = (store, revision, (start, end))
@@ -125,7 +127,7 @@ class Reclaimer:
         return more
 
     async def _timed(self, step: Callable[[], bool]) -> bool:
-        """Run `step` in the store's thread, and adapt the batch size to the time that it took."""
+        """Run one cleanup `step` in the store's thread, and adapt the size of later steps to its duration."""
         began = self._clock.now()
         more = await self._runner.run(step)
         took = self._clock.now() - began

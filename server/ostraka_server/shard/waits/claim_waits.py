@@ -66,13 +66,14 @@ class ClaimWaits:
         """The names of recently aborted transaction attempts, oldest first."""
         self._last_id = 0
         self._checked_state: tuple[int, int] | None = None
-        """The machine and slot at which `take_unblocked` last ran. Running it again there would find nothing."""
+        """The state machine's id and applied slot when the waiting calls were last checked, to skip a repeated check.
+        """
 
     def __len__(self) -> int:
         return len(self._waiting)
 
     def take_read(self, call: Call, machine: Machine) -> bool:
-        """Hold a read if it conflicts with an unfinished cross-shard transaction. Return whether it was taken."""
+        """Queue a read if it conflicts with an unfinished cross-shard transaction. Return whether it was queued."""
         if not machine.staging.claims or _ignores_claims(call):
             return False
         wanted = machine.claims_of(call.spec, call.request)
@@ -82,7 +83,10 @@ class ClaimWaits:
         return True
 
     def take_new_write(self, call: Call, machine: Machine) -> bool:
-        """Hold or reject a new write if it conflicts with a waiting call. Return whether it was taken."""
+        """Queue or reject a new write that conflicts with an earlier waiting call, so that it cannot overtake it.
+
+        Return False if there is no conflict and the caller must propose the write.
+        """
         if call.spec is RESOLVE and not call.parsed.resolve.staged:
             self._abort(name_of(call.parsed.resolve.attempt))
         elif call.spec is STAGE and self._reject_if_aborted(call):
@@ -129,7 +133,7 @@ class ClaimWaits:
         return unblocked
 
     def take_all(self, *, only_for_leader: bool = False) -> list[Call]:
-        """Remove and return all calls, or only those that a follower cannot serve."""
+        """Remove and return the calls that wait for transactions: all of them, or only those that need the leader."""
         return [self._release(call) for call in list(self._waiting) if not (only_for_leader and call.spec.any_replica)]
 
     def _hold(self, call: Call, claims: Sequence[Claim]) -> None:
@@ -170,7 +174,9 @@ class ClaimWaits:
     def _reject_if_aborted(self, call: Call) -> bool:
         is_aborted = call.spec is STAGE and name_of(call.parsed.stage.attempt) in self._aborted
         if is_aborted:
-            call.respond(errors.claimed("the transaction was aborted before this shard staged it: retry it"))
+            call.respond(
+                errors.claimed("the transaction was aborted before this shard prepared it: retry the transaction")
+            )
         return is_aborted
 
 

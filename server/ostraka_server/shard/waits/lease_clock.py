@@ -1,10 +1,12 @@
-"""The group time, by which leases expire (`machine/lease/leases.py`). The leader writes it into its entries.
+"""The replicated clock by which leases expire, called the group time. The leader writes it into log entries.
 
-A new leader continues from the time that the machine had at its barrier (its first new entry), and advances it with its
-own clock. Group time therefore never runs faster than that clock, and stands still between two leaders. A lease may
-expire late, never early.
+A new leader continues from the group time that the shard had after applying that leader's first new entry, and advances
+it with its own clock. Group time therefore never runs faster than that clock, and stands still between two leaders. A
+lease may expire late, never early.
 
-Rule 1. Once the leader has applied its barrier, each entry with commands carries the time at which it was proposed.
+Rule 1. Once the leader has applied its first new entry, each entry with commands carries the time at which it was
+proposed.
+
 Rule 2. While leases exist, the leader proposes an entry as soon as one of them has expired, and at least every
 `tick_s`, so that the next leader does not start far behind.
 """
@@ -16,7 +18,7 @@ from math import inf
 from ostraka_server.values import Ballot
 
 ROUNDING_S = 1e-6
-"""Added to an expiry time, so that floating-point error cannot leave the group time 1 ms short of it."""
+"""A margin added to a lease's expiry timer, so that floating-point error cannot make it fire 1 ms early."""
 
 
 class LeaseClock:
@@ -24,7 +26,7 @@ class LeaseClock:
 
     def __init__(self, tick_s: float) -> None:
         self.ballot: Ballot | None = None
-        """The ballot under which the clock runs, or None if it is stopped."""
+        """The Paxos ballot under which this replica leads and advances the lease clock, or None if it does not."""
         self._tick_s = tick_s
         self._started_at = self._stamped_at = 0.0
         self._started_ms = 0
@@ -35,12 +37,12 @@ class LeaseClock:
         return self.ballot is not None
 
     def start(self, ballot: Ballot, time_ms: int, now: float) -> None:
-        """Start at `time_ms`, the time of the machine after it has applied the leader's first new entry."""
+        """Start the lease clock on a new leader at `time_ms`, the last lease time that the shard has applied."""
         self.ballot, self._started_ms = ballot, time_ms
         self._started_at = self._stamped_at = now
 
     def stop(self) -> None:
-        """Stop, because the leadership has ended."""
+        """Stop the clock that expires leases, because this replica is no longer the leader."""
         self.ballot = None
 
     def ms(self, now: float) -> int:
@@ -53,7 +55,11 @@ class LeaseClock:
         return self.ms(now)
 
     def due_at(self, next_expiry_ms: int | None) -> float:
-        """Return when, on the node's clock, the next entry is due if the next lease expires at this group time."""
+        """Return when, on the node's clock, the leader must next propose a log entry to advance the lease time.
+
+        `next_expiry_ms` is the lease time of the next expiry. The result is infinite if it is None or this clock is
+        stopped.
+        """
         if self.ballot is None or next_expiry_ms is None:
             return inf
         expires_at = self._started_at + (next_expiry_ms - self._started_ms) / 1000 + ROUNDING_S

@@ -26,11 +26,11 @@ from ostraka_server.machine import Change, LockChange, Locks
 ABSENT_S = 3.0
 
 Waiter = tuple[bytes, int]
-"""The name of a lock and the ID of an owner."""
+"""Identifies a client that waits for a lock: the lock's name and the client's owner id."""
 
 
 class LockWaits:
-    """The long polls of one replica, while it is the leader."""
+    """Holds the long-poll calls that wait for locks on a shard's leader, and detects waiters that stop polling."""
 
     def __init__(self, clock: Clock, status: Callable[[Call], Reply]) -> None:
         """Create the registry of the long polls that wait for locks on one replica.
@@ -43,9 +43,9 @@ class LockWaits:
         self._waiters: dict[Waiter, Call] = {}
         self._watches: defaultdict[bytes, dict[Call, None]] = defaultdict(dict)
         self._absent: dict[Waiter, float] = {}
-        """For each lock waiter that has no long poll on this node, the time since when, oldest first."""
+        """Maps each lock waiter that has no long poll on this node to the time when it became absent, oldest first."""
         self._granted: dict[Waiter, bool] = {}
-        """The waiters that were granted a lock while they had no long poll, and whether its release was proposed."""
+        """Maps each absent waiter that was granted its lock to whether releasing that lock has been proposed."""
 
     def start(self, locks: Locks, now: float) -> None:
         """Start the eviction timeout of every lock waiter, because this replica has just become the leader."""
@@ -95,7 +95,7 @@ class LockWaits:
 
     @property
     def next_eviction_at(self) -> float:
-        """The time at which `take_absent` next returns a waiter."""
+        """The time at which the next lock waiter that has stopped polling must be removed from its queue."""
         return next(iter(self._absent.values()), inf) + ABSENT_S
 
     def take_absent(self, now: float) -> Sequence[ReleaseRequest]:
@@ -115,7 +115,7 @@ class LockWaits:
         ]
 
     def take_foreign(self, is_own: Callable[[bytes], bool]) -> list[Call]:
-        """Forget the locks whose names are not `is_own`, and remove and return their calls."""
+        """Stop tracking locks for which `is_own` is false, as after a split, and return their long polls."""
         calls = self._polls.take(lambda call: not is_own(_lock_name(call)))
         for call in calls:
             self._on_drop(call, None)
@@ -124,7 +124,7 @@ class LockWaits:
         return calls
 
     def take_all(self) -> list[Call]:
-        """Forget all locks, and remove and return all calls."""
+        """Stop tracking all locks, as when leadership ends, and return the long polls that waited for them."""
         return self.take_foreign(lambda name: False)
 
     def _respond(self, call: Call) -> None:

@@ -1,4 +1,4 @@
-"""The interface through which a `Group` handles calls that wait for transactions, locks and leases."""
+"""Connects a shard's replica (`Group`) to the calls that wait for transactions, locks and leases."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ log = logging.getLogger("ostraka.locks")
 
 
 class Waits:
-    """Holds the calls of one replica that wait for something other than consensus.
+    """Holds one replica's calls that wait for cross-shard transactions or locks, and drives lease expiry.
 
-    The group offers each call at three points: when it arrives (`take_new`), before it is read (`take_read`), and after
-    it was applied (`take_applied`). If one of these returns True, this object is now responsible for the call.
+    The replica offers each call at three points: when it arrives (`take_new`), before it is read (`take_read`), and
+    after it was applied (`take_applied`). If one of these returns True, this object is now responsible for the call.
     """
 
     def __init__(
@@ -56,18 +56,21 @@ class Waits:
         self.stamp = self._lease_clock.stamp
         """Returns the group time (the clock for leases) for an entry that is proposed now."""
         self._own_slot = 0
-        """The slot of the last entry that `lead` proposed."""
+        """The log slot of the last entry that this leader proposed to expire leases or evict lock waiters."""
 
     # The life of a call
 
     def take_new(self, call: Call) -> bool:
-        """Hold a new write that must queue behind blocked calls, or a long poll whose event has not happened yet."""
+        """Hold a new call if it must wait, and return whether this object is now responsible for it.
+
+        A write waits behind earlier conflicting calls, and a long poll waits until its lock changes.
+        """
         if not call.is_read:
             return self._claims.take_new_write(call, self._applier.machine)
         return call.is_long_poll and self._take_long_poll(call)  # Waiting for a future event needs no read index.
 
     def may_delay(self, call: Call) -> bool:
-        """Return whether a write may wait for the next entry, because no client waits for it.
+        """Return whether a write may be postponed to share a later log entry, because no client waits for it.
 
         That is true of the last step (`resolve`) of a cross-shard transaction that already has its response, unless the
         transaction blocks another call.
@@ -75,7 +78,10 @@ class Waits:
         return call.spec is RESOLVE and bool(call.parsed.resolve.staged) and not self._claims
 
     def take_read(self, call: Call) -> bool:
-        """Hold a read that has to wait, or serve it if it reads leases or locks, which need the clock for leases."""
+        """Hold a read that must wait for a transaction or a lock, or serve it if it reads leases or locks.
+
+        Return False if the caller must serve the read itself.
+        """
         if call.is_long_poll:
             if not self._lease_clock.is_running:
                 self._reroute(call)
@@ -91,21 +97,24 @@ class Waits:
         return True
 
     def take_applied(self, call: Call, result: Result) -> bool:
-        """Hold a write that the machine rejected because of an unfinished transaction, to propose it again."""
+        """Hold a write that was rejected because a cross-shard transaction has its keys, to propose it again.
+
+        Return whether this object is now responsible for the call.
+        """
         is_claimed = type(result) is Rejected and result.reason == CLAIMED
         return is_claimed and self._claims.take_rejected_write(call, self._applier.machine)
 
     def take_unblocked(self) -> list[Call]:
-        """Remove and return the calls that can continue."""
+        """Remove and return the waiting calls that no longer conflict with a cross-shard transaction."""
         return self._claims.take_unblocked(self._applier.machine)
 
     # Events of the group
 
     @property
     def deadline(self) -> float:
-        """The time at which `lead` must propose an entry.
+        """The time at which the leader must next propose a log entry to expire leases or evict lock waiters.
 
-        If something prevents the proposal, the driver runs an iteration when that obstacle ends.
+        It is infinite while nothing can be proposed. The event loop checks again when that obstacle ends.
         """
         if not self._lease_clock.is_running:
             return inf
@@ -142,7 +151,10 @@ class Waits:
             self._reroute_all(self._claims.take_all(only_for_leader=True))
 
     def on_applied(self, calls: Sequence[Call]) -> None:
-        """Notify the waiters of the locks that the last entry has changed. `calls` are this node's writes in it."""
+        """Wake the calls that wait for locks that the last applied log entry changed.
+
+        `calls` are the writes in that entry that this node proposed.
+        """
         changes = self._applier.machine.lessor.locks.changes
         if changes and self._lease_clock.is_running:
             self._locks.on_changes(changes, self._clock.now())
@@ -150,11 +162,11 @@ class Waits:
             _log_forced_releases(calls)
 
     def unblocks_reads(self, calls: Sequence[Call]) -> bool:
-        """Return whether reads on followers may be waiting for these writes to be applied there."""
+        """Return whether these writes finish a cross-shard transaction, for which reads on followers may wait."""
         return any(call.spec is RESOLVE for call in calls)
 
     def on_split(self) -> None:
-        """Reroute the calls that may belong to the child shard."""
+        """After a shard split, reroute the waiting calls whose keys or locks may now be in the new shard."""
         self._reroute_all((*self._locks.take_foreign(self._applier.machine.key_range.has), *self._claims.take_all()))
 
     def _take_long_poll(self, call: Call) -> bool:
