@@ -91,7 +91,7 @@ class OutcomeResult(NamedTuple):
 
 
 class AnswerLost(NamedTuple):
-    """Replaces a write's result that was too large to save for retries. It tells a retry that the write was applied."""
+    """Replaces a write's result that was too large to save for retries. It records only that the write was applied."""
 
 
 class Rejected(NamedTuple):

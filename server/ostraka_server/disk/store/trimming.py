@@ -26,7 +26,7 @@ def has_slack(writer: sqlite3.Connection, factory: ConnectionFactory) -> bool:
 def trim(writer: sqlite3.Connection, factory: ConnectionFactory, pages_max: int) -> None:
     """Take one step of shrinking a store: release up to `pages_max` free pages, or truncate its files.
 
-    This never waits for a reader. Raises sqlite3.Error, OSError.
+    This never waits for a reader.
 
     Raises sqlite3.Error, OSError.
     """

@@ -103,8 +103,9 @@ class Overlay:
         return self._past[first:] if first else self._past
 
     def at(self, key: bytes, revision: int) -> Row | Unknown | None:
-        """Return the row of `key` at `revision`, None if it did not exist, or UNKNOWN if these recent changes cannot
-        tell.
+        """Return the row of `key` at `revision`, or None if the key did not exist then.
+
+        The result is UNKNOWN if these recent changes do not determine it, so that older data must be consulted.
         """
         row = self.rows.get(key, UNKNOWN)
         if row is UNKNOWN or (row is not None and row.mod_revision <= revision):
