@@ -22,7 +22,7 @@ from ostraka.v1 import cluster_pb2, lease_pb2, lock_pb2
 from ostraka.v1.exchange_pb2 import Command
 
 RETRY_PAUSE_S: Final = 0.1
-"""The pause before another attempt to split at a key, or to find the shards of a position."""
+"""The pause before a shard split is retried, or before the list of shards is requested again."""
 
 
 class AdminClient:
@@ -36,7 +36,7 @@ class AdminClient:
 
     @property
     def balancer(self) -> Balancing:
-        """A view of how reads are distributed. Its `snapshot()` method returns statistics for each node."""
+        """A view of how this client distributes reads over the nodes. `snapshot()` returns statistics for each node."""
         return self._caller.balancing
 
     async def locks(self, prefix: bytes | str = b"", *, timeout: float | None = None) -> list[lock_pb2.LockInfo]:
@@ -124,7 +124,7 @@ class AdminClient:
             raise skipped[0]
 
     async def leases(self, *, timeout: float | None = None) -> list[lease_pb2.LeaseInfo]:
-        """List all leases with their keys and remaining time, in order of their ids.
+        """List all leases in the cluster with their keys and remaining time, in order of their ids.
 
         `timeout` applies to each page of 1,000 leases.
         """
@@ -140,7 +140,7 @@ class AdminClient:
             request.after = page.leases[-1].lease
 
     async def status(self, endpoint: str, *, timeout: float | None = None) -> cluster_pb2.StatusResponse:
-        """Return the state of the node at `endpoint` ("host:port"), as that node reports it.
+        """Return the status that the node at `endpoint` ("host:port") reports about itself.
 
         Raises:
             OstrakaError: The node did not respond. This call is not retried, so that it can detect a node that is down.
@@ -149,12 +149,12 @@ class AdminClient:
         return await self._caller.call_node(checked(endpoint), STATUS, request, timeout=seconds)
 
     async def members(self, *, timeout: float | None = None) -> cluster_pb2.MembersResponse:
-        """Return the nodes and their replicas, as seen by the node that is named in the response's header."""
+        """Return the cluster's nodes and their replicas, as seen by the node that responds."""
         request, seconds = cluster_pb2.MembersRequest(), self._seconds(timeout)
         return await self._caller.call_any(MEMBERS, request, write=False, timeout=seconds)
 
     async def shards(self, *, timeout: float | None = None) -> cluster_pb2.ShardsResponse:
-        """Return the shards and their leaders, as seen by the node that is named in the response's header."""
+        """Return the cluster's shards and their leaders, as seen by the node that responds."""
         request, seconds = cluster_pb2.ShardsRequest(), self._seconds(timeout)
         return await self._caller.call_any(SHARDS, request, write=False, timeout=seconds)
 
@@ -201,7 +201,7 @@ class AdminClient:
                 await self._caller.pause(self._clock.now() + RETRY_PAUSE_S)
 
     async def finish_upgrade(self, *, timeout: float | None = None) -> int:
-        """Enable all features of the nodes' release. After this, no node can be downgraded.
+        """Finish a rolling upgrade by enabling the new release's features. After this, no node can be downgraded.
 
         Returns:
             The new feature level, once every shard has it.
@@ -236,7 +236,7 @@ class AdminClient:
 
 @contextmanager
 def _newer_rpc(action: str) -> Iterator[None]:
-    """Report an RPC that the first release does not implement as NotUpgraded."""
+    """Raise NotUpgraded if the `with` block calls an RPC that a node's older release does not implement."""
     try:
         yield
     except Unsupported as error:

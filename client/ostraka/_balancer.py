@@ -1,3 +1,3 @@
-"""Keeps a module path importable that the documents of an earlier release name. See `_routing.policies`."""
+"""An old import path, kept for compatibility. The balancing policies are in `ostraka._routing.policies`."""
 
 from ostraka._routing.policies import *  # noqa: F403

@@ -1,3 +1,3 @@
-"""Keeps a module path importable that the documents of an earlier release name. See `_calls.batcher`."""
+"""An old import path, kept for compatibility. The request batcher is in `ostraka._calls.batcher`."""
 
 from ostraka._calls.batcher import *  # noqa: F403

@@ -1,4 +1,4 @@
-"""Converts arguments to requests, and responses to results.
+"""Converts the arguments of client methods to protobuf requests, and protobuf responses to result objects.
 
 On the wire, a range is `key` and an exclusive `range_end`. An empty end means a single key, and one zero byte means all
 keys from `key` on. The empty key does not exist, so one zero byte is also the smallest key.
@@ -49,7 +49,7 @@ _CLOCK_SLACK_MS: Final = 60_000
 
 
 class Fencing(Protocol):
-    """A lock that is held."""
+    """Any object that provides a lock's name and fencing token, and can therefore be passed as `fence=` to a write."""
 
     @property
     def fence(self) -> tuple[bytes, int]:
@@ -57,14 +57,14 @@ class Fencing(Protocol):
 
 
 class Leased(Protocol):
-    """A lease."""
+    """Any object that has a lease id, and can therefore be passed as `lease=` to a put."""
 
     @property
     def id(self) -> int: ...
 
 
 Fence = Fencing | tuple[bytes | str, int]
-"""A lock, or its name and a token."""
+"""The type of a `fence=` argument: a held lock, or a pair of a lock's name and its fencing token."""
 
 
 def fenced(fence: Fence | Iterable[Fence] | None, **request: Any) -> Command:
@@ -81,14 +81,17 @@ def fenced(fence: Fence | Iterable[Fence] | None, **request: Any) -> Command:
 
 
 def _is_collection(fence: object) -> bool:
-    """Return whether `fence` contains several fences. A sequence that starts with a name is meant to be one fence."""
+    """Return whether a `fence=` argument lists several locks, as opposed to one lock or one (name, token) pair."""
     if isinstance(fence, tuple | list) and fence and isinstance(fence[0], _NAME_TYPES):
         return False
     return isinstance(fence, Iterable) and not isinstance(fence, _NAME_TYPES) and not hasattr(fence, "fence")
 
 
 def name_and_token(fence: object) -> tuple[bytes, int]:
-    """Validate one fence. Raises TypeError or ValueError, or LockError for a lock that is not held."""
+    """Return the lock name and the fencing token in a `fence=` argument, which is a lock or a (name, token) pair.
+
+    Raises TypeError or ValueError if the argument is invalid, or LockError for a lock that is not held.
+    """
     pair = getattr(fence, "fence", fence)
     if not isinstance(pair, tuple) or len(pair) != 2:
         raise TypeError(f"a fence must be a held lock or a (name, token) tuple; got {fence!r:.100}")
@@ -104,7 +107,7 @@ def name_and_token(fence: object) -> tuple[bytes, int]:
 
 
 def owner_name(by: LockClient) -> str:
-    """Return the label of a lock's holder or waiter, or else its `host:pid`. Clients need not send any of these."""
+    """Return the display name of a lock's holder or waiter: its label, or else its `host:pid` if it sent one."""
     host = by.host or "unknown"
     return by.label or (f"{host}:{by.pid}" if by.pid else host)
 
@@ -208,7 +211,7 @@ def _keys_of(request: TxnRequest) -> Iterator[bytes]:
 
 
 def lowest(key: bytes, command: Command) -> bytes:
-    """Return the lowest of `key` and the names of the locks that fence the write."""
+    """Return the key by which a write is routed: the lowest of `key` and the lock names in the write's fences."""
     return min(key, *(fence.name for fence in command.fenced.fences)) if command.HasField("fenced") else key
 
 
@@ -217,7 +220,7 @@ def lowest(key: bytes, command: Command) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class ReadOptions:
-    """Selects the state to read and how recent it must be. Invalid options raise ValueError or TypeError."""
+    """The options of a read that select its revision and consistency. Invalid ones raise ValueError or TypeError."""
 
     revision: int | Position | None = None
     at: datetime | None = None
@@ -243,7 +246,7 @@ class ReadOptions:
             raise ValueError(f"max_staleness must be finite and 0 or more seconds; got {self.max_staleness}")
 
     def put_into(self, request: GetRequest | RangeRequest) -> None:
-        """Set these options in `request`."""
+        """Copy the revision and consistency options of a read into the protobuf message `request`."""
         if self.serializable:
             request.strength = SERIALIZABLE
         if self.max_staleness is not None:
@@ -274,7 +277,7 @@ def _revision_of(revision: int | Position, key: bytes) -> int:
 
 
 def position_range(request: RangeRequest) -> tuple[bytes, bytes]:
-    """Return the request's key range in the form that `Position` uses, in which an unbounded end is empty."""
+    """Return a range request's start and end keys in the form that `Position` uses, where b"" means no end."""
     return request.key, b"" if request.range_end == END_OF_KEYS else request.range_end
 
 
@@ -307,7 +310,10 @@ def put_order_and_filters(
 
 
 def _revision_bounds(bounds: tuple[int | None, int | None]) -> tuple[int, int]:
-    """Return the lower and upper bound in wire format, in which 0 means no bound. Raises ValueError."""
+    """Return the bounds of a revision filter in wire format, in which 0 means no bound.
+
+    Raises ValueError if invalid.
+    """
     least, greatest = bounds
     for bound in bounds:
         if bound is not None and not 0 < bound < UINT64_LIMIT:
@@ -316,7 +322,7 @@ def _revision_bounds(bounds: tuple[int | None, int | None]) -> tuple[int, int]:
 
 
 def _unix_ms(at: datetime) -> int:
-    """Return the time in Unix milliseconds. The minimum is 1, because 0 means the present on the wire."""
+    """Convert `at` to Unix milliseconds. The minimum is 1, because 0 in a request means the current time."""
     if at.year < _EPOCH.year:
         return 1
     return max(1, (at.astimezone(UTC) - _EPOCH) // timedelta(milliseconds=1))
@@ -326,17 +332,17 @@ def _unix_ms(at: datetime) -> int:
 
 
 def key_value(kv: WireKeyValue) -> KeyValue:
-    """Convert one key."""
+    """Convert a protobuf key-value message to the SDK's `KeyValue`."""
     return _of_fields(_fields(kv))
 
 
 def key_values(kvs: Iterable[WireKeyValue]) -> list[KeyValue]:
-    """Convert many keys without a Python-level loop, which halves the cost."""
+    """Convert protobuf key-value messages to `KeyValue` tuples. Avoiding a Python-level loop halves the cost."""
     return list(map(_of_fields, map(_fields, kvs)))
 
 
 def by_key(page: kv_pb2.RangeResponse) -> dict[bytes, KeyValue]:
-    """Index the keys that a batch of gets returned, whether they arrived as rows or as columns."""
+    """Return the key-value pairs in the response to a batch of gets, indexed by key. Both encodings are accepted."""
     found, wire = {kv.key: kv for kv in key_values(page.kvs)}, page.columns
     columns = wire.keys[:], wire.values[:], wire.create_revisions[:], wire.mod_revisions[:], wire.versions[:]
     if len({len(each) for each in columns}) > 1:
@@ -351,16 +357,16 @@ _of_fields: Final[Callable[[tuple[Any, ...]], KeyValue]] = partial(tuple.__new__
 
 
 def get_result(response: GetResponse) -> KeyValue | None:
-    """Return the key, or None if it does not exist."""
+    """Convert the response to a get into a `KeyValue`, or None if the key does not exist."""
     return key_value(response.kv) if response.HasField("kv") else None
 
 
 def put_result(response: PutResponse) -> PutResult:
-    """Return the revision, and the previous value if it was requested."""
+    """Convert the response to a put into a `PutResult`: its revision, and the previous value if it was requested."""
     prev = key_value(response.prev_kv) if response.HasField("prev_kv") else None
     return PutResult(response.header.revision, prev)
 
 
 def delete_result(response: DeleteResponse) -> DeleteResult:
-    """Return the revision, the number of deleted keys, and those keys if they were requested."""
+    """Convert the response to a delete into a `DeleteResult`: its revision, and the number or list of deleted keys."""
     return DeleteResult(response.header.revision, response.deleted, tuple(key_values(response.prev_kvs)))

@@ -1,3 +1,3 @@
-"""Keeps a module path importable that the documents of an earlier release name. See `_leases.keepalive`."""
+"""An old import path, kept for compatibility. Lease renewal is in `ostraka._leases.keepalive`."""
 
 from ostraka._leases.keepalive import *  # noqa: F403

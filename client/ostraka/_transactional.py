@@ -1,4 +1,4 @@
-"""The calling convention of `@client.transactional`, which is the same for both clients."""
+"""Implements the `@client.transactional` decorator for both the synchronous client and the asyncio client."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def decorate(function: Callable[..., Any], kind: type, transact: Callable[[Any],
 
 
 def _is_method(function: Callable[..., Any], parameters: Iterable[str]) -> bool:
-    """Return whether the transaction is the second parameter, after `self` or `cls`."""
+    """Return whether `function` is a method, whose transaction parameter comes second, after `self` or `cls`."""
     first, second, *_ = *parameters, "", ""
     scope = getattr(function, "__qualname__", "").rpartition(".")[0]
     is_in_class = bool(scope) and not scope.endswith("<locals>") and not inspect.ismethod(function)

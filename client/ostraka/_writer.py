@@ -1,3 +1,3 @@
-"""Keeps a module path importable that the documents of an earlier release name. See `_calls.writer`."""
+"""An old import path, kept for compatibility. The code that retries writes is in `ostraka._calls.writer`."""
 
 from ostraka._calls.writer import *  # noqa: F403

@@ -27,17 +27,21 @@ from ostraka.v1.load_pb2 import LoadReport
 __all__ = ["Balancing", "Endpoint", "EndpointState", "Policy"]
 
 AVERAGED_S: Final = 1.0
-"""The time constant of the latency average. A sample's weight decays by a factor of e in this many seconds."""
+"""The time constant of the moving average of a node's latency.
+
+A sample's weight decays by a factor of e in this many seconds.
+"""
 EXPIRY_S: Final = 10.0
 """The number of seconds after which an endpoint's latency, silence and utilization expire unless they are updated."""
 FULL_MAX: Final = 10.0
-"""The upper bound on reported utilization. Higher values are implausible and are clamped."""
+"""The upper bound on the utilization that a node reports, where 1 means saturated. Higher values are clamped."""
 BLACKOUT_S: Final = 1.0
-"""The number of seconds after the first response in which no latency is reported, because a new connection is slow."""
+"""The number of seconds after a node's first response in which its latency counts as unknown, because a new connection
+is slow."""
 
 
 class Endpoint:
-    """The client's statistics for one node, from which a `Policy` chooses.
+    """The client's statistics for one node, which a balancing `Policy` uses to choose the node for a read.
 
     The client creates and updates endpoints. A policy should only read the attributes and call `latency`, `silence` and
     `utilization`, passing the `now` that `Policy.pick` received.
@@ -71,7 +75,7 @@ class Endpoint:
         self.zone = ""
         """The zone that the node reports, or "" if none is known."""
         self.weight = weight
-        """The relative weight that the user configured."""
+        """The relative weight that the user configured for the node, which scales its share of the reads."""
         self.in_flight = 0
         """The number of reads that are waiting for a response from the node."""
         self.picks = 0
@@ -127,7 +131,7 @@ class Endpoint:
         self._observe(now, seconds)
 
     def outrun(self, now: float, seconds: float) -> None:
-        """Record that another node responded first to a hedged read, at time `now`.
+        """Record, at time `now`, that a read which was sent to two nodes was answered by the other node first.
 
         `seconds` is how long the read had waited for this node, and is therefore a lower bound on its latency.
         """
@@ -142,11 +146,11 @@ class Endpoint:
         self._seen_at = now
 
     def failed(self) -> None:
-        """Record that a read ended with an error or without a response."""
+        """Record that a read which was sent to this node ended with an error or without a response."""
         self.in_flight -= 1
 
     def withdrawn(self) -> None:
-        """Record that the caller stopped waiting for a read. This does not count against the node."""
+        """Record that the caller cancelled a read at this node. This does not affect the node's latency statistics."""
         self.in_flight -= 1
         if not self.in_flight:
             self._unanswered_since = math.inf
@@ -186,22 +190,22 @@ class EndpointState(NamedTuple):
     zone: str
     """The zone that the node reports, or "" if none is known."""
     state: str
-    """One of three values: "serving"; "ejected" if the node temporarily receives no reads; or "spare" if the node is
-    used only when no other node is reachable."""
+    """How the balancer uses the node: "serving" if it receives reads; "ejected" if it is temporarily excluded as
+    unhealthy; or "spare" if it is used only when no other node is reachable."""
     why: str
-    """The reason for the ejection, or "" if the node is not ejected."""
+    """The reason why the node is excluded from reads as unhealthy (ejected), or "" if it is not."""
     picks: int
     """The total number of reads sent to the node."""
     in_flight: int
     """The number of reads that are waiting for a response from the node."""
     weight: float | None
-    """The weight that the policy currently gives the node, or None if the policy does not expose weights."""
+    """The weight that the balancing policy currently gives the node, or None if the policy does not expose weights."""
     latency: float | None
     """The moving average of the read latency in seconds, or None if it is unknown."""
     utilization: float | None
     """The utilization that the node reports, where 1 means saturated, or None if it is unknown."""
     ejections: int
-    """The number of times that the node was ejected."""
+    """The number of times that the client has excluded the node from reads as unhealthy."""
 
 
 class Balancing:

@@ -80,7 +80,7 @@ class BootClock:
 
 
 class _Alarm:
-    """A timer that never fires early. The event loop's own timers can: those of uvloop by up to 1 ms.
+    """A timer that never fires early, unlike the event loop's own timers, which in uvloop can be up to 1 ms early.
 
     The alarm drops its callback after calling it or being cancelled. Otherwise the owner of the alarm would form a
     reference cycle with it, and would stay in memory until the garbage collector runs.

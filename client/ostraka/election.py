@@ -33,7 +33,7 @@ class Election:
         """Create a participant in a leader election. Applications use `Client.election` instead."""
         self._leasing = leasing
         self.lock = lock
-        """The lock that the leader holds. Pass it as `fence=`, or read its `token`."""
+        """The lock that the election's leader holds. Pass it as `fence=` to a write, or read its fencing `token`."""
         self.lock._value = as_bytes(value)
 
     def __bool__(self) -> bool:
@@ -62,7 +62,7 @@ class Election:
         await self._campaign(CallSite(), value)
 
     async def proclaim(self, value: bytes | str) -> None:
-        """Change the value that observers see, without giving up the leadership.
+        """Change the value that the election's leader publishes to observers, without giving up the leadership.
 
         Args:
             value: The new value, of at most 4,096 bytes.
@@ -87,7 +87,7 @@ class Election:
         await self.lock.release()
 
     async def leader(self) -> bytes | None:
-        """Return the leader's value, or None if there is no leader.
+        """Return the value that the election's current leader has published, or None if there is no leader.
 
         Raises:
             Retryable: The cluster did not respond within the client's timeout.
@@ -96,7 +96,7 @@ class Election:
         return info.holder.value if info.HasField("holder") else None
 
     async def observe(self) -> AsyncIterator[bytes | None]:
-        """Follow the leader. The iteration is endless, and continues after an outage.
+        """Iterate over the values that the election's leaders publish. The iteration is endless and survives outages.
 
         Yields:
             The leader's current value, and then the new value whenever the leader or its value changes. The value is
@@ -115,7 +115,7 @@ class Election:
             yield value
 
     async def next_leader(self, seen: int) -> tuple[int, bytes | None]:
-        """Wait until the leader or its value changes. There is no time limit, even during an outage.
+        """Wait until the election's leader or its value changes. There is no time limit, even during an outage.
 
         Args:
             seen: The revision that the previous call returned, or 0 to get the current state.

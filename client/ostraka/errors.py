@@ -84,7 +84,7 @@ class OutcomeUnknown(OstrakaError):
 
 
 class AnswerLost(OstrakaError):
-    """A retried write had already been applied. Its response was too large for the cluster to keep."""
+    """A retried write had already been applied, but its result is unavailable because it was too large to keep."""
 
     what = "answer lost"
     remedy = "The write was applied once. Do not repeat it; read the data that you need."
@@ -117,14 +117,14 @@ class Overloaded(Retryable):
 
 
 class DeadlineExceeded(Retryable):
-    """The deadline passed, and the call was a read or a write that was definitely not applied."""
+    """A read or write timed out. If the call was a write, it was definitely not applied."""
 
     what = "deadline exceeded"
     remedy = "Nothing was changed. Try again, with a longer timeout if the cluster is slow or far away."
 
 
 class _NoLeaderTimeout(NoLeader, DeadlineExceeded):
-    """The deadline passed while the shard had no leader. Programs may catch either base class."""
+    """A call timed out while its shard had no leader. It can be caught as `NoLeader` or as `DeadlineExceeded`."""
 
 
 class ConnectionLost(Retryable):
@@ -161,14 +161,14 @@ class WrongShard(Retryable):
 
 
 class Aborted(Retryable):
-    """A transaction conflicted with other writes, or one of its required compares was false."""
+    """A transaction was not applied, because it conflicted with other writes or a `require` condition was false."""
 
     what = "transaction aborted"
     remedy = "Nothing was changed. Try again. Shorter transactions that touch fewer keys conflict less often."
 
 
 class SessionExpired(Retryable):
-    """The cluster evicted this client's session to make space for others. The SDK opens a new session."""
+    """The cluster evicted the session by which it detects this client's duplicate writes. The SDK opens a new one."""
 
     what = "session expired"
     remedy = "Nothing was changed. Try again."
@@ -228,7 +228,7 @@ class NoSuchNode(Permanent):
 
 
 class NotUpgraded(Permanent):
-    """The request needs a feature level that a node does not support, or that has not been enabled yet."""
+    """The request needs a feature that a node's release lacks, or that is not enabled until an upgrade is finished."""
 
     what = "not upgraded"
     remedy = "Run `ostraka upgrade` to see what is missing."
@@ -236,7 +236,7 @@ class NotUpgraded(Permanent):
 
 
 class Fenced(Permanent):
-    """The write was rejected because its lock is no longer held with the given token."""
+    """A write was rejected because the lock in its `fence` argument is no longer held with that fencing token."""
 
     what = "fenced"
     remedy = "The lock was lost. Stop the work that it protected, and acquire it again."
@@ -267,7 +267,7 @@ class LockError(Permanent, ValueError):
         self.lock_name = lock_name
         """The name of the lock."""
         self.message = why
-        """The same as `why`, under the name that redis-py uses."""
+        """The description of what went wrong. It equals the attribute `why`, under the name that redis-py uses."""
 
 
 class LockNotOwnedError(LockError):
@@ -334,8 +334,8 @@ _BY_REASON: Final = {reason: kind for reason, _, kind in TABLE if reason is not 
 _BY_STATUS: Final[dict[int, type[OstrakaError]]] = {status: kind for _, status, kind in TABLE if status is not None}
 
 _UNKNOWN_TO_OLDER_NODES: Final = " known here"
-"""The releases up to feature level 9 reject a newer kind of request as INVALID, with a message that ends like this.
-Later releases use the reason NOT_UPGRADED."""
+"""The end of the INVALID error message with which nodes up to feature level 9 reject a kind of request that they do not
+know. Later releases use the error reason NOT_UPGRADED."""
 
 
 def from_wire(error: Error, *, write: bool, origin: str) -> OstrakaError:

@@ -38,14 +38,15 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.lock_pb2 import AcquireResponse, LockInfo
 
 SLACK_S: Final = 0.25
-"""The time that a request may take beyond `blocking_timeout`."""
+"""The time by which a request to acquire a lock may exceed the caller's `blocking_timeout`."""
 FIRST_REQUEST_S: Final = 1.0
-"""The minimum time for the first request, so that a very short `blocking_timeout` can still acquire a free lock."""
+"""The minimum timeout of the first request for a lock, so that a very short `blocking_timeout` can still acquire a free
+lock."""
 CONFIRMED_BELOW: Final = 0.5
-"""A grant is confirmed by a renewal if less than this fraction of its TTL is known to remain."""
+"""A newly acquired lock is renewed before use if less than this fraction of its TTL is known to remain."""
 
 _inherited: contextvars.ContextVar[tuple[Hold, ...]] = contextvars.ContextVar("ostraka_holds", default=())
-"""The holds of the current task and of the tasks that started it."""
+"""The lock acquisitions made by the current asyncio task and by the tasks that started it."""
 
 
 class Lock:
@@ -97,11 +98,11 @@ class Lock:
         self._on_lost = on_lost
         self._value = b""
         self._failure: OstrakaError | None = None
-        """The error because of which a call of `acquire` is repeating its request. The command line reports it."""
+        """The last error after which `acquire` is retrying its request, if any. The command line reports it."""
         self._holds: dict[object, Hold] = {}
-        """The latest hold of each owner, until it is released."""
+        """The latest acquisition of this lock by each thread or task, until it is released."""
         self._blocks: list[Hold] = []
-        """The holds of the blocks that have been entered and not yet left, oldest first."""
+        """The acquisitions of this lock by `with` blocks that have not yet been left, oldest first."""
 
     def __repr__(self) -> str:
         return f"<ostraka lock {self.name!r}{', held' if self else ''}>"
@@ -127,7 +128,7 @@ class Lock:
 
     @property
     def token(self) -> int:
-        """The fencing token, which is higher than that of every earlier holder.
+        """The fencing token of the caller's acquisition, which is higher than that of every earlier holder of the lock.
 
         Raises:
             LockError: The caller has not acquired the lock.
@@ -136,7 +137,7 @@ class Lock:
 
     @property
     def fence(self) -> tuple[bytes, int]:
-        """The name and the fencing token, which can be passed as `fence=`, even in another process.
+        """The lock's name and fencing token, which can be passed as `fence=` to a write, even in another process.
 
         Raises:
             LockError: The caller has not acquired the lock.
@@ -245,7 +246,7 @@ class Lock:
         return hold is not None and (await self.info()).holder.token == hold.token
 
     async def contenders(self) -> list[str]:
-        """List the holder and the first 100 waiters.
+        """List the lock's holder and the first 100 clients that are waiting for it.
 
         Returns:
             The label of each one, or its `host:pid`, starting with the holder. A client that sent neither is "unknown".
@@ -288,11 +289,11 @@ class Lock:
     # -- ownership
 
     def _me(self) -> object:
-        """Return the owner on whose behalf the caller acts."""
+        """Return the caller's identity as an owner of this lock: its thread or task, or None without `thread_local`."""
         return _actor() if self.thread_local else None
 
     def _find(self) -> Hold | None:
-        """Return the caller's hold.
+        """Return the record of the caller's acquisition of this lock, or None if there is none.
 
         A task also finds a hold of the task that started it, or of a task that has ended, because `gather` and
         `wait_for` run their arguments in separate tasks."""
@@ -305,7 +306,10 @@ class Lock:
         return hold
 
     def _hold(self) -> Hold:
-        """Return the caller's hold, or else that of the only open block if it may have moved to the caller's thread."""
+        """Return the record of the caller's acquisition of this lock. Raises LockError if there is none.
+
+        If only one `with` block holds the lock and may have moved to the caller's thread, it counts as the caller's.
+        """
         hold, blocks = self._find(), self._blocks[:]
         if hold is None and len(blocks) == 1 and blocks[0].site.can_move and not blocks[0].is_released:
             hold = blocks[0]
@@ -320,7 +324,7 @@ class Lock:
         return kind(f"lock {self.name!r} {problem}", lock_name=self.name)
 
     def _check_not_own(self, site: CallSite, *, has_limit: bool) -> None:
-        """Raise LockError if the caller would wait for a hold that nobody else is going to release."""
+        """Raise LockError if acquiring the lock would deadlock, because the caller itself holds the lock."""
         own = self._holds.get(self._me())
         hold = own if own is not None and self._is_valid(own) else self._leasing.holds.get(self._name)
         if hold is None or hold.is_released or not self._is_valid(hold) or not hold.is_in_use():
@@ -369,7 +373,7 @@ class Lock:
         return True
 
     def _begin(self, site: CallSite, held: HeldLease, token: int) -> None:
-        """Record a grant, and start to renew it."""
+        """Record that the lock was acquired with the fencing token `token`, and start to renew or watch its lease."""
         leasing, me = self._leasing, self._me()
         hold = Hold(me, _actor(), held, token, site)
         held.in_use = site.is_open or _can_release(me, self)
@@ -386,7 +390,7 @@ class Lock:
             leasing.keeper.watch(held)
 
     async def _undo(self, site: CallSite) -> None:
-        """Release in the background whatever an interrupted call has acquired. This never suspends."""
+        """Release the lock in the background if the interrupted call at `site` has acquired it. This never suspends."""
         self._blocks = [each for each in self._blocks if each.site is not site]
         for hold in [each for each in self._holds.values() if each.site is site]:
             self._forget(hold)
@@ -425,7 +429,7 @@ class Lock:
             raise self._error("was lost before it was released", LockNotOwnedError)
 
     def _forget(self, hold: Hold) -> None:
-        """Stop renewing a hold that is about to be released."""
+        """Stop renewing an acquisition of the lock that is about to be released."""
         hold.is_released, hold.held.holder = True, None
         self._leasing.keeper.drop(hold.held)
         if self._holds.get(hold.owner) is hold:
@@ -449,7 +453,7 @@ class Lock:
 
 
 class _Acquisition:
-    """The requests of one call of `Lock.acquire`.
+    """Sends and retries the requests for one call of `Lock.acquire`.
 
     Each attempt uses a new owner id (the id of the lock's holder or waiter), because the cluster may be about to remove
     an owner that has been absent. If an attempt may have left its id in the queue or holding the lock, that id is
@@ -466,10 +470,10 @@ class _Acquisition:
         self._deadline = self._clock.now() + max(0.0, limit)
         self._request_s_min = FIRST_REQUEST_S if limit > 0 else math.inf
         self._owner = 0
-        """The id that the cluster may know, or 0."""
+        """The id under which this call may be queued for the lock or hold it, or 0 if there is none."""
 
     async def run(self) -> tuple[HeldLease, int] | None:
-        """Return the lease and the token of a grant, or None if the lock was not free in time."""
+        """Acquire the lock, and return its lease and fencing token, or None if the lock was not free in time."""
         failure: OstrakaError | None = None
         while True:
             self._leasing.check_open()
@@ -495,7 +499,7 @@ class _Acquisition:
         return None
 
     def withdraw(self) -> asyncio.Task[bool] | None:
-        """Start to leave the queue, or to release the lock if it was granted in the meantime."""
+        """Start to leave the lock's queue of waiters, or to release the lock if it was granted in the meantime."""
         owner, self._owner = self._owner, 0
         return self._leasing.begin(self._lock._release(owner)) if owner and not self._leasing.is_closed else None
 
@@ -537,7 +541,8 @@ class _Acquisition:
             raise
 
     async def _wait(self, seconds: float) -> AcquireResponse | None:
-        """Wait in the queue for up to `seconds`. Return None if the cluster is unavailable."""
+        """Wait in the lock's queue for up to `seconds`, and return the response, or None if the cluster is
+        unavailable."""
         command, name = Command(), self._lock._name
         command.wait.name, command.wait.owner = name, self._owner
         try:
@@ -549,7 +554,7 @@ class _Acquisition:
         return reply.acquire
 
     async def _confirm(self, sent_at: float, left: float) -> HeldLease:
-        """Return the lease of a grant, after renewing it if the response proves too little remaining time.
+        """Return the lease of a newly acquired lock, after renewing it if too little of its TTL is certain to remain.
 
         A response counts only the wait at the latest leader, and the margin for clock drift grows with the wait."""
         held = HeldLease(self._owner, self._lock._name, self._ttl)
@@ -569,7 +574,7 @@ def _actor() -> object:
 
 
 def _can_release(owner: object, lock: Lock) -> Callable[[], bool]:
-    """Return a function that checks whether the owner's hold can still be released."""
+    """Return a function that checks whether the program can still release the lock that `owner` has acquired."""
     if isinstance(owner, asyncio.Task):
         its_lock = weakref.ref(lock)
         return lambda: not owner.done() or its_lock() is not None

@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 from ostraka.v1.common_pb2 import Position as Wire
 
 CHECK_BYTES = 4
-"""The length of the checksum in a position's text form. It detects text that was truncated or altered."""
+"""The length of the checksum in the text form of a `Position`. The checksum detects truncated or altered text."""
 
 
 class Position:

@@ -51,7 +51,7 @@ class Balanced(Protocol):
 
 
 class _Clients(Collector):
-    """The collector for all clients of one registry, by name.
+    """The Prometheus collector that exports the balancer metrics of all clients in one registry.
 
     The clients share a collector because a registry allows only one collector for each metric name.
     """

@@ -45,7 +45,7 @@ __all__ = ["Client"]
 def _made_like(
     make: Callable[Parameters, aio.Client],
 ) -> Callable[[Callable[..., None]], Callable[Concatenate[Client, Parameters], None]]:
-    """Give the constructor the signature and the docstring of `make`."""
+    """Return a decorator that gives a constructor the signature and the docstring of `make`."""
 
     def decorated(init: Callable[..., None]) -> Callable[Concatenate[Client, Parameters], None]:
         return functools.wraps(aio.Client.__init__)(init)
@@ -54,7 +54,7 @@ def _made_like(
 
 
 class Rows(Iterator[KeyValue]):
-    """An iterator over the keys that `Client.range` returns. It raises the exceptions that are listed there.
+    """An iterator over the keys that `Client.range` returns. Iterating raises the exceptions of `Client.range`.
 
     You can stop iterating at any time, because the nodes keep no state for a scan.
     """
@@ -78,19 +78,22 @@ class Rows(Iterator[KeyValue]):
 
     @property
     def revision(self) -> int:
-        """The revision that all pages show, or the highest one if there are several shards. It is 0 at first."""
+        """The revision that the scan reads (the highest one if it spans shards), or 0 before the first page."""
         return self._scan.revision
 
     @property
     def position(self) -> Position | None:
-        """The revision of each shard, for reading the same state again. It is None before the first page."""
+        """The revision of each shard that the scan reads, or None before the first page.
+
+        Pass it as `revision=` to read the same snapshot again.
+        """
         return self._scan.position
 
 
 def _iterating(
     method: Callable[Concatenate[aio.Client, Parameters], Scan],
 ) -> Callable[Concatenate[Client, Parameters], Rows]:
-    """Return a version of a method that produces a scan, whose result is a blocking iterator."""
+    """Wrap a method of the asyncio client that returns a range scan, so that it returns a blocking iterator instead."""
 
     @documented_like(method)
     @functools.wraps(method)
@@ -104,7 +107,7 @@ def _iterating(
 def _making(
     method: Callable[Concatenate[aio.Client, Parameters], Inner], kind: Callable[[Portal, Inner], Made]
 ) -> Callable[Concatenate[Client, Parameters], Made]:
-    """Return a version of a factory method of the asyncio client, whose result is wrapped in `kind`."""
+    """Wrap an asyncio client's factory method, such as `lock`, so that it returns the blocking class `kind`."""
 
     @documented_like(method)
     @functools.wraps(method)
@@ -152,7 +155,7 @@ class Client(Wrapper[aio.Client], ClientFactories):
 
     @property
     def balancer(self) -> Balancing:
-        """A view of how reads are distributed. Its `snapshot()` method returns statistics for each node."""
+        """A view of how this client distributes reads over the nodes. `snapshot()` returns statistics for each node."""
         return self._inner.balancer
 
     def __enter__(self) -> Self:

@@ -32,7 +32,8 @@ Documented = TypeVar("Documented")
 
 _logger: Final = logging.getLogger("ostraka")
 _latest: Final = threading.local()
-"""Its attribute `exit` is a weak reference to the `__exit__` method that this thread has looked up last."""
+"""Thread-local storage whose attribute `exit` is a weak reference to the `__exit__` method of a lock, lease or election
+that this thread looked up last."""
 
 
 def in_a_thread(on_lost: Callable[[Any], object] | None, of: Callable[[], object]) -> Callable[[Any], object] | None:
@@ -85,7 +86,7 @@ else:
 
 
 class _Once:
-    """A release that is executed once, although it is submitted again if the calling thread is interrupted."""
+    """Releases a lock or lease exactly once, even if an interrupted thread submits the release a second time."""
 
     def __init__(self, release: Callable[..., Coroutine[Any, Any, Any]], *arguments: object) -> None:
         self._pending = [functools.partial(release, *arguments)]
@@ -112,7 +113,7 @@ class _Resource(Wrapper[Inner]):
 
 
 def _releasing(method: Callable[[Any], Coroutine[Any, Any, Result]]) -> Callable[[_Resource[Any]], Result]:
-    """Return a blocking version of a method that releases something. An interrupted call still releases it."""
+    """Return a blocking version of an asyncio method that releases a lock or lease, and does so even if interrupted."""
 
     @documented_like(method)
     @functools.wraps(method)
@@ -129,7 +130,7 @@ def _releasing(method: Callable[[Any], Coroutine[Any, Any, Result]]) -> Callable
 
 
 def _forwarded(name: str) -> Any:
-    """Return a property that reads and writes an attribute of the wrapped lock."""
+    """Return a property that forwards reads and writes of the attribute `name` to the underlying asyncio lock."""
     return property(
         lambda self: getattr(self._inner, name),
         lambda self, value: setattr(self._inner, name, value),
@@ -185,7 +186,7 @@ class Lease(_Resource[lease.Lease]):
 
 
 class _Locking(_Resource[Inner]):
-    """The `with` block of a lock or an election."""
+    """The base class of the synchronous `Lock` and `Election`, which makes them usable in a `with` statement."""
 
     @property
     def _lock(self) -> locks.Lock:
@@ -288,7 +289,7 @@ class Election(_Locking[election.Election]):
 
     @property
     def lock(self) -> Lock:
-        """The lock that the leader holds. Pass it as `fence=`, or read its `token`."""
+        """The lock that the election's leader holds. Pass it as `fence=` to a write, or read its fencing `token`."""
         return Lock(self._portal, self._inner.lock)
 
     @documented_like(election.Election.campaign)

@@ -27,7 +27,7 @@ class Transaction(Wrapper[transactions.Transaction]):
 
     @property
     def revision(self) -> int:
-        """The revision of the commit. It is 0 before the commit, and if there was nothing to write."""
+        """The revision that the transaction's commit created. It is 0 before the commit, and if nothing was written."""
         return self._inner.revision
 
     @documented_like(transactions.Transaction.put)

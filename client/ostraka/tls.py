@@ -47,7 +47,7 @@ class MadeOfFiles(Generic[Made]):
     """Caches the object that `make` builds from `files`, and rebuilds it when one of the files changes."""
 
     def __init__(self, files: Sequence[Path], make: Callable[[], Made]) -> None:
-        """Build the object for the first time. A CertificateError raised by `make` is propagated."""
+        """Build the cached object from `files` by calling `make`. A CertificateError raised by `make` is propagated."""
         self._files = files
         self._make = make
         self._state = self._look()
@@ -73,7 +73,10 @@ class MadeOfFiles(Generic[Made]):
 
 
 class Pem(NamedTuple):
-    """The contents of the files of a `Tls`. A field is empty if its file is not configured."""
+    """The contents of a client's CA, certificate and private key files.
+
+    A field is empty if its file is not configured.
+    """
 
     ca: bytes
     cert: bytes
@@ -94,7 +97,10 @@ class GrpcCredentials(Generic[Made]):
         self._build(pem.get())
 
     def get(self) -> Made:
-        """Return the credentials for a new connection. This is the same object until they change."""
+        """Return the gRPC credentials for a new connection.
+
+        The same object is returned until the certificates change.
+        """
         pem = self._pem.get()
         if pem is not self._source or self._wall.unix_ms() / 1000 >= self._rebuild_at:
             self._build(pem)
@@ -134,11 +140,14 @@ class Tls:
 
     @property
     def files(self) -> list[Path]:
-        """The files that are configured."""
+        """The paths of the CA, certificate and private key files that are configured."""
         return [file for file in (self.ca, self.cert, self.key) if file is not None]
 
     def read(self) -> Pem:
-        """Validate the files and return their contents. Raises CertificateError if a file is unreadable or invalid."""
+        """Validate the TLS files and return their contents.
+
+        Raises CertificateError if a file is unreadable or invalid.
+        """
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         if self.ca is not None:
             trust(context, self.ca)
@@ -174,7 +183,10 @@ def default_cas(paths: Sequence[Path]) -> bytes:
 
 
 def _grpc_roots_file() -> Path | None:
-    """Return the file that replaces gRPC's bundled CAs. Like gRPC, ignore it if it is unreadable or empty."""
+    """Return the CA file that GRPC_DEFAULT_SSL_ROOTS_FILE_PATH names.
+
+    Like gRPC, ignore it if it is unreadable or empty.
+    """
     file = Path(os.environ.get("GRPC_DEFAULT_SSL_ROOTS_FILE_PATH", ""))
     with suppress(OSError):
         if file.read_bytes():
@@ -183,7 +195,7 @@ def _grpc_roots_file() -> Path | None:
 
 
 def _ca_files(path: Path) -> list[Path]:
-    """Return a file itself, or the files of a directory that OpenSSL trusts: those named by `openssl rehash`."""
+    """Return the CA files at `path`: the file itself, or a directory's files that `openssl rehash` named."""
     try:
         return sorted(each for each in path.iterdir() if re.fullmatch(r"[0-9a-f]{8}\.\d+", each.name))
     except OSError:

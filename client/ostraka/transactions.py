@@ -39,13 +39,16 @@ Result = TypeVar("Result")
 Bytes = bytes | str
 
 QUEUE_WAIT_S: Final = 0.5
-"""How long a retry waits in the queue. The function at the head of the queue may be slow."""
+"""The maximum time for which a conflicting transaction waits for the retries of the client's other transactions."""
 PAUSE_S: Final = 0.002
 PAUSE_MAX_S: Final = 0.05
-"""The maximum pause between retries grows by `PAUSE_S` with each conflict, up to `PAUSE_MAX_S`."""
+"""The upper limit of the random pause before a conflicting transaction is retried.
+
+The pause's range grows by `PAUSE_S` with each conflict until it reaches this limit.
+"""
 
 _PUT_NOW: Final = 0
-"""The revisions and version that are reported for a key which the transaction itself has put."""
+"""The placeholder for the revisions and version of a key that a transaction reads after its own uncommitted put."""
 
 _enclosing: Final = ContextVar[tuple["weakref.ref[Transaction]", ...]]("ostraka_transactions", default=())
 """The transactions that this thread or task has entered. Those that are no longer active are removed lazily, because a
@@ -95,7 +98,7 @@ class Transaction:
         self._is_active = False
         self._is_sealed = False
         self.revision = 0
-        """The revision of the commit. It is 0 before the commit, and if there was nothing to write."""
+        """The revision that the transaction's commit created. It is 0 before the commit, and if nothing was written."""
 
     async def get(self, key: Bytes) -> KeyValue | None:
         """Read a key, taking the transaction's own writes into account.
@@ -159,7 +162,7 @@ class Transaction:
         self._writes.delete(*key_or_range(key, end, prefix))
 
     def require(self, *compares: Compare) -> None:
-        """Add compares that must be true at the commit, for example `tx.require(held(lock))`.
+        """Add conditions that must be true for the transaction to commit, for example `tx.require(held(lock))`.
 
         Raises:
             RuntimeError: The transaction has ended.
@@ -168,7 +171,7 @@ class Transaction:
         self._required.extend(compares)
 
     async def commit(self) -> bool:
-        """Apply all writes atomically. Calling it again repeats the first result.
+        """Apply the transaction's buffered writes atomically. A repeated call has the same result as the first.
 
         Returns:
             True if the transaction committed, or False if something that it read has changed and nothing was written.
@@ -200,11 +203,14 @@ class Transaction:
         return done.succeeded
 
     async def _has_conflict(self) -> bool:
-        """Return whether something that was read has changed, and the transaction has definitely written nothing."""
+        """Return whether something that the transaction read has changed, and it has definitely written nothing."""
         return not await self.holds() if self._outcome is None else self._outcome is False
 
     def _left(self) -> float | None:
-        """Return the timeout of a read. After an explicit commit, reads use the client's timeout."""
+        """Return the timeout for the transaction's next read.
+
+        After an explicit commit, reads use the client's timeout.
+        """
         if self._is_sealed:
             raise RuntimeError(
                 "the transaction has ended, so this read would not be part of it: "
@@ -228,11 +234,11 @@ class Transaction:
         _enclosing.set(tuple(map(weakref.ref, (*active, self))))
 
     def _seal(self) -> None:
-        """End a run of a transaction function. A lazy iterator that the function returned cannot read any more."""
+        """Reject further reads, such as those of a lazy iterator, once the transaction function has returned."""
         self._is_active, self._is_sealed = False, True
 
     async def holds(self) -> bool:
-        """Return whether all reads so far are consistent with one point in time."""
+        """Return whether all reads of the transaction so far are consistent with one point in time."""
         compares = self._unchanged()
         return len(compares) < 2 or (await self._txn(compares)).succeeded
 
@@ -266,9 +272,9 @@ class WriteBuffer:
 
     def __init__(self) -> None:
         self._puts: dict[bytes, Put | None] = {}
-        """The value is None if the key is to be deleted."""
+        """The transaction's buffered put for each key, or None for a key that it deletes."""
         self._deleted_ranges: list[tuple[bytes, bytes]] = []
-        """Ranges to delete, except for keys that were put afterwards."""
+        """The key ranges that the transaction deletes, except for keys that it put afterwards."""
 
     def put(self, put: Put) -> None:
         """Buffer a put, which replaces any earlier write of the key."""
@@ -288,7 +294,7 @@ class WriteBuffer:
         return key in self._puts or any(_within(key, *each) for each in self._deleted_ranges)
 
     def get(self, key: bytes) -> KeyValue | None:
-        """Return the key as the buffered writes leave it."""
+        """Return the key and value that the buffered writes produce for `key`, or None if they delete the key."""
         put = self._puts.get(key)
         return None if put is None else KeyValue(key, as_bytes(put.value), _PUT_NOW, _PUT_NOW, _PUT_NOW)
 
@@ -299,7 +305,10 @@ class WriteBuffer:
         return [kv for key in sorted(kept) if (kv := kept[key]) is not None]
 
     def operations(self) -> Iterator[Operation[Any]]:
-        """Yield the writes as operations. Deleted ranges are cut around the puts, as `txn` requires."""
+        """Yield the buffered writes as `Put` and `Delete` operations.
+
+        Deleted ranges are split around the puts, because a transaction must not both put and delete a key.
+        """
         for key, put in self._puts.items():
             if put is not None:
                 yield put
@@ -343,7 +352,7 @@ class RetryQueue:
         self._head = asyncio.Lock()
 
     async def enter(self, deadline: float) -> bool:
-        """Wait for the head of the queue until `deadline`. If this returns True, call `leave` afterwards."""
+        """Wait until `deadline` for this transaction's turn to retry. If this returns True, call `leave` afterwards."""
         entering = asyncio.ensure_future(self._head.acquire())
         try:
             await self._caller.pause(deadline, entering)
@@ -354,11 +363,11 @@ class RetryQueue:
         return not entering.cancel()
 
     async def back_off(self, conflicts: int, seconds_max: float) -> None:
-        """Pause at the head of the queue, where the remaining conflicts are with other clients."""
+        """Pause for a random time before a transaction's retry, to avoid another conflict with other clients."""
         await self._clock.sleep(min(self._rng.uniform(0, min(PAUSE_MAX_S, PAUSE_S * conflicts)), seconds_max))
 
     def leave(self) -> None:
-        """Let the next transaction retry."""
+        """End this transaction's turn, so that the next conflicting transaction in the queue can retry."""
         self._head.release()
 
 
@@ -405,13 +414,16 @@ class Attempts:
         return self._current
 
     def seal(self) -> None:
-        """End the transaction of the current run of a transaction function."""
+        """Reject further reads in the current attempt's transaction, because the transaction function has returned."""
         if self._current is not None:
             self._current._seal()
             self._current = None
 
     def _left(self) -> float:
-        """Return the remaining seconds. Raises Aborted if there are none, because a late commit would be in doubt."""
+        """Return the seconds left until the transaction's deadline.
+
+        Raises Aborted if there are none, because a late commit would have an unknown outcome.
+        """
         left = self._deadline - self._clock.now()
         if left > 0:
             return left
@@ -429,7 +441,7 @@ class Attempts:
         self._left()
 
     async def end(self) -> None:
-        """Leave the retry queue after the last attempt to commit a transaction."""
+        """Let the client's other conflicting transactions retry, after this transaction's last attempt to commit."""
         if self._is_at_head:
             self._is_at_head = False
             self._queue.leave()

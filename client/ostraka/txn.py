@@ -69,8 +69,10 @@ Done = TypeVar("Done", covariant=True)
 
 _ENCODABLE_DEPTH: Final = 32
 _ENCODABLE_OPERATIONS: Final = 200_000
-"""The cluster enforces the real limits, which are far lower. These only prevent an encoding that would exhaust the
-stack or the memory."""
+"""The maximum number of operations in a transaction that the SDK encodes.
+
+Like the limit on nesting, it only prevents exhausting the stack or the memory. The cluster enforces far lower limits.
+"""
 
 # -- compares
 
@@ -82,7 +84,10 @@ _LESS: Final = kv_pb2.Compare.LESS
 
 @dataclass(frozen=True, slots=True)
 class Compare:
-    """A condition that the cluster evaluates. Create one by comparing `value`, `version` or a similar field."""
+    """A condition of a transaction, which the cluster evaluates.
+
+    Create one with an expression like `value(key) == "a"`.
+    """
 
     wire: kv_pb2.Compare
 
@@ -94,7 +99,10 @@ class Compare:
 
 
 class _Field(ABC, Generic[T]):
-    """A field of a key, or of every key in a range, that can be compared with a T."""
+    """A field of a key, or of every key in a range.
+
+    Comparing it with a value of type T builds a transaction's condition.
+    """
 
     def __init__(self, target: str, keys: tuple[bytes, bytes]) -> None:
         self._target = target
@@ -108,7 +116,10 @@ class _Field(ABC, Generic[T]):
 
     @abstractmethod
     def _operand(self, other: object) -> object:
-        """Convert the other operand. Raises TypeError or ValueError if it is not a valid T."""
+        """Convert the value with which this field is compared.
+
+        Raises TypeError or ValueError if it does not suit the field.
+        """
 
     # These return the comparison itself instead of a bool.
     def __eq__(self, other: object) -> Compare:  # type: ignore[override]
@@ -127,14 +138,17 @@ class _Field(ABC, Generic[T]):
 
 
 class ValueField(_Field[Bytes]):
-    """A value, which can be compared with bytes or str (UTF-8) in lexicographic byte order."""
+    """The value of a key in a transaction's condition. It is compared with bytes or str (UTF-8) in byte order."""
 
     def _operand(self, other: object) -> bytes:
         return as_bytes(other)  # type: ignore[arg-type]
 
 
 class NumberField(_Field[int]):
-    """A version, revision or lease id, which can be compared with a non-negative integer."""
+    """The version, revision or lease id of a key in a transaction's condition.
+
+    It is compared with a non-negative int.
+    """
 
     def _operand(self, other: object) -> int:
         if type(other) is not int:
@@ -145,22 +159,28 @@ class NumberField(_Field[int]):
 
 
 def value(key: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None) -> ValueField:
-    """Return the value of a key for a compare, as in `value("a") == "1"`. The compare is false for a missing key."""
+    """Refer to a key's value in a transaction's condition, as in `value("a") == "1"`.
+
+    The condition is false for a missing key.
+    """
     return ValueField("value", key_or_range(key, end, prefix))
 
 
 def version(key: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None) -> NumberField:
-    """Return the number of puts since the key was created, for a compare. It is 0 for a missing key."""
+    """Refer to a key's version (the number of puts since its creation) in a transaction's condition.
+
+    The version of a missing key is 0.
+    """
     return NumberField("version", key_or_range(key, end, prefix))
 
 
 def create_revision(key: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None) -> NumberField:
-    """Return the revision at which the key was created, for a compare. It is 0 for a missing key."""
+    """Refer to the revision at which a key was created, in a transaction's condition. It is 0 for a missing key."""
     return NumberField("create_revision", key_or_range(key, end, prefix))
 
 
 def mod_revision(key: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None) -> NumberField:
-    """Return the revision of the key's last put, for a compare. It is 0 for a missing key.
+    """Refer to the revision of a key's last put, in a transaction's condition. It is 0 for a missing key.
 
     `mod_revision(kv.key) == kv.mod_revision` is true if the key has not changed since `kv` was read.
     """
@@ -168,7 +188,7 @@ def mod_revision(key: Bytes | None = None, end: Bytes | None = None, *, prefix: 
 
 
 def lease(key: Bytes | None = None, end: Bytes | None = None, *, prefix: Bytes | None = None) -> NumberField:
-    """Return the id of the key's lease, for a compare. It is 0 for a missing key or a key without a lease."""
+    """Refer to the id of a key's lease in a transaction's condition. It is 0 if the key is missing or has no lease."""
     return NumberField("lease", key_or_range(key, end, prefix))
 
 
@@ -217,7 +237,7 @@ class Put(Operation[PutResult]):
     _: KW_ONLY
     prev: bool = False
     lease: Leased | int | None = None
-    """The key is deleted when this lease ends."""
+    """The lease to attach the key to, or its id. The key is deleted when that lease ends."""
 
     writes = True
 
@@ -374,7 +394,7 @@ class Txn(Operation[TxnResult]):
         return f"Txn({list(self.compares)!r}, then={list(self.then)!r}, otherwise={list(self.otherwise)!r})"
 
     def leased(self) -> Iterator[tuple[bytes, Any]]:
-        """Yield each key that is put with a lease, together with that lease."""
+        """Yield each key that the transaction puts with a lease, together with that lease."""
         for operation in (*self.then, *self.otherwise):
             if isinstance(operation, Txn):
                 yield from operation.leased()

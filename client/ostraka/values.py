@@ -1,4 +1,4 @@
-"""The results of calls. Keys and values are always bytes, even if they were written as str."""
+"""The result types of client calls. Their keys and values are always bytes, even if they were written as str."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _Done_co = TypeVar("_Done_co", covariant=True)
 
 
 class _Operation(Protocol[_Done_co]):
-    """An `ostraka.txn.Operation`, as far as it determines the type of its result."""
+    """The protocol of an `ostraka.txn.Operation`, from which type checkers infer the type of the operation's result."""
 
     def result(self, response: Any) -> _Done_co: ...
 
@@ -20,11 +20,11 @@ class KeyValue(NamedTuple):
 
     key: bytes
     value: bytes
-    """Empty if the read used `keys_only`."""
+    """The key's value. It is empty if the read used `keys_only`."""
     create_revision: int
-    """The shard's revision at the put that created the key."""
+    """The revision of the key's shard at which the key was created."""
     mod_revision: int
-    """The shard's revision at the last put."""
+    """The revision of the key's shard at which the key was last modified."""
     version: int
     """The number of puts since the key was created. It is 1 for a new key."""
 
@@ -34,9 +34,9 @@ class Read:
     """The result of `Client.read`: a key, and the revision at which it was read."""
 
     kv: KeyValue | None
-    """None if the key does not exist."""
+    """The key that was read, with its value and revisions, or None if the key does not exist."""
     revision: int
-    """The shard's revision on the node that served the read."""
+    """The current revision of the key's shard on the node that served the read."""
     read_revision: int
     """The revision that was read. It equals `revision` unless you requested an older one."""
     staleness: float | None
@@ -50,7 +50,11 @@ class PutResult:
     """The result of a put that was applied."""
 
     revision: int
-    """The revision that the put created. It is 0 if the put's transaction or fence has a lower key in another shard."""
+    """The revision that the put created in its shard.
+
+    It is 0 if the put was part of a cross-shard write that another shard coordinated, which happens if its transaction
+    or `fence` has a lower key in that shard.
+    """
     prev: KeyValue | None = None
     """The previous value, if `prev=True` was passed and the key existed."""
 
@@ -60,7 +64,10 @@ class DeleteResult:
     """The result of a delete that was applied, even if no key matched."""
 
     revision: int
-    """The shard's revision after the delete. It is 0 in the same case as `PutResult.revision`."""
+    """The shard's revision after the delete.
+
+    It is 0 if the delete was part of a cross-shard write that another shard coordinated.
+    """
     deleted: int
     """The number of keys that were deleted."""
     prev: tuple[KeyValue, ...] = ()
@@ -69,11 +76,11 @@ class DeleteResult:
 
 @dataclass(frozen=True, slots=True)
 class RangeResult:
-    """The keys that a Range read in a transaction."""
+    """The result of a `Range` operation in a transaction: the keys that it read, and their total count."""
 
     kvs: tuple[KeyValue, ...]
     more: bool
-    """True if the limit left out some keys."""
+    """True if the range contains more keys than the operation's `limit` allowed it to return."""
     count: int
     """The number of keys in the range, regardless of limit and filters."""
 
@@ -87,7 +94,7 @@ class TxnResult:
     succeeded: bool
     """True if all compares were true and `then` was executed. False if `otherwise` was executed."""
     results: tuple[Result, ...]
-    """One result for each operation of the executed list, in order."""
+    """One result for each operation of the branch that was executed (`then` or `otherwise`), in order."""
     _done: tuple[_Operation[Any], ...] = field(repr=False, compare=False, default=())
 
     def __bool__(self) -> bool:
@@ -95,7 +102,10 @@ class TxnResult:
         return self.succeeded
 
     def __getitem__(self, operation: _Operation[Done]) -> Done:
-        """Return the result of an operation. Raises KeyError if it is not in the list that was executed."""
+        """Return the result of `operation`.
+
+        Raises KeyError if it is not in the transaction branch that was executed.
+        """
         for each, result in zip(self._done, self.results, strict=True):
             if each is operation:
                 return cast("Done", result)

@@ -1,4 +1,4 @@
-"""Remembers the writes that were cancelled or stayed in doubt, because a copy of such a write may still arrive.
+"""Remembers abandoned writes (cancelled, or with an unknown outcome), which may still reach a node late.
 
 The nodes reject that copy once a later write of the same session has reported that its sequence number has ended. No
 write reports this while a lower number is still in flight, and neither does a write in another session, for example
@@ -20,7 +20,7 @@ S = TypeVar("S")
 
 
 class AbandonedWrite(NamedTuple, Generic[S]):
-    """One key of an abandoned write, and the write's identity."""
+    """Identifies a write that was cancelled or has an unknown outcome, and one key that it may still change."""
 
     key: bytes
     session: S
@@ -28,14 +28,14 @@ class AbandonedWrite(NamedTuple, Generic[S]):
 
 
 class AbandonedWrites(Generic[S]):
-    """The abandoned writes of one client, indexed by key."""
+    """One client's writes that were cancelled or have an unknown outcome, indexed by key."""
 
     def __init__(self) -> None:
         self._by_key: dict[bytes, dict[S, int]] = {}
-        """For each key and session, the highest abandoned sequence number."""
+        """For each key and client session, the highest sequence number of an abandoned write."""
 
     def add(self, keys: Iterable[bytes], session: S, sequence: int) -> None:
-        """Record a write for whose result nobody is waiting any more."""
+        """Record that the client has stopped waiting for a write to `keys`, which may still be applied."""
         for key in filter(None, keys):
             sequences = self._by_key[key] = self._by_key.pop(key, {})
             sequences[session] = max(sequence, sequences.get(session, 0))
@@ -43,14 +43,14 @@ class AbandonedWrites(Generic[S]):
             del self._by_key[next(iter(self._by_key))]
 
     def of(self, keys: Iterable[bytes]) -> Sequence[AbandonedWrite[S]]:
-        """Return the abandoned writes to any of these keys."""
+        """Return the writes to any of `keys` that the client stopped waiting for and that may still be applied."""
         known = self._by_key
         return (
             [AbandonedWrite(key, *each) for key in keys if key in known for each in known[key].items()] if known else ()
         )
 
     def forget(self, writes: Iterable[AbandonedWrite[S]]) -> None:
-        """Remove writes that the nodes are now certain to reject."""
+        """Stop tracking abandoned writes that can no longer be applied, because the nodes would now reject them."""
         for key, session, sequence in writes:
             sequences = self._by_key.get(key, {})
             if sequences.get(session) == sequence:

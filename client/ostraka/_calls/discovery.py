@@ -1,4 +1,4 @@
-"""Keeps the router up to date in the background.
+"""Keeps the client's knowledge of the cluster's nodes and shards up to date in the background.
 
 It requests the members and the shard layout when a response has contradicted them, and probes ejected nodes to find out
 whether they have recovered. An idle client sends nothing.
@@ -33,7 +33,7 @@ _logger: Final = logging.getLogger("ostraka")
 
 
 class Discovery:
-    """Sends one client's refresh requests and probes."""
+    """Refreshes one client's list of nodes and shards, and probes unhealthy nodes to detect their recovery."""
 
     def __init__(self, router: Router, connections: ConnectionPool, transport: OneCluster, clock: Clock) -> None:
         self._router = router
@@ -49,7 +49,7 @@ class Discovery:
         self._closed = False
 
     def poll(self) -> None:
-        """Start the refresh and the probes that are due."""
+        """Start a refresh of the client's list of nodes and shards, and health probes of nodes, if any are due."""
         if self._closed:
             return
         if self._router.stale and (self._refresh is None or self._refresh.done()):
@@ -59,14 +59,17 @@ class Discovery:
                 self._background.start(self._probe(address))
 
     def first_refresh(self) -> asyncio.Future[None]:
-        """Return a future that completes when the first refresh has ended. Start that refresh if necessary."""
+        """Return a future that completes when the client's first request for the cluster's nodes and shards has ended.
+
+        The request is started if necessary.
+        """
         if self._first_refresh is None:
             self._first_refresh = asyncio.get_running_loop().create_future()
             self.poll()
         return self._first_refresh
 
     async def close(self) -> None:
-        """Cancel all requests, and start no new ones."""
+        """Cancel all health probes and requests for the list of nodes and shards, and start no new ones."""
         self._closed = True
         await self._background.cancel()
 
@@ -81,7 +84,7 @@ class Discovery:
         await self._clock.sleep(REFRESH_PAUSE_S)
 
     async def _ask_for_layout(self) -> int | None:
-        """Update the router from the first node that responds.
+        """Update the client's list of nodes and shards from the first node that responds.
 
         Return the id of another cluster if it has replaced the client's cluster. That is the case if no node of the
         client's cluster responds, and most configured addresses belong to the other cluster.
@@ -111,7 +114,7 @@ class Discovery:
         await self._connections.close()
 
     def _find_weighted(self) -> None:
-        """Identify the nodes behind weighted addresses that differ from the addresses that the members advertise."""
+        """Find out which node is behind each address that has a balancing weight but that no member advertises."""
         for address in set(self._nodes.unidentified) - self._identifying:
             self._identifying.add(address)
             self._background.start(self._identify(address))
@@ -124,14 +127,17 @@ class Discovery:
             self._identifying.discard(address)  # The next refresh tries again.
 
     def probe(self, address: str) -> None:
-        """Check a node that is silent or knows no leader, and eject it if it cannot serve reads."""
+        """Start a health check of a suspect node, which stops receiving calls if it turns out unable to serve reads."""
         if address not in self._probed and not self._closed:
             self._probed.add(address)
             task = self._background.start(self._probe(address))
             task.add_done_callback(lambda _: self._probed.discard(address))
 
     async def _probe(self, address: str) -> None:
-        """Read from several shards at one node. One success is enough, because a shard may have no leader at all."""
+        """Check a node's health by reading from several shards.
+
+        One success is enough, as a shard may have no leader.
+        """
         keys = self._router.sample_keys(PROBED_SHARDS_MAX)
         found = await asyncio.gather(*(self._read(address, key or SMALLEST_KEY) for key in keys))
         errors = [error for error in found if error is not None]

@@ -35,15 +35,20 @@ from ostraka.v1.exchange_pb2 import Command, Error
 OVERDUE_S: Final = 0.5
 """The time after which an attempt of a call is overdue, and the interval at which overdue ones are examined."""
 RECHECK_S: Final = 1.0
-"""The time until an attempt of a call is overdue again after its node has confirmed the leader."""
+"""The time until a slow call is checked again, after its node has confirmed that the shard's leader is unchanged."""
 LONG_OVERDUE_S: Final = 2.0
-"""Replaces `OVERDUE_S` and `RECHECK_S` for long polls, which are slow by design.
+"""The time after which a long poll, which is slow by design, is checked for a failed leader, and the interval between
+such checks. A read that any replica can serve also waits this long for its first check.
 
 Replica reads, which are hedged, use it instead of `OVERDUE_S`.
 """
 QUERY_TIMEOUT_S: Final = 3.0
 SLOW_LINK_BYTES_PER_S: Final = 100_000
-"""A query may be queued behind large requests, so a node may stay silent for as long as they take at this rate."""
+"""The slowest network speed that failover allows for.
+
+A health query may be queued behind large requests, so a node may stay silent for as long as those requests take at this
+speed.
+"""
 
 
 @dataclass(slots=True, eq=False)
@@ -54,18 +59,24 @@ class Attempt:
     key: bytes | None
     """A key of the shard whose leader the call depends on, or None if it depends on no leader."""
     leader: str | None
-    """The last known leader of that shard when the attempt began, or else the first one reported since."""
+    """The address of the leader that the attempt depends on: the one known at its start, or else the first reported."""
     began: float
     due: float
     command: bytes
     abandon: Callable[[Error], object]
     recheck_s: float | None
-    """The interval between checks. It is None until the attempt is overdue, because it requires parsing the command."""
+    """The interval between checks of this attempt for a failed leader.
+
+    It is computed when the attempt becomes overdue, and is None before.
+    """
     node_lacks_leader: bool = False
 
 
 class Failover:
-    """Monitors the attempts of one client's calls. Call `watch` when an attempt begins and `forget` when it ends."""
+    """Abandons call attempts that are stuck at a frozen or deposed leader, so that they are retried at another node.
+
+    Call `watch` when an attempt begins and `forget` when it ends.
+    """
 
     def __init__(self, router: Router, connections: ConnectionPool, transport: Transport, clock: Clock) -> None:
         self._router = router
@@ -77,7 +88,7 @@ class Failover:
         self._background = Background()
         self._queried: set[str] = set()
         self._unanswered_since: dict[str, float] = {}
-        """For each node with overdue attempts, the time of the first query that it has not answered."""
+        """For each node with overdue calls, the time of its first unanswered query for the shard leaders."""
         self._closed = False
 
     def watch(
@@ -104,7 +115,7 @@ class Failover:
         self._attempts.pop(attempt, None)
 
     async def close(self) -> None:
-        """Stop the timer and all queries."""
+        """Stop monitoring calls for failed leaders, and cancel the queries to nodes that are in flight."""
         self._closed = True
         if self._timer is not None:
             self._timer.cancel()
@@ -152,7 +163,7 @@ class Failover:
             self._queried.discard(address)
 
     def _judge(self, source: str, asked_at: float, leaders: _Leaders) -> None:
-        """Decide by this module's rules whether to abandon the calls that were overdue when `source` was asked."""
+        """Abandon overdue calls that wait at a deposed or silent node, given the leaders that `source` reported."""
         overdue = self._overdue(asked_at)
         silent = set() if self._router.nodes.is_ejected(source) else self._silent_nodes(asked_at)
         for attempt in overdue:
@@ -191,7 +202,7 @@ class Failover:
 
 
 class _Leaders:
-    """The leaders that one node reported, by key."""
+    """The shard leaders that one node reported, which can be looked up by any key of a shard."""
 
     def __init__(self, response: ShardsResponse) -> None:
         shards = sorted((each.start, each.leader_address) for each in response.shards if each.shard != SYSTEM_SHARD)

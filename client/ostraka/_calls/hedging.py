@@ -25,13 +25,13 @@ from ostraka.v1.common_pb2 import COMPACTED
 
 HEDGE_AFTER_S: Final = SILENT_S
 RECHECK_S: Final = 0.1
-"""The time after which a read is examined again if it was due but could not be hedged."""
+"""The delay before a slow read is considered again for hedging (sending it to a second node)."""
 EARLY_MIN_S: Final = 0.005
-"""The minimum delay of a hedge. An earlier one would cost more than it gains."""
+"""The minimum delay before a read is also sent to a second node. An earlier copy would cost more than it gains."""
 SAMPLES: Final = 200
 """The number of recent reads from which the p95 latency is computed."""
 BURST_MAX: Final = 10.0
-"""The maximum number of hedges in a burst."""
+"""The maximum number of reads in a burst that are hedged (also sent to a second node)."""
 
 
 @dataclass(slots=True, eq=False)
@@ -44,7 +44,10 @@ class _Read:
 
 
 class HedgedReads:
-    """Hedges the reads of one client. Call `begin` when a read is sent and `end` when it ends."""
+    """Sends one client's slow reads to a second node as well (hedging), and uses the first response.
+
+    Call `begin` when a read is sent and `end` when it ends.
+    """
 
     def __init__(
         self,
@@ -73,7 +76,7 @@ class HedgedReads:
         self._delay = HEDGE_AFTER_S
 
     def begin(self, pending: Pending, node: Endpoint, connection: Connection, now: float, *, is_small: bool) -> None:
-        """Start monitoring a read that has been sent to `node`."""
+        """Start timing a read that was sent to `node`, so that it can also be sent to another node if it is slow."""
         due = now + (self._delay if is_small else HEDGE_AFTER_S)
         self._in_flight[pending] = _Read(node, connection, is_small, due, {node})
         if self._timer is None or due < self._check_at:
@@ -91,7 +94,7 @@ class HedgedReads:
         return True
 
     async def close(self) -> None:
-        """Stop the timer, and cancel all hedges."""
+        """Stop hedging, and cancel the duplicate reads that are in flight to second nodes."""
         if self._timer is not None:
             self._timer.cancel()
         await self._background.cancel()
@@ -103,7 +106,7 @@ class HedgedReads:
         self._timer = self._clock.call_at(when, self._check)
 
     def _check(self) -> None:
-        """Hedge the reads that are overdue."""
+        """Send each read that has waited too long for its response to a second node as well."""
         if self._latencies is not None and len(self._latencies) == SAMPLES:
             self._delay = min(HEDGE_AFTER_S, max(EARLY_MIN_S, sorted(self._latencies)[SAMPLES * 95 // 100]))
         now, self._timer = self._clock.now(), None
@@ -131,7 +134,7 @@ class HedgedReads:
         return True
 
     async def _send(self, other: Endpoint, first: Pending, read: _Read) -> None:
-        """Send a copy of a read to `other`. If that node responds first, complete the read with its response."""
+        """Send a duplicate of a slow read to the node `other`, and use that node's response if it arrives first."""
         began = self._clock.now()
         connection = self._connections.to(other.address)
         second = connection.send(first.command, first.deadline, elsewhere=True)

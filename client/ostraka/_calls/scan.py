@@ -24,7 +24,8 @@ from ostraka.values import KeyValue
 PAGE_KEYS: Final = 2000
 """The number of keys in a page. With 128-byte values, a page takes about 7 ms of a node's event loop."""
 TURNS_TO_SEND: Final = 3
-"""The event loop iterations until a request is sent: its task starts, the writer wakes, and the transport sends."""
+"""The number of event loop iterations that it takes to send the request for a prefetched page: its task starts, the
+connection's writer wakes, and the transport sends."""
 
 
 class Scan(AsyncIterator[KeyValue]):
@@ -59,17 +60,20 @@ class Scan(AsyncIterator[KeyValue]):
         self._undelivered: RangeResponse | None = None  # A page whose caller was cancelled before receiving it.
         self._unread: deque[KeyValue] = deque()
         self.revision = 0
-        """The revision that all pages show, or the highest one if there are several shards. It is 0 at first."""
+        """The revision that the scan reads (the highest one if it spans shards), or 0 before the first page."""
         self.position: Position | None = None
-        """The revision of each shard, for reading the same state again. It is None before the first page."""
+        """The revision of each shard that the scan reads, or None before the first page.
+
+        Pass it as `revision=` to read the same snapshot again.
+        """
 
     @property
     def ended(self) -> bool:
-        """Whether the last page has been read."""
+        """Whether the scan has read the last page of its key range."""
         return not self._more or self._left <= 0
 
     async def page(self) -> list[KeyValue]:
-        """Read the next page. After an error or a cancellation, you can call this method again.
+        """Read the next page of keys in the range. After an error or a cancellation, you can call this method again.
 
         Returns:
             The keys of one response, or an empty list if the scan has ended.
@@ -95,7 +99,7 @@ class Scan(AsyncIterator[KeyValue]):
         return key_values(answer.kvs)
 
     async def _next(self) -> RangeResponse:
-        """Return the next page, which may have been prefetched."""
+        """Return the response with the scan's next page of keys, which may have been prefetched."""
         prefetch, self._prefetch = self._prefetch, None
         return await (self._ask() if prefetch is None else prefetch)
 
@@ -107,7 +111,7 @@ class Scan(AsyncIterator[KeyValue]):
         return await self._read(self._request)
 
     def _advance(self, answer: RangeResponse) -> None:
-        """Change the request so that it reads the keys after `answer`."""
+        """Update the scan's request so that it reads the page of keys that follows the response `answer`."""
         request = self._request
         self._more = answer.more
         self._left -= len(answer.kvs)
@@ -146,6 +150,6 @@ class Scan(AsyncIterator[KeyValue]):
 
 
 def _ignore_outcome(prefetch: asyncio.Task[RangeResponse]) -> None:
-    """Retrieve the exception of a prefetch, which asyncio would otherwise log if the scan is abandoned."""
+    """Retrieve the exception of a task that prefetched a page, so that asyncio does not log it as unhandled."""
     if not prefetch.cancelled():
         prefetch.exception()

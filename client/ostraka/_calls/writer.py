@@ -53,19 +53,22 @@ SPAN_MAX: Final = 10_000
 It must be below the span that the nodes accept (`machine/sessions.py` in the server).
 """
 LAYOUT_SHARE: Final = 0.2
-"""The fraction of its timeout for which a first write waits for the shard layout. Without the layout, it registers in
-every shard, and therefore depends on all of them."""
+"""The fraction of its timeout for which a client's first write waits for the list of shards.
+
+Without that list, the client registers its session in every shard, so the write needs all of them to be available.
+"""
 REGISTER_PAUSE_S: Final = 0.05
-"""The pause before the registration of a session is attempted with a new id."""
+"""The pause before a client tries again, with a new client id, to register the session that deduplicates its writes."""
 REGISTER_RETRY_MIN_S: Final = 0.2
-"""The time that a write must have left to register a session again.
+"""The time that a write must have left before its deadline to retry a failed session registration. It exceeds the time
+that a failed call can leave unused.
 
 It exceeds the time that a failed call can leave unused.
 """
 REGISTER_GRACE_S: Final = 0.05
 """The time by which the registration of a session may overrun its deadline on a busy machine."""
 ABANDONED_POLL_S: Final = 0.01
-"""The interval at which a write checks whether all sequence numbers below that of an abandoned write have ended."""
+"""The polling interval of a write that waits until an earlier, cancelled write to its key can no longer be applied."""
 CLOSE_TIMEOUT_S: Final = 0.5
 """The time limit for closing a session. Closing is optional, because the nodes eventually evict idle sessions."""
 
@@ -73,7 +76,7 @@ _BLOCKED: Final = "an earlier write that was cancelled or timed out is still in 
 
 
 class Writer:
-    """Numbers and retries the writes of one client."""
+    """Gives each write of one client a sequence number and retries it, so that it is applied at most once."""
 
     def __init__(self, caller: Caller, clock: Clock, rng: random.Random) -> None:
         self._caller = caller
@@ -81,7 +84,7 @@ class Writer:
         self._rng = rng
         self._sessions = Sessions(caller, clock, rng)
         self._orphaned: dict[asyncio.Task[None], list[bytes]] = {}
-        """The tasks of batches that continue although some of their calls were cancelled, with those calls' keys."""
+        """The tasks that are still sending a batch of partly cancelled writes, with the cancelled writes' keys."""
         self._abandoned = AbandonedWrites[Session]()
 
     async def write(self, command: Command, key: bytes, timeout: float, keys: Sequence[bytes] = ()) -> Reply:
@@ -123,7 +126,7 @@ class Writer:
         self._orphaned.setdefault(task, []).append(key)
 
     async def close(self) -> None:
-        """Close the sessions in bounded time. This never fails, and writes in flight continue."""
+        """Close the client's write sessions in bounded time. This never fails, and writes in flight continue."""
         await self._sessions.close()
 
     async def _wait_for_orphaned(self, command: Command, keys: Sequence[bytes], deadline: float) -> None:
@@ -136,7 +139,7 @@ class Writer:
             raise DeadlineExceeded(_BLOCKED)
 
     async def _fence_off(self, writes: Sequence[AbandonedWrite[Session]], current: Session, deadline: float) -> None:
-        """Wait until `writes` can no longer be applied after the next write of the `current` session."""
+        """Wait until the abandoned `writes` can no longer be applied after the next write of the session `current`."""
         while not all(session.has_passed(sequence) for _, session, sequence in writes):
             if self._clock.now() + ABANDONED_POLL_S >= deadline:
                 raise DeadlineExceeded(_BLOCKED)
@@ -161,7 +164,7 @@ class Writer:
             return await self._repeat(data, key, doubt, deadline)
 
     async def _repeat(self, data: bytes, key: bytes, doubt: OutcomeUnknown, deadline: float) -> Reply:
-        """Resend a write that is in doubt until its outcome is known."""
+        """Resend a write that may or may not have been applied, until its outcome is known or `deadline` has passed."""
         attempt, why, detail = 1, doubt.why, doubt.detail  # These describe the latest attempt.
         while True:
             now = self._clock.now()
@@ -184,7 +187,10 @@ class Writer:
 
 
 class Session:
-    """A registered client id, and the sequence numbers of its writes. `key` is any key in its shard."""
+    """A client id that is registered in one shard, which uses it and sequence numbers to detect duplicate writes.
+
+    `key` is any key in that shard.
+    """
 
     __slots__ = ("_ended", "_lowest", "_next", "client", "key", "shard")
 
@@ -197,20 +203,23 @@ class Session:
 
     @property
     def is_full(self) -> bool:
-        """Whether the lowest and the highest sequence number in use are as far apart as a session allows."""
+        """Whether the session's sequence numbers in use span the maximum, so that it can take no more writes."""
         return self._next - self._lowest >= SPAN_MAX
 
     @property
     def is_idle(self) -> bool:
-        """Whether no sequence number is in use."""
+        """Whether the session has no write in flight."""
         return self._next == self._lowest
 
     def has_passed(self, sequence: int) -> bool:
-        """Return whether the session's next write will report that this sequence number has ended."""
+        """Return whether all writes of the session up to `sequence` have completed or been abandoned.
+
+        The session's next write then tells the nodes to reject delayed copies of them.
+        """
         return sequence < self._lowest
 
     def number(self, command: Command) -> int:
-        """Assign the next sequence number to a write. Call `end` with it when its response is no longer needed."""
+        """Assign the session's next sequence number to a write. Pass the number to `end` when the write has ended."""
         sequence, self._next = self._next, self._next + 1
         command.client = self.client
         command.sequence = sequence
@@ -218,7 +227,7 @@ class Session:
         return sequence
 
     def end(self, sequence: int) -> None:
-        """Record that a write has been completed or abandoned."""
+        """Record that the write with the number `sequence` has been completed or abandoned."""
         if sequence != self._lowest:
             self._ended.add(sequence)
             return
@@ -230,18 +239,21 @@ class Session:
 
 
 class _Registration(NamedTuple):
-    """A session's registration, which all writes to a shard share. It has the deadline of the first of those writes."""
+    """A request to register a client session in one shard, which all writes to that shard wait for together.
+
+    It has the deadline of the first of those writes.
+    """
 
     task: asyncio.Task[OstrakaError | None]
     deadline: float
 
     @property
     def error(self) -> OstrakaError | None:
-        """The error with which the registration failed, or None if it has not failed."""
+        """The error with which the request to register a session failed, or None if it has not failed."""
         return self.task.result() if self.task.done() and not self.task.cancelled() else None
 
     def ends_by(self, deadline: float) -> float:
-        """Return the time until which a write with this deadline waits for the registration.
+        """Return the time until which a write with `deadline` waits for its session to be registered.
 
         If both have the same deadline, the write waits slightly longer, because the registration's error names the
         cause.
@@ -249,12 +261,12 @@ class _Registration(NamedTuple):
         return deadline + REGISTER_GRACE_S if self.deadline == deadline else deadline
 
     def leaves_time_for(self, deadline: float) -> bool:
-        """Return whether a write with this deadline has time for another registration after this one."""
+        """Return whether a write with `deadline` has time to try again if this session registration fails."""
         return deadline > self.deadline + REGISTER_RETRY_MIN_S
 
 
 class Sessions:
-    """Registers and tracks one client's current session in each shard."""
+    """Registers and tracks one client's session in each shard. Shards use sessions to detect duplicate writes."""
 
     def __init__(self, caller: Caller, clock: Clock, rng: random.Random) -> None:
         self._caller = caller
@@ -298,7 +310,7 @@ class Sessions:
         return registration
 
     def discard(self, session: Session) -> None:
-        """Forget a session that the nodes have evicted."""
+        """Forget a client session that the nodes have evicted, so that the next write registers a new one."""
         self._current = {shard: each for shard, each in self._current.items() if each is not session}
 
     async def close(self) -> None:
@@ -350,7 +362,7 @@ def _may_cross_shards(command: Command) -> bool:
 
 
 def _no_op(key: bytes) -> Command:
-    """Build a write in the key's shard that changes nothing, because no version is below 0."""
+    """Build a write in the shard of `key` that changes nothing: a transaction whose compare is never true."""
     command = Command()
     command.txn.compares.add(key=key, operator=Compare.LESS, version=0)
     command.txn.then.add().delete.key = key

@@ -14,13 +14,16 @@ from typing import Final
 
 _GENERATOR: Final = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 _ENTERING: Final = frozenset({"__enter__", "__aenter__", "enter_context", "enter_async_context"})
-"""Functions that enter a block on behalf of their caller."""
+"""The names of functions that enter a `with` block on behalf of their caller."""
 
 _FrameId = tuple[int, CodeType]
 
 
 class CallSite:
-    """One call that acquires or releases a lock or lease. Create it directly in the public method."""
+    """The place in a program's call stack that acquires or releases a lock or lease.
+
+    Create it directly in the public method that the program calls.
+    """
 
     def __init__(self, *, is_block: bool = False, is_open: Callable[[], bool] | None = None) -> None:
         """Record the place in the program that is acquiring or releasing a lock or lease.
@@ -38,7 +41,8 @@ class CallSite:
         self.frame = _identify(frame)
         scope = _scope_of(frame)
         self.can_move = scope is not frame or _is_generator(frame)
-        """Whether the caller is a generator or a wrapper of a block, which may continue on another thread."""
+        """Whether the code that takes the lock or lease is a generator or a context manager's wrapper, and may
+        therefore continue on another thread."""
         self.is_in_generator = _is_generator(scope)
         self._scope = _identify(scope)
         # A function that fills an ExitStack in a loop nests blocks at one instruction.

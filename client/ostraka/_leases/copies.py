@@ -34,7 +34,7 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.lease_pb2 import GrantRequest, LeasesRequest, RenewRequest, RenewResponse, RevokeRequest, RevokeResponse
 
 SHORTEST_TTL_MS: Final = 100
-"""The nodes reject a shorter TTL, so it cannot take effect."""
+"""The minimum TTL of a lease that the nodes accept."""
 
 _KEY: Final = attrgetter("key")
 
@@ -53,13 +53,15 @@ class LeaseCall:
         self._has_begun = False
 
     async def grant(self, held: HeldLease) -> None:
-        """Create a lease in the shard of its key."""
+        """Create the lease `held` in the cluster, in the shard that contains `held.key`."""
         sent_at = self._clock.now()
         await self._grant(held, held.key)
         held.renewed(sent_at, held.ttl)
 
     async def renew(self, held: HeldLease, ttl_ms: int = 0, *, add: bool = False) -> float:
-        """Renew the lease in every shard, as in `RenewRequest`.
+        """Renew a lease in every shard that has it. Return the seconds left, or 0 if the lease has ended.
+
+        `ttl_ms` and `add` have the meanings of the fields of `RenewRequest`.
 
         Return the seconds left, or 0 if the lease has ended.
         """
@@ -151,18 +153,21 @@ class LeaseCall:
         return False
 
     async def _copy(self, held: HeldLease, key: bytes, shard: int, first: int) -> None:
-        """Copy a lease to the key's shard, which the shard `first` already lists, and make the copy list `first`."""
+        """Grant an existing lease in the shard of `key` too, and record there that the shard `first` also has it.
+
+        The shard `first` must already list the new shard.
+        """
         if (granted_in := await self._grant(held, key)) != shard:  # The shard was split in the meantime.
             await self._link(held, held.key, [granted_in])
         await self._link(held, key, [first])
 
     async def _grant(self, held: HeldLease, key: bytes) -> int:
-        """Grant the lease in the key's shard, and return that shard's number."""
+        """Grant the lease `held` in the shard that contains `key`, and return that shard's number."""
         request = GrantRequest(key=key, lease=held.id, ttl_ms=ms_of(held.ttl))
         return (await self._write(Command(grant=request), key)).grant.header.shard
 
     async def _link(self, held: HeldLease, key: bytes, shards: Iterable[int]) -> RenewResponse:
-        """Make the lease's copy in the key's shard list other shards. This is a renewal that adds no time."""
+        """Record in the shard of `key` that the lease also exists in `shards`, by a renewal that adds no time."""
         request = RenewRequest(key=key, leases=[held.id], add=True, shards=list(shards))
         return (await self._write(Command(renew=request), key)).renew
 
@@ -198,7 +203,7 @@ class LeaseCall:
         return response.revoked
 
     async def _ttl_in(self, lease: int, key: bytes) -> float:
-        """Return the TTL of the lease's copy in the key's shard, or 0 if there is none."""
+        """Return the TTL of `lease` in the shard that contains `key`, or 0 if that shard lacks the lease."""
         command = Command(leases=LeasesRequest(key=key, lease=lease))
         reply = await self._caller.call(command.SerializeToString(), key, write=False, timeout=self._left())
         return reply.leases.leases[0].ttl_ms / 1000 if reply.leases.leases else 0.0
@@ -216,8 +221,10 @@ class LeaseCall:
         return [start or SMALLEST_KEY for start in self._router.starts]
 
     def _left(self) -> float:
-        """Return the timeout of the next request. It is rounded down to 0.1 s, because only equal timeouts share a
-        batch."""
+        """Return the timeout for the next request of this lease operation, from the time left until its deadline.
+
+        It is rounded down to 0.1 s, because only requests with equal timeouts share a batch.
+        """
         if not self._has_begun:
             self._has_begun = True
             return self._timeout

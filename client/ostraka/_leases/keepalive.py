@@ -40,19 +40,19 @@ from ostraka.v1.lease_pb2 import RenewResponse, RevokeResponse
 EARLY_SHARE: Final = 0.5
 """A lease joins another lease's renewal early if this fraction of its own renewal interval has passed."""
 EARLY_GROUP_MAX: Final = 100
-"""No lease joins early if this number of leases is already being renewed."""
+"""The size of a batch of lease renewals from which no leases are added that are not yet due."""
 SPLIT_FACTOR: Final = 10
-"""The number of smaller groups into which a group of leases is divided if its renewal names a new shard."""
+"""The number of parts into which a batch of lease renewals is divided to find out which lease is on a new shard."""
 RETRY_PAUSE_S: Final = 0.05
 """The minimum time between two attempts to renew a lease."""
 RENEWED_TOGETHER_MAX: Final = 1000
-"""The maximum number of leases in one command. A larger command would block the nodes for too long."""
+"""The maximum number of leases that one request renews. A larger request would block the nodes for too long."""
 STALE_MAX: Final = 1000
-"""The heap is rebuilt when its size exceeds twice the number of leases by this number."""
+"""The heap of scheduled lease renewals is rebuilt when its size exceeds twice the number of leases by this number."""
 
 
 class LeaseKeeper:
-    """Renews or watches the leases of one client, on its event loop."""
+    """Renews one client's leases in the background, and reports those that expire or are lost."""
 
     def __init__(self, caller: Caller, clock: Clock) -> None:
         self._caller = caller
@@ -60,7 +60,8 @@ class LeaseKeeper:
         self._clock = clock
         self._held: dict[Name, HeldLease] = {}
         self._heap: list[tuple[float, Name]] = []
-        """The due times and names of the leases' per-shard copies.
+        """The scheduled renewals: a due time and a name for each lease and shard. An entry is stale if that lease has
+        since been dropped or renewed.
 
         An entry is stale if its copy was dropped or renewed since.
         """
@@ -76,7 +77,7 @@ class LeaseKeeper:
 
     @property
     def held(self) -> list[HeldLease]:
-        """The leases that are being renewed, each represented by its copy in its first shard."""
+        """The leases that the client is renewing, with one entry per lease even if it spans several shards."""
         return [held for held in self._held.values() if held.primary is None]
 
     def keep(self, held: HeldLease) -> None:
@@ -121,7 +122,7 @@ class LeaseKeeper:
         self._unwatch(held)
 
     def forget(self, copy: HeldLease) -> None:
-        """Remove a lease's copy in another shard that has turned out not to exist."""
+        """Stop renewing a lease in one additional shard, which has turned out not to have that lease."""
         if copy.primary is not None and copy in copy.primary.secondaries:
             copy.primary.secondaries.remove(copy)
             copy.primary.shards = None
@@ -134,12 +135,15 @@ class LeaseKeeper:
         return held.shards[1]
 
     def knows_shards(self, response: RenewResponse | RevokeResponse) -> bool:
-        """Return whether the known shard layout contains all shards that a response names. If not, start a refresh."""
+        """Return whether the client knows all shards that a lease response lists.
+
+        If not, refresh the list of shards.
+        """
         named = (response.header.shard, *response.shards) if response.shards else ()
         return all(self._caller.key_in(shard) is not None for shard in named)
 
     def extend(self, held: HeldLease, keys: Iterable[bytes]) -> None:
-        """Record that the shards of these keys may have copies of a lease, which start with the validity of `held`."""
+        """Record that the lease `held` may also exist in the shards of `keys`, so that it is renewed there too."""
         for key in keys:
             self._add(held, key)
 
@@ -151,7 +155,7 @@ class LeaseKeeper:
         return [shard for shard in shards if self._add(held, self._caller.key_in(shard) or SMALLEST_KEY)]
 
     def _add(self, held: HeldLease, key: bytes) -> bool:
-        """Track a copy of the lease in the key's shard. Return whether none was known or presumed there before."""
+        """Start tracking the lease `held` in the shard of `key`. Return whether it was not tracked there before."""
         primary, shard = held.primary or held, self._router.shard_of(key)
         if shard in (known := self._shards_of(primary)):
             return False
@@ -174,7 +178,10 @@ class LeaseKeeper:
                 self.keep(presumed)
 
     def _secondary(self, held: HeldLease, key: bytes) -> HeldLease:
-        """Create a lease's copy for another shard that is due now, and is valid for as long as `held`."""
+        """Create the record that tracks the lease `held` in another shard.
+
+        It is due for renewal now and expires with `held`.
+        """
         primary = held.primary or held
         now, until = self._clock.now(), held.valid_until
         return HeldLease(primary.id, key, primary.ttl, primary, is_confirmed=False, valid_until=until, due_at=now)
@@ -183,7 +190,7 @@ class LeaseKeeper:
         return self._held.get(held.name) is held
 
     async def close(self) -> None:
-        """Stop renewing, and report the loss of every lease that was being renewed."""
+        """Stop renewing leases, and report every lease that was being renewed as lost."""
         for held in self.held:
             self.lose(held)
         for held in list(self._watched):
@@ -215,7 +222,7 @@ class LeaseKeeper:
         self._wake.set()
 
     async def _sleep_until(self, due_at: float) -> None:
-        """Wait until `due_at`, or until the schedule changes."""
+        """Wait until the time `due_at`, or until the schedule of lease renewals changes."""
         self._wake.clear()
         self._wakes_at = due_at
         alarm = None if due_at == inf else self._clock.call_at(due_at, self._wake.set)
@@ -243,7 +250,7 @@ class LeaseKeeper:
         return None
 
     def _take_due(self, now: float) -> list[HeldLease]:
-        """Remove and return the leases to renew now, as one copy per shard: those that are due, and some due soon."""
+        """Dequeue and return the leases that are due for renewal now or soon, with one entry per lease and shard."""
         due: list[HeldLease] = []
         while (held := self._first()) is not None:
             early = 1 - EARLY_SHARE if len(due) < EARLY_GROUP_MAX else 0.0
@@ -270,7 +277,7 @@ class LeaseKeeper:
         return [each[at : at + size] for (*_, size), each in groups.items() for at in range(0, len(each), size)]
 
     async def _renew(self, due: list[HeldLease], now: float) -> bool:
-        """Renew one shard's copies of several leases with one command. Return whether they may be resent immediately.
+        """Renew several leases in one shard with one request. Return whether a retry may follow immediately.
 
         Those for which the response is inconclusive stay due.
         """
@@ -329,7 +336,7 @@ class LeaseKeeper:
         return held.key == highest or self._router.shard_of(held.key) == response.header.shard
 
     def _end(self, held: HeldLease) -> None:
-        """Handle a shard's response that it has no copy of a lease.
+        """Handle a shard's response that it does not have a lease.
 
         The lease is lost only if that copy was confirmed to exist.
         """

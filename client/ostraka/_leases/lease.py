@@ -1,4 +1,4 @@
-"""Leases, and the state that leases and locks share: ids, background renewal, and the reporting of losses."""
+"""The `Lease` class, and what leases and locks share: id generation, background renewal and the reporting of losses."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ _logger: Final = logging.getLogger("ostraka")
 
 @dataclass(eq=False)
 class Hold:
-    """One acquisition of a lock."""
+    """The record of one acquisition of a lock, from its grant until its release."""
 
     owner: object
     """The thread or task that can release the lock, or None if any can."""
@@ -60,7 +60,7 @@ class Hold:
 
 
 class Leasing:
-    """The state that the leases and locks of one client share."""
+    """The services that all leases and locks of one client share: ids, writes, background renewal and loss reports."""
 
     def __init__(self, caller: Caller, batcher: Batcher, clock: Clock, ids: random.Random, timeout: float) -> None:
         self.caller = caller
@@ -71,9 +71,12 @@ class Leasing:
         """How this client appears in lock listings. The default is its host and process id."""
         self.is_closed = False
         self.waiting: dict[int, Callable[..., Coroutine[Any, Any, bool]]] = {}
-        """The owner ids whose requests for a lock are pending, each with the function that withdraws it."""
+        """The ids of this client's pending requests for locks, each with the function that withdraws the request."""
         self.holds: weakref.WeakValueDictionary[bytes, Hold] = weakref.WeakValueDictionary()
-        """The latest renewed hold of each lock name. It is used to detect a caller that would wait for itself."""
+        """The latest acquisition of each lock name that the client renews.
+
+        It detects a caller that would wait for itself.
+        """
         self._batcher = batcher
         self._callbacks: set[asyncio.Future[Any]] = set()
         self._ids = ids
@@ -90,7 +93,10 @@ class Leasing:
         return LockClient(host=self.by.host, pid=self.by.pid, label=label)
 
     async def write(self, command: Command, key: bytes, timeout: float | None = None) -> Reply:
-        """Execute a small write through the batcher. The default timeout is the client's."""
+        """Execute a small lease or lock command, batched with concurrent writes.
+
+        The default timeout is the client's.
+        """
         return await self._batcher.write(command, key, self.timeout if timeout is None else timeout)
 
     def check_open(self) -> None:
@@ -103,7 +109,10 @@ class Leasing:
         return await asyncio.shield(self.begin(coroutine))
 
     def begin(self, coroutine: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
-        """Run a coroutine in the background. `close` waits briefly for it."""
+        """Run a coroutine in the background.
+
+        When the client is closed, it waits briefly for the coroutine to finish.
+        """
         task = asyncio.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._ended)
@@ -115,7 +124,10 @@ class Leasing:
             task.exception()  # The caller has received it, or is no longer waiting.
 
     def reporter(self, on_lost: Lost | None, subject: object, name: str, *, is_renewed: bool) -> Callable[[], None]:
-        """Return the function that reports the loss of `subject`. It references `subject` only for a callback."""
+        """Return the function that reports the loss of the lock or lease `subject`, by calling `on_lost` or by logging.
+
+        The function keeps a reference to `subject` only if there is an `on_lost` callback.
+        """
         if on_lost is not None:
             return partial(self._call_back, partial(on_lost, subject), name)
         return partial(self._log_loss, name) if is_renewed else lambda: None
@@ -175,7 +187,7 @@ async def await_callback(result: Awaitable[object], name: str) -> None:
 
 @contextmanager
 def logging_failure(*, unless: bool) -> Iterator[None]:
-    """Log a failed release at the end of a `with` block instead of raising it, to keep the block's own exception."""
+    """Log a failure to release a lock or lease after a `with` block, so that it cannot hide the block's exception."""
     try:
         yield
     except OstrakaError as failure:
@@ -213,7 +225,7 @@ class Lease:
         self._on_lost = on_lost
         self._held = HeldLease(lease or leasing.draw(), near, self._ttl)
         self._site: CallSite | None = None
-        """The call that granted the lease, until the lease is revoked."""
+        """The place in the program that granted the lease, or None once the lease is revoked."""
 
     def __repr__(self) -> str:
         return f"<ostraka lease {self.id}>"
@@ -230,7 +242,7 @@ class Lease:
 
     @property
     def lost(self) -> bool:
-        """Whether the lease has ended other than by this object's `revoke`, as far as the client knows."""
+        """Whether the lease has expired or was revoked by someone else, as far as the client knows."""
         return bool(self._held.renewed_at) and not self._held.is_valid(self._leasing.clock.now())
 
     async def __aenter__(self) -> Self:
@@ -259,7 +271,7 @@ class Lease:
         await self._grant(CallSite(), renew, timeout)
 
     async def renew(self) -> float:
-        """Reset the remaining time to the TTL. This is needed only after `grant(renew=False)`.
+        """Reset the lease's remaining time to its TTL. This is needed only after `grant(renew=False)`.
 
         Returns:
             The remaining time in seconds, or 0 if the lease has ended.
@@ -311,7 +323,10 @@ class Lease:
             leasing.keeper.watch(held)
 
     async def _undo(self, site: CallSite) -> None:
-        """Stop renewing the lease if an interrupted call has granted it. An older lease keeps its keys for its TTL."""
+        """Stop renewing the lease if the interrupted call at `site` has granted it.
+
+        The lease is not revoked, so a lease that already existed keeps its keys until its TTL ends.
+        """
         if self._site is site:
             self._site = self._held.holder = None
             self._leasing.keeper.drop(self._held)
@@ -323,7 +338,10 @@ class Lease:
 
 
 async def describe(leasing: Leasing, name: bytes, after_revision: int = 0) -> LockInfo:
-    """Return the state of a lock. With a revision, first wait up to `WAIT_S` for a later change."""
+    """Return the state of the lock `name`.
+
+    With `after_revision`, first wait up to `WAIT_S` seconds for a later change.
+    """
     command = Command()
     command.locks.name, command.locks.after_revision = name, after_revision
     timeout = WAIT_S if after_revision else leasing.timeout

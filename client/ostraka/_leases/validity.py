@@ -23,7 +23,7 @@ DRIFT: Final = 0.01
 
 @dataclass(slots=True, eq=False)
 class PendingTtl:
-    """A TTL that has been requested and may still take effect."""
+    """A new TTL for a lease that has been requested and may still take effect."""
 
     seconds: float
     is_abandoned: bool = False
@@ -31,7 +31,7 @@ class PendingTtl:
 
 @dataclass(slots=True, eq=False, repr=False)
 class HeldLease:
-    """The holder's knowledge of a lease on one shard.
+    """A client's record of one of its leases in one shard: how long it is valid, and when to renew it.
 
     A lease has a copy in each shard that contains its keys. The primary copy represents the whole lease, and lists the
     secondary copies.
@@ -39,41 +39,44 @@ class HeldLease:
 
     id: int
     key: bytes
-    """A key in the shard that has this copy."""
+    """Any key in the shard in which this record tracks the lease. Renewals are routed by this key."""
     ttl: float
     primary: HeldLease | None = None
-    """The copy that represents the whole lease, or None if this is that primary copy."""
+    """The record of the same lease in its first shard, which represents all shards, or None if this is it."""
     secondaries: list[HeldLease] = field(default_factory=list)
-    """For the primary copy of a lease: the copies in other shards."""
+    """The records of the same lease in other shards. Only the record of the lease's first shard has any."""
     presumed_copies: dict[HeldLease, None] = field(default_factory=dict)
-    """For the primary copy of a renewed lease: its copies on other shards that may exist."""
+    """The records of the same lease in shards that are only presumed to have it, because they resulted from a split."""
     shards: tuple[int, frozenset[int]] | None = None
-    """For a lease's primary copy: a value of `Router.layout_changes`, and the lease's shards at that value."""
+    """A cached set of the shards that have this lease, with the `Router.layout_changes` at which it was made."""
     group_size: int = 0
-    """The maximum number of leases in the command that next renews this one, or 0 for no maximum."""
+    """The maximum number of leases in the batch that next renews this lease, or 0 for no maximum."""
     on_lost: Callable[[], object] = lambda: None
     in_use: Callable[[], bool] = lambda: True
     """Returns whether the program can still release the lease."""
     holder: object = None
-    """The record of the acquisition, which must stay alive while the lease is renewed."""
+    """The record of the call that took the lock or lease. This reference keeps it alive during renewals."""
     is_lost: bool = False
     is_confirmed: bool = True
-    """False for a secondary copy until its shard has confirmed that it exists."""
+    """Whether the shard is known to have the lease.
+
+    For an additional shard, it is False until that shard confirms it.
+    """
     renewed_at: float = 0.0
     valid_until: float = 0.0
     due_at: float = 0.0
-    """The time of the next renewal."""
+    """The time at which the lease is next due for renewal."""
     pending_ttls: tuple[PendingTtl, ...] = ()
     settled_at: float = -inf
-    """The last time at which it became known that a requested TTL can no longer take effect."""
+    """The last time at which the client learned that a pending change of the lease's TTL can no longer take effect."""
 
     def copies(self) -> tuple[HeldLease, ...]:
-        """Return one shard's copy of the lease together with its copies on other shards."""
+        """Return this record of a lease together with the records of the same lease in other shards."""
         return self, *self.secondaries
 
     @property
     def name(self) -> Name:
-        """The identity, within the client, of one shard's copy of a lease."""
+        """The lease's id and a key in its shard, which together identify this record within the client."""
         return self.id, self.key
 
     @property
@@ -91,7 +94,7 @@ class HeldLease:
         return not self.is_lost and self.valid_until > now
 
     def renewed(self, sent_at: float, remaining_s: float, *, added: bool = False) -> None:
-        """Record that a request which was sent at `sent_at` found `remaining_s` seconds remaining.
+        """Record a successful renewal, which was sent at `sent_at` and left the lease with `remaining_s` seconds.
 
         If the request only `added` time, which may be very little, the next renewal is not postponed.
         """
@@ -105,7 +108,7 @@ class HeldLease:
         self.due_at = min(self.due_at, due_at) if added else due_at
 
     def expect(self, new: PendingTtl, now: float) -> None:
-        """Record that a new TTL is about to be sent, which may shorten the lease's validity."""
+        """Record that a request to change the lease's TTL is about to be sent, which may shorten the lease."""
         self.pending_ttls += (new,)
         self.valid_until = min(self.valid_until, now + new.seconds * (1 - DRIFT))
         self.due_at = min(self.due_at, now + new.seconds * RENEW_AFTER_SHARE)
@@ -113,7 +116,7 @@ class HeldLease:
     def record_write(
         self, sent_at: float, remaining_s: float, settled: Collection[PendingTtl], now: float, *, added: bool
     ) -> None:
-        """Record that a write which was sent at `sent_at` found `remaining_s` seconds of the lease remaining.
+        """Record that a lease request, which was sent at `sent_at`, left the lease with `remaining_s` seconds.
 
         After this write, the pending TTL changes in `settled` can no longer take effect.
         """
@@ -124,4 +127,4 @@ class HeldLease:
 
 
 Name = tuple[int, bytes]
-"""A lease id, and a key in the shard of the copy."""
+"""Identifies a lease in one shard, by the lease's id and a key in that shard."""

@@ -39,11 +39,11 @@ class Settings(NamedTuple):
 
     endpoints: list[str]
     options: dict[str, Any]
-    """The keyword arguments."""
+    """The keyword arguments for the client's constructor."""
 
 
 class ClientFactories:
-    """The alternative constructors that both clients have."""
+    """Provides the constructors `from_env` and `from_url` to the synchronous client and the asyncio client."""
 
     @classmethod
     def from_env(cls, *, timeout: float | None = None, **options: Any) -> Self:

@@ -34,7 +34,7 @@ class TimeoutWithoutLeader(TransportError):
 
 
 class Failures:
-    """The failed attempts of one call.
+    """Collects the failed attempts of one call, in order to raise the most informative error if the call times out.
 
     Attributes:
         count: The number of attempts.
@@ -75,7 +75,10 @@ class Failures:
         return bool(self._causes)
 
     def as_timeout(self, timeout: float, unreachable: dict[str, str]) -> OstrakaError:
-        """Return the exception for the timed-out call. `unreachable` has each node's error if none can be reached."""
+        """Return the exception for a call that has timed out, chosen from the errors of its attempts.
+
+        `unreachable` has each node's error if no node can be reached.
+        """
         address, cause = self._best_cause(unreachable)
         error = Error()
         error.CopyFrom(cause)

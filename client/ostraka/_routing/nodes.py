@@ -28,18 +28,22 @@ EJECTION_MIN_S: Final = 0.5
 EJECTION_MAX_S: Final = 10.0
 SILENT_S: Final = 1.0
 JITTER: Final = 0.75, 1.25
-"""The range of the random factor on the length of an ejection, so that clients do not all return together."""
+"""The range of the random factor on the time for which an unhealthy node is avoided, so that clients do not all return
+to it together."""
 
 
 @dataclass(slots=True)
 class _Ejection:
-    """The state of an ejected endpoint, which is kept until the endpoint has recovered."""
+    """The state of an endpoint that is excluded from calls as unhealthy.
+
+    It is kept until the endpoint has recovered.
+    """
 
     failures: int
     until: float
     why: str = ""
     is_reachable: bool = True
-    """Whether the endpoint responds, although it cannot serve calls."""
+    """Whether the unhealthy endpoint still responds, although it cannot serve calls."""
     is_probed: bool = False
 
 
@@ -68,9 +72,9 @@ class Nodes:
         self._rng = rng
         self._weights = dict(weights)
         self._node_weights: dict[str, float] = {}
-        """The weights, by node name, of nodes that advertise another address than the weighted one."""
+        """By node name, the balancing weights that were configured for an address which the node does not advertise."""
         self._identified: set[str] = set()
-        """The weighted addresses whose node is known."""
+        """The addresses with a configured balancing weight for which the client knows which node responds there."""
         self._zone = zone if stay_in_zone else ""
         self._all = {address: self._new_endpoint(address) for address in seeds}
         self._seeds = tuple(self._all)
@@ -84,11 +88,11 @@ class Nodes:
 
     @property
     def seeds(self) -> Sequence[str]:
-        """The addresses that the user configured."""
+        """The node addresses that the user passed to the client, as opposed to those that it has discovered."""
         return self._seeds
 
     def learn(self, members: Iterable[Member]) -> None:
-        """Adopt the list of members that a node has reported."""
+        """Update the client's endpoints from the list of cluster members that a node has reported."""
         present = [member for member in members if member.client_address]
         for member in present:
             endpoint = self._all.get(member.client_address)
@@ -104,11 +108,11 @@ class Nodes:
 
     @property
     def unidentified(self) -> list[str]:
-        """The addresses that have a weight, but that no member advertises and whose node is not yet known."""
+        """The addresses with a configured balancing weight that the client has not yet matched to a cluster member."""
         return [] if not self._members else [*self._weights.keys() - self._identified - set(self._members)]
 
     def identify(self, address: str, node: str) -> None:
-        """Record that `node` responds at a weighted address, and give it that address's weight."""
+        """Record that `node` responds at `address`, and give the node that address's configured balancing weight."""
         self._identified.add(address)
         self._node_weights[node] = self._weights[address]
         for member in self._members:
@@ -122,7 +126,10 @@ class Nodes:
     # -- selection
 
     def pick(self, now: float) -> Endpoint:
-        """Return the endpoint that the policy chooses. Raises TypeError if a user's policy returns anything else."""
+        """Return the endpoint that the balancing policy chooses.
+
+        Raises TypeError if a custom policy returns anything else.
+        """
         picked = self._policy.pick(self._candidates, now)
         if not isinstance(picked, Endpoint):
             raise TypeError(f"{self._policy!r}.pick returned {picked!r:.100}; it must return one of the endpoints")
@@ -141,7 +148,7 @@ class Nodes:
         return len(self._candidates) > 1 or self._candidates[0].address != address or bool(self._zone)
 
     def each(self) -> Iterator[str]:
-        """Yield every address, with the usable ones first and otherwise in random order."""
+        """Yield the address of every known node, with the usable ones first and otherwise in random order."""
         usable = [each.address for each in self._candidates]
         rest = [address for address in self._all if address not in usable]
         for addresses in (usable, rest):
@@ -155,11 +162,11 @@ class Nodes:
 
     @property
     def all_healthy(self) -> bool:
-        """Whether no endpoint is ejected."""
+        """Whether no endpoint is currently excluded from calls as unhealthy."""
         return not self._ejections
 
     def reached(self, address: str) -> None:
-        """Record that an endpoint is able to serve calls, which ends its ejection."""
+        """Record that the endpoint at `address` can serve calls, so that it is no longer excluded as unhealthy."""
         if self._ejections.pop(address, None) is not None:
             self.at(address).forget()
             self._update_candidates()
@@ -181,7 +188,9 @@ class Nodes:
             ejection.is_probed = False
 
     def eject_if_silent(self, endpoint: Endpoint, now: float) -> None:
-        """Eject an endpoint whose read timed out or was served elsewhere, if it has been silent while others respond.
+        """Exclude an endpoint from calls if it has stopped responding while other endpoints still respond.
+
+        This is called after a read at the endpoint timed out or was served by another node first.
 
         Fewer than half of the members are ever ejected for this reason.
         """
@@ -192,7 +201,10 @@ class Nodes:
             self.eject(endpoint.address, now, "it does not respond", reachable=True)
 
     def next_probe(self, now: float) -> str | None:
-        """Return an ejected endpoint whose probe is due, if any. Report the result with `reached` or `eject`."""
+        """Return an unhealthy endpoint whose health probe is due, if any.
+
+        Report the result with `reached` or `eject`.
+        """
         for address, ejection in self._ejections.items():
             if ejection.until <= now and not ejection.is_probed:
                 ejection.is_probed = True
@@ -201,7 +213,7 @@ class Nodes:
 
     @property
     def unreachable(self) -> dict[str, str]:
-        """The reason for each address if no node can be reached. It is empty while any endpoint may be reachable."""
+        """The error for each address if no node can be reached. The result is empty while any node may be reachable."""
         reasons = {address: each.why for address, each in self._ejections.items() if not each.is_reachable}
         return reasons if reasons.keys() >= self._all.keys() else {}
 
@@ -210,7 +222,7 @@ class Nodes:
         self.at(address).reported(now, load)
 
     def snapshot(self, now: float) -> list[EndpointState]:
-        """Return the current state of every known endpoint. Any thread may call this: `_all` is copied in one step."""
+        """Return the current state of every known endpoint. Any thread may call this method."""
         return [self._state(each, now) for each in tuple(self._all.values())]
 
     # -- internals

@@ -22,15 +22,20 @@ Balancer: TypeAlias = Name | Mapping[str, float] | Policy
 DEFAULT_WEIGHT: Final = 1.0
 """The weight of an endpoint that has no configured weight, such as one that was discovered."""
 UPDATE_S: Final = 0.2
-"""The interval at which weights are recomputed from latency and load."""
+"""The interval at which the balancing weights of nodes are recomputed from their latency and load."""
 SPEED_MIN: Final = 1 / 400
-"""The lowest latency factor, which is reached at 20 times the median latency. A slow endpoint still gets some reads, so
-that its recovery is noticed."""
+"""The lowest factor by which high latency scales an endpoint's balancing weight.
+
+It is reached at 20 times the median latency. A slow endpoint still gets some reads, so that its recovery is noticed.
+"""
 SPEED_MAX: Final = 2.0
 FREE_MIN: Final = 0.05
-"""The spare capacity that is assumed for a saturated endpoint."""
+"""The fraction of spare capacity that the balancer assumes for a saturated node, so that it still gets some reads."""
 SILENCE_MIN_S: Final = 0.1
-"""The shortest time without a response that counts against an endpoint. The client itself may have been busy."""
+"""The shortest time without a response that the balancer counts as an endpoint's latency.
+
+A shorter one may only mean that the client itself was busy.
+"""
 SIMILAR_RATIO: Final = 1.5
 """Two endpoints count as equally fast if their expected waits differ by less than this factor."""
 
@@ -73,7 +78,7 @@ class SmoothWeighted:
         return picked
 
     def weight(self, endpoint: Endpoint) -> float:
-        """Return the credit that the endpoint gains on each pick."""
+        """Return the endpoint's weight, which determines its share of the reads in weighted round robin."""
         return endpoint.weight
 
 
@@ -146,7 +151,7 @@ def _median_latency(endpoints: Sequence[Endpoint], now: float) -> float:
 
 
 def _latency(endpoint: Endpoint, typical: float, now: float) -> float:
-    """Return an endpoint's expected latency, which is at least the time for which it has been silent."""
+    """Return an endpoint's expected latency, which is at least the time for which it has left reads unanswered."""
     latency, silence = endpoint.latency(now), endpoint.silence(now)
     return max(typical if latency is None else latency, silence if silence > SILENCE_MIN_S else 0.0, 1e-6)
 
@@ -160,7 +165,10 @@ def checked_weights(weights: Mapping[str, float]) -> dict[str, float]:
 
 
 def with_weights(balancer: Balancer, weights: Mapping[str, float] | None) -> tuple[Name | Policy, dict[str, float]]:
-    """Return the policy and the weights. Raises ValueError if both `balancer` and `weights` contain weights."""
+    """Return the balancing policy and the endpoint weights from the client's arguments `balancer` and `weights`.
+
+    Raises ValueError if both arguments contain weights.
+    """
     if not isinstance(balancer, Mapping):
         return balancer, checked_weights(weights or {})
     if weights is not None:
@@ -173,7 +181,10 @@ def _is_weight(weight: object) -> bool:
 
 
 def policy(balancer: Name | Policy, rng: random.Random, zone: str = "") -> Policy:
-    """Return the policy that the user selected. Raises ValueError if it is neither a known name nor a policy."""
+    """Return the balancing policy for the client's `balancer` argument.
+
+    Raises ValueError if the argument is invalid.
+    """
     if balancer == "round_robin":
         return SmoothWeighted(rng)
     if balancer == "random":

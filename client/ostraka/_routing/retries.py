@@ -1,4 +1,4 @@
-"""Exponential backoff with jitter, and the retry budget.
+"""Paces the retries of failed calls, with exponential backoff, jitter and a retry budget.
 
 A call is retried until its deadline. If retries exceed a fraction of all calls, more of them would probably make the
 problem worse, so the backoff gets longer. No call is abandoned early.
@@ -14,7 +14,7 @@ BACKOFF_MAX_S: Final = 0.2
 BACKOFF_THROTTLED_S: Final = 1.0
 """The maximum backoff while the retry budget is exhausted."""
 RETRIES_SHARE: Final = 0.1
-"""The number of retries that each successful call adds to the budget."""
+"""The number of retries that each successful call adds to the client's retry budget (a token bucket)."""
 BURST_MAX: Final = 100.0
 """The maximum number of retries in a burst, for example after a leader has failed."""
 
@@ -27,7 +27,7 @@ class RetryBudget:
         self._tokens = self._burst_max = burst_max
 
     def earn(self) -> None:
-        """Record a successful call."""
+        """Record a successful call, which adds a fraction of a retry to the budget."""
         if self._tokens < self._burst_max:
             self._tokens += RETRIES_SHARE
 

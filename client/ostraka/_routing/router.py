@@ -33,7 +33,7 @@ IMMEDIATE_REDIRECTS_MAX: Final = 3
 AVOIDED_S: Final = 5.0
 """The time for which a shard's reads avoid the node that last reported no leader for it."""
 SYSTEM_SHARD: Final = 0
-"""The number of the shard that holds no keys."""
+"""The number of the system shard, which holds cluster metadata and no user keys."""
 
 _LEADER_GONE: Final = frozenset((pb.NOT_LEADER, pb.NO_LEADER, pb.DEADLINE, pb.WRONG_SHARD))
 """The error reasons after which a node is no longer assumed to lead the shard."""
@@ -47,7 +47,7 @@ class Router:
         self.nodes = nodes
         self.budget = RetryBudget()
         self.stale = True
-        """Whether the members and the shard layout need a refresh."""
+        """Whether the client's list of nodes and shards may be out of date and needs a refresh."""
         self.layout_changes = 0
         """The number of times that the list of shards has changed."""
         self._rng = rng
@@ -115,7 +115,7 @@ class Router:
         return self._starts[:: ceil(len(self._starts) / limit)]
 
     def descendants(self, shard: int) -> Sequence[bytes]:
-        """Return the first keys of the shards that were split from this one, directly or indirectly.
+        """Return the first keys of the shards that were split from `shard`, directly or indirectly.
 
         They follow it in key order, and have higher numbers.
         """
@@ -141,7 +141,10 @@ class Router:
         self.stale = layout < self._layout
 
     def forget_cluster(self) -> None:
-        """Forget the members and leaders because the cluster was replaced, and accept any shard layout version next."""
+        """Forget the known nodes and leaders, because another cluster has replaced the one at the client's endpoints.
+
+        The next shard layout is accepted regardless of its version.
+        """
         self._layout, self.stale = 0, True
         self._addresses, self._leaders, self._last_leaders, self._avoided = {}, {}, {}, {}
         self.nodes.learn(())
@@ -164,7 +167,7 @@ class Router:
 
     @property
     def is_up_to_date(self) -> bool:
-        """Whether the members and the shard layout need no refresh, and no node is ejected."""
+        """Whether the client's list of nodes and shards needs no refresh, and no node is excluded as unhealthy."""
         return not self.stale and self.nodes.all_healthy
 
     def after_failure(

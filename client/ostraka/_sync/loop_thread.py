@@ -37,16 +37,21 @@ Result = TypeVar("Result")
 
 THREAD_NAME: Final = "ostraka-client"
 DRAIN_S_MAX: Final = 1.0
-"""The maximum time for which the loop waits for its remaining tasks before it ends."""
+"""The maximum time for which the background event loop waits for its remaining tasks when it shuts down."""
 
 caller: Final = contextvars.ContextVar[threading.Thread | None]("ostraka_caller", default=None)
-"""The thread on whose behalf a task of the loop thread runs, which owns the locks that the task acquires. It is None
-for asyncio code in other threads."""
+"""The application thread on whose behalf a task of the background event loop runs.
+
+That thread owns the locks that the task acquires. The value is None for code that uses the asyncio client directly.
+"""
 
 
 @contextmanager
 def called_here() -> Iterator[None]:
-    """Treat this thread as the caller, in order to read its state without a call. An existing caller is kept."""
+    """Make the current thread count as the caller within a `with` block, so that it can inspect the locks it owns.
+
+    If a calling thread is already recorded, it is kept.
+    """
     before = caller.set(caller.get() or threading.current_thread())
     try:
         yield
@@ -55,7 +60,7 @@ def called_here() -> Iterator[None]:
 
 
 class Portal:
-    """A synchronous client's access to the loop thread.
+    """A synchronous client's handle for running coroutines on the background event loop thread.
 
     The client shares its portal with its locks, leases, scans and transactions. The client is closed when the last of
     them has been garbage collected."""
@@ -67,7 +72,7 @@ class Portal:
 
 
 class _Link:
-    """The state of one synchronous client's `Portal`.
+    """Connects one synchronous client to the background event loop thread, and tracks whether the client is closed.
 
     The loop thread references it from the first call until the client is closed.
     """
@@ -83,7 +88,7 @@ class _Link:
         self._closed = False
 
     def run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
-        """Run a coroutine on the loop, wait for it, and return its result or raise its exception."""
+        """Run a coroutine on the background event loop, wait for it, and return its result or raise its exception."""
         call, thread = Call(coroutine), None
         try:
             process.check_fork()  # This comes first, because a fork may have left the lock held.
@@ -100,7 +105,10 @@ class _Link:
         return call.result()
 
     def start(self, coroutine: Coroutine[Any, Any, object]) -> None:
-        """Run a coroutine after this thread's earlier calls, without waiting. Do nothing if the client is closed."""
+        """Submit a coroutine to the background event loop without waiting. Do nothing if the client is closed.
+
+        The coroutine starts after the earlier calls of this thread.
+        """
         if not process.is_lost():
             with self._lock:
                 if self._thread is not None and not self._closed:
@@ -108,7 +116,10 @@ class _Link:
         coroutine.close()
 
     def close(self) -> None:
-        """Close the client, and stop the thread if this was its last client. A repeated call has no effect."""
+        """Close the client, and stop the background thread if no other client uses it.
+
+        A repeated call has no effect.
+        """
         closing, thread = self.start_closing(), self._thread
         if closing is not None and thread is not None and not thread.current:
             closing.wait()
@@ -116,7 +127,10 @@ class _Link:
             closing.result()
 
     def start_closing(self) -> Call[None] | None:
-        """Start closing without waiting, as a finalizer must. Return None if there is nothing to close."""
+        """Start closing the client without waiting, which is safe in a finalizer.
+
+        Return None if there is nothing to close.
+        """
         if process.is_lost():
             return None
         with self._lock:
@@ -129,7 +143,10 @@ class _Link:
             return closing
 
     def _entered(self) -> LoopThread:
-        """Return the thread to which a call can be submitted. Raises ClientClosed or RuntimeError."""
+        """Return the background event loop thread, which is started on first use.
+
+        Raises ClientClosed if the client is closed, or RuntimeError if the current thread cannot wait for a call.
+        """
         if self._closed:
             raise ClientClosed("close() was called")
         if self._thread is None:
@@ -147,7 +164,7 @@ class _Link:
 
 
 class Call(Generic[Result]):
-    """A coroutine that runs on the loop, and the thread that waits for it."""
+    """One call of a synchronous client: a coroutine on the background event loop, for which a thread waits."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, Result]) -> None:
         self._coroutine = coroutine
@@ -157,7 +174,10 @@ class Call(Generic[Result]):
         self._running.acquire()
 
     def wait(self) -> None:
-        """Block until the coroutine has ended. Call this only once."""
+        """Block the calling thread until the call's coroutine has ended on the background event loop.
+
+        Call this only once.
+        """
         self._running.acquire()
 
     def result(self) -> Result:
@@ -169,13 +189,13 @@ class Call(Generic[Result]):
             self._task = None  # An exception would otherwise form a reference cycle with this frame.
 
     def begin(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Start the coroutine. This runs on the loop, in a context of its own."""
+        """Start the call's coroutine as a task with its own context. This method runs on the background event loop."""
         caller.set(self._caller)
         self._task = loop.create_task(self._coroutine)
         self._task.add_done_callback(self._end)
 
     def cancel(self) -> None:
-        """Cancel the coroutine, even if it has not started. This runs on the loop."""
+        """Cancel the call's coroutine, even if it has not started. This method runs on the background event loop."""
         if self._task is None:
             self._coroutine.close()
         else:
@@ -203,20 +223,23 @@ class LoopThread:
 
     @property
     def current(self) -> bool:
-        """Whether the calling code is running in this thread."""
+        """Whether the calling code is running on the background event loop thread."""
         return threading.current_thread() is self._thread
 
     def submit(self, call: Call[Any]) -> None:
-        """Schedule a call. This is safe from any thread, and in a finalizer or signal handler."""
+        """Schedule a call on the background event loop. This is safe from any thread, finalizer or signal handler."""
         self._loop.call_soon_threadsafe(call.begin, self._loop)
 
     def withdraw(self, call: Call[Any]) -> None:
-        """Cancel a call whose thread has stopped waiting. The call, and even the loop, may already have ended."""
+        """Cancel a call for which the calling thread has stopped waiting.
+
+        The call or the event loop may already have ended.
+        """
         with suppress(RuntimeError):
             self._loop.call_soon_threadsafe(call.cancel)
 
     def leave(self, portal: _Link) -> None:
-        """Remove a closed client, and stop the thread if it was the last one. This runs on the loop."""
+        """Unregister a closed client, and stop the background thread if no client is left. This runs on that thread."""
         global _shared
         with _lock:
             self.portals.discard(portal)
@@ -226,7 +249,7 @@ class LoopThread:
                     _shared = None
 
     def join(self) -> None:
-        """Wait for the thread to end, if the last client has closed."""
+        """Wait for the background event loop thread to end, if the last client that used it has closed."""
         if not self.portals:
             self._thread.join()
 
@@ -235,7 +258,7 @@ class LoopThread:
             runner.run(self._serve())
 
     async def _serve(self) -> None:
-        """Wait until the last client has closed, and then let the remaining tasks finish.
+        """Keep the background event loop running until the last client has closed, and then let its tasks finish.
 
         These are calls whose responses have just arrived, and gRPC's tasks, which would otherwise deliver their last
         events to a closed loop and log an error.
@@ -253,12 +276,14 @@ _lock = threading.RLock()  # A finalizer or signal handler can re-enter on the s
 _is_exiting = False
 _shared: LoopThread | None = None
 _inherited: LoopThread | None = None
-"""In a forked process, the parent's loop thread. It stays referenced, because finalizing its gRPC objects would crash.
+"""In a forked process, the parent's background event loop thread.
+
+It stays referenced, because finalizing its gRPC objects would crash.
 """
 
 
 def _enter(portal: _Link) -> LoopThread:
-    """Register a client, and return the loop thread, which runs until all clients have closed."""
+    """Register a synchronous client, and return the background event loop thread that all clients share."""
     global _shared
     process.mark_used()
     with _lock:

@@ -35,7 +35,7 @@ def host_and_port(text: str, default_port: int | None = None) -> tuple[str, int]
 
 
 def _port(match: re.Match[str], default: int | None) -> int | None:
-    """Return the port, or None if it is missing or out of range, or if the address is a bare number without a host."""
+    """Return the port of a matched address, or None if it is missing or out of range, or if there is no host."""
     if match["port"] is not None:
         return int(match["port"]) if int(match["port"]) <= 65535 else None
     return None if match["host"] is not None and match["host"].isdecimal() else default

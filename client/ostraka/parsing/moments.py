@@ -16,7 +16,7 @@ _HOW: Final = (
 )
 
 _NUMBER_AND_UNIT: Final = r"(?!\d+e\d|\d{8}t|\d{4}w\d|\d\d? [a-z]+\.?,? \d{4}\b)[\d_.]+ ?[a-z]"
-"""Matches the start of a duration, but not the start of any date."""
+"""A regular expression that matches the start of a duration such as `10m`, but not the start of any date."""
 
 _MONTHS: Final = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 _WEEKDAY: Final = r"^(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*\.?,?\s+"
@@ -108,7 +108,7 @@ def _absolute(text: str, now: datetime) -> datetime:
 
 
 def _with_colons(time: re.Match[str]) -> str:
-    """Convert `1230` to `12:30`."""
+    """Insert colons into a time of day, for example to convert `1230` to `12:30`."""
     return ":".join(part for part in time.groups() if part)
 
 

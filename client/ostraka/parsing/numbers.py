@@ -11,7 +11,10 @@ from ostraka.parsing.text import check_unquoted
 UINT64_LIMIT: Final = 1 << 64
 """The exclusive upper bound of revisions, versions and ids in the protocol."""
 TOKEN_FLOOR_LIMIT: Final = 1 << 63
-"""The exclusive upper bound of a fencing token floor. It leaves half of the 64-bit range for the tokens above it."""
+"""The exclusive upper bound of the minimum that an operator can set for future fencing tokens.
+
+It leaves half of the 64-bit range for the tokens above that minimum.
+"""
 
 _SIZE: Final = re.compile(r"(\d+(?:_\d+)*(?:\.\d+)?)\s*(?:([kmgt])(i?)(b?)|b|bytes?)", re.IGNORECASE | re.ASCII)
 

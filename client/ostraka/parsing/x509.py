@@ -38,7 +38,7 @@ _CURVES: Final = {
     "2b240303020801010d": "brainpoolP512r1",
     "2a811ccf5501822d": "SM2",
 }
-"""Both tables are indexed by the DER encoding of an object identifier, in hexadecimal."""
+"""The names of elliptic curves, indexed by the DER encoding of their object identifiers, in hexadecimal."""
 
 
 class Certificate(NamedTuple):
@@ -49,9 +49,9 @@ class Certificate(NamedTuple):
     subject: bytes
     not_before: float
     not_after: float
-    """Both times are in seconds since 1970."""
+    """The end of the certificate's validity period. Like `not_before`, it is in seconds since 1970."""
     key_type: str
-    """For example, "RSA", "Ed25519" or "ECDSA P-256"."""
+    """The type of the certificate's public key, such as "RSA", "Ed25519" or "ECDSA P-256"."""
 
 
 def certificates(pem: bytes) -> list[Certificate]:

@@ -33,7 +33,7 @@ from ostraka.v1.exchange_pb2 import Error
 DETAIL_KEY: Final = "ostraka-error-bin"
 """The key in a failed call's trailing metadata whose value is a serialized `ErrorDetail`."""
 EXCHANGE: Final = "/ostraka.v1.Exchange/Exchange"
-"""The method whose stream carries all requests about keys."""
+"""The full name of the streaming gRPC method that carries all key-value requests to a node."""
 CONNECT_ATTEMPT_S: Final = 20.0
 """The time limit of one connection attempt, including a name lookup that has to skip unresponsive name servers."""
 
@@ -49,7 +49,7 @@ class TransportError(Exception):
 
 
 class Stream(Protocol):
-    """One `EXCHANGE` call. One task may send while another receives."""
+    """A bidirectional stream of serialized messages to one node. One task may send while another receives."""
 
     async def send(self, frame: bytes) -> None:
         """Send one frame, in order, and return when there is capacity for the next one.
@@ -58,7 +58,10 @@ class Stream(Protocol):
         """
 
     async def receive(self) -> bytes:
-        """Return the next frame. Raises TransportError if the stream has ended for any reason."""
+        """Return the next serialized message from the node.
+
+        Raises TransportError if the stream has ended for any reason.
+        """
 
     def close(self) -> None:
         """Drop the stream immediately. This has no effect if it has already ended."""
@@ -86,13 +89,16 @@ class Transport(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Method(Generic[Response]):
-    """A unary method that nodes offer."""
+    """Describes a unary gRPC method of the nodes, and calls it through a `Transport`."""
 
     path: str
     response: type[Response]
 
     async def call(self, transport: Transport, address: str, request: Message, timeout: float) -> Response:
-        """Return the node's response within `timeout` seconds. Raises TransportError, also for a malformed response."""
+        """Call this gRPC method on the node at `address`, and return its parsed response within `timeout` seconds.
+
+        Raises TransportError if the call fails or the response is malformed.
+        """
         answer = await transport.unary(address, self.path, request.SerializeToString(), timeout)
         try:
             return self.response.FromString(answer)

@@ -16,7 +16,8 @@ from typing import Final
 HANDSHAKE_PAUSE_MIN_S: Final = 1.0
 HANDSHAKE_PAUSE_MAX_S: Final = 5.0
 REMEMBERED_S: Final = 10.0
-"""How long the error of one IP address is preferred to those of others. The name may move to another address."""
+"""The time for which connection errors are reported from the IP address that last accepted a connection, in preference
+to those from the host name's other addresses. It is limited because the name may move."""
 
 _IP_ADDRESS: Final = re.compile(r"last error: \w+: (ipv[46]:\S+): ")
 _NOT_ACCEPTED: Final = "Failed to connect to remote host"
@@ -24,11 +25,14 @@ _HANDSHAKE_FAILED: Final = "handshake failed (TSI_PROTOCOL_FAILURE)"
 
 
 class ConnectFailures:
-    """The failures since the last successful connection to a node. `details` is always gRPC's description of one."""
+    """Tracks the failures to connect to one node since the last success, to report their cause and to back off.
+
+    The `details` arguments of its methods are gRPC's descriptions of those failures.
+    """
 
     def __init__(self) -> None:
         self._accepted_by = ""
-        """The IP address that last accepted a connection."""
+        """The IP address, among those of the node's host name, that last accepted a connection."""
         self._details = ""
         self._failed_at = self._paused_until = -math.inf
         self._pause_s = HANDSHAKE_PAUSE_MIN_S
@@ -49,5 +53,5 @@ class ConnectFailures:
         return details
 
     def paused_by(self, now: float) -> str | None:
-        """Return the failure because of which no connection should be attempted now, if there is one."""
+        """Return the last TLS handshake failure while its backoff forbids a new connection, and otherwise None."""
         return self._details if now < self._paused_until else None

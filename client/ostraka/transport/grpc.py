@@ -24,8 +24,11 @@ from ostraka.v1.exchange_pb2 import Error
 MESSAGE_BYTES_MAX: Final = 8 * 1024 * 1024
 KEEPALIVE_INTERVAL_MS: Final = 2000
 KEEPALIVE_TIMEOUT_MS: Final = 5000
-"""While a stream is open, a hung node is detected within the sum of these. The timeout gets the larger share because on
-a slow link the acknowledgement of a ping is queued behind data."""
+"""The time to wait for the acknowledgement of a keepalive ping.
+
+A hung node is detected within this time plus `KEEPALIVE_INTERVAL_MS`. The timeout is the longer one because on a slow
+link the acknowledgement is queued behind data.
+"""
 OPTIONS: Final = (
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
@@ -56,14 +59,14 @@ _BREAKS: Final = frozenset((Status.CANCELLED, Status.UNKNOWN, Status.INTERNAL))
 _UNREACHED: Final = frozenset((Status.UNAVAILABLE, Status.DEADLINE_EXCEEDED))
 
 BUNDLED_CAS: Final = Path(grpc.__file__).parent / "_cython" / "_credentials" / "roots.pem"
-"""The CAs that gRPC trusts by default. It has no API for adding others to them."""
+"""The path of the CA file that gRPC bundles and trusts by default. gRPC has no API for adding other CAs to it."""
 
 CHANNEL_SECONDS_MIN: Final = 0.5
 """The minimum lifetime of a channel, so that a node that is down does not cost a name lookup for each call."""
 
 
 class GrpcStream:
-    """A running Exchange call."""
+    """A `Stream` over grpc.aio: one running call of the Exchange RPC, which carries requests to a node."""
 
     def __init__(self, call: grpc.aio.StreamStreamCall[bytes, bytes]) -> None:
         self._call = call
@@ -231,7 +234,7 @@ def _cancelled_by_caller() -> bool:
 
 
 def _error(error: grpc.aio.AioRpcError) -> Error:
-    """Convert gRPC's error, including the ErrorDetail in its trailing metadata if there is a valid one."""
+    """Convert a gRPC exception to an `Error` message, including any valid ErrorDetail in its trailing metadata."""
     detail = ErrorDetail()
     for key, value in error.trailing_metadata():
         if key == DETAIL_KEY and isinstance(value, bytes):

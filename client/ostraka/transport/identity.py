@@ -1,4 +1,4 @@
-"""A transport that stays with one cluster.
+"""A transport wrapper that rejects nodes of any cluster other than the one that the client first connected to.
 
 An address can come to belong to another cluster: loopback addresses are advertised by default, and container addresses
 are reused. Nodes of every release put their cluster's id into each response header, so the client can check it.
@@ -23,7 +23,10 @@ IDENTIFY_TIMEOUT_S: Final = 3.0
 
 _PERMISSION_DENIED: Final = 7
 _NOT_OFFERED: Final = frozenset((Status.UNIMPLEMENTED, _PERMISSION_DENIED))
-"""The status codes of a proxy that hides the Cluster service, whose streams cannot be checked. No node uses them."""
+"""The gRPC status codes by which a proxy shows that it does not forward the Cluster service.
+
+The cluster id cannot be checked behind such a proxy. Nodes never return these codes.
+"""
 
 
 class OtherCluster(TransportError):
@@ -64,7 +67,10 @@ class OneCluster:
         await self._transport.close()
 
     async def _identify(self, address: str) -> None:
-        """Check the node's id with Shards, which a node rejects until it has joined a cluster and thus has an id."""
+        """Verify that the node at `address` belongs to the expected cluster.
+
+        This uses the Shards RPC, which a node rejects until it has joined a cluster and thus has a cluster id.
+        """
         try:
             await self.unary(address, SHARDS.path, b"", IDENTIFY_TIMEOUT_S)
         except TransportError as failed:
@@ -79,7 +85,10 @@ class OneCluster:
 
 
 def _cluster_of(response: bytes) -> int:
-    """The id in a response of the Cluster service, or 0. All of them have their header in field 1."""
+    """Return the cluster id in the header of a serialized response of the Cluster service, or 0 if there is none.
+
+    All responses of that service have their header in field 1.
+    """
     try:
         return TransferLeaderResponse.FromString(response).header.cluster
     except DecodeError:
