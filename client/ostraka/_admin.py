@@ -85,7 +85,7 @@ class AdminClient:
             if end := (await self._writer.write(command, start, deadline - self._clock.now())).token_floor.end:
                 starts.append(end)
 
-        change = "the floor was raised in only some shards (it is safe to repeat the call)"
+        change = "the token floor was raised in only some shards (it is safe to repeat the call)"
         await scatter(raise_in_shard, lambda: starts, lambda _: change)
 
     async def compact(self, revision: int | Position, *, timeout: float | None = None) -> None:
@@ -116,7 +116,7 @@ class AdminClient:
                 return error
             return None
 
-        change = "some shards are compacted (it is safe to repeat the call)"
+        change = "only some shards are compacted (it is safe to repeat the call)"
         skipped = await scatter(
             compact_shard, lambda: shards, lambda done: None if all(done) else change, in_order=True
         )
@@ -188,7 +188,9 @@ class AdminClient:
             OutcomeUnknown: The split may have happened. Check with `shards`.
         """
         if (key is None) == (shard is None):
-            raise ValueError("pass either key, the first key of the new shard, or shard, the shard to split")
+            raise ValueError(
+                "pass either key= (the first key of the new shard) or shard= (the number of the shard to split)"
+            )
         request = cluster_pb2.SplitRequest(key=b"" if key is None else as_bytes(key), shard=shard or 0)
         deadline = self._clock.now() + self._seconds(timeout)
         while True:
@@ -226,8 +228,8 @@ class AdminClient:
             if not (unknown := wanted.difference(starts.values())):
                 return [(shard, start, position.revision_of(start)) for shard, start in starts.items()]
             if self._clock.now() + RETRY_PAUSE_S >= deadline:
-                why = f"no node knows the position's shard that starts at {min(unknown)!r}"
-                raise DeadlineExceeded(f"{why}: it may be the position of another cluster")
+                why = f"the position refers to a shard that starts at key {min(unknown)!r}, but no node knows it"
+                raise DeadlineExceeded(f"{why}: the position may come from another cluster")
             await self._caller.pause(self._clock.now() + RETRY_PAUSE_S)
 
     def _seconds(self, timeout: float | None) -> float:

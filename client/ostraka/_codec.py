@@ -259,7 +259,10 @@ class ReadOptions:
         if self.at is not None:
             request.at_unix_ms = _unix_ms(self.at)
         if isinstance(self.min_revision, Position) and isinstance(request, RangeRequest):
-            raise TypeError("min_revision of a range must be a number: for several shards, use a linearizable read")
+            raise TypeError(
+                "min_revision of a range read must be a number, not a Position: "
+                "to read several shards, omit it and use the default linearizable read"
+            )
         if self.min_revision is not None:
             request.min_revision = _revision_of(self.min_revision, request.key)
 
@@ -342,11 +345,13 @@ def key_values(kvs: Iterable[WireKeyValue]) -> list[KeyValue]:
 
 
 def by_key(page: kv_pb2.RangeResponse) -> dict[bytes, KeyValue]:
-    """Return the key-value pairs in the response to a batch of gets, indexed by key. Both encodings are accepted."""
+    """Return the key-value pairs in the response to a batch of gets, indexed by key. They may be rows or columns."""
     found, wire = {kv.key: kv for kv in key_values(page.kvs)}, page.columns
     columns = wire.keys[:], wire.values[:], wire.create_revisions[:], wire.mod_revisions[:], wire.versions[:]
     if len({len(each) for each in columns}) > 1:
-        error = to_wire(Status.INTERNAL, "the columns of the node's response differ in length")
+        error = to_wire(
+            Status.INTERNAL, "the lists of keys, values and revisions in the node's response differ in length"
+        )
         raise from_wire(error, write=False, origin=page.header.node)
     found.update(zip(columns[0], map(_of_fields, zip(*columns, strict=True)), strict=True))
     return found

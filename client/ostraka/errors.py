@@ -231,7 +231,7 @@ class NotUpgraded(Permanent):
     """The request needs a feature that a node's release lacks, or that is not enabled until an upgrade is finished."""
 
     what = "not upgraded"
-    remedy = "Run `ostraka upgrade` to see what is missing."
+    remedy = "Run `ostraka upgrade` to see which nodes or steps of the upgrade are still missing."
     refusal = True
 
 

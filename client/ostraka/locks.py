@@ -346,7 +346,7 @@ class Lock:
 
     async def _enter(self, site: CallSite) -> None:
         if not await self._acquire(site):
-            raise self._error("was not free within the time specified")
+            raise self._error("was not free within the time specified: try again, or increase blocking_timeout")
 
     async def _acquire(
         self, site: CallSite, blocking: bool | None = None, limit: float | None = None, token: bytes | str | None = None

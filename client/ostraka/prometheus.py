@@ -28,11 +28,23 @@ Read = Callable[[EndpointState], float | None]
 
 _COUNTERS: tuple[tuple[str, str, Read], ...] = (
     ("ostraka_client_reads", "Number of reads sent to the node.", lambda each: each.picks),
-    ("ostraka_client_ejections", "Number of times that the node was ejected.", lambda each: each.ejections),
+    (
+        "ostraka_client_ejections",
+        "Number of times that the client excluded the node from reads as unhealthy.",
+        lambda each: each.ejections,
+    ),
 )
 _GAUGES: tuple[tuple[str, str, Read], ...] = (
-    ("ostraka_client_ejected", "1 while the node is ejected, otherwise 0.", lambda each: each.state == "ejected"),
-    ("ostraka_client_reads_in_flight", "Number of reads waiting for a response.", lambda each: each.in_flight),
+    (
+        "ostraka_client_ejected",
+        "1 while the client excludes the node from reads as unhealthy, otherwise 0.",
+        lambda each: each.state == "ejected",
+    ),
+    (
+        "ostraka_client_reads_in_flight",
+        "Number of reads waiting for a response from the node.",
+        lambda each: each.in_flight,
+    ),
     ("ostraka_client_read_latency_seconds", "Recent average read latency of the node.", lambda each: each.latency),
     ("ostraka_client_weight", "Current weight of the node in the balancer.", lambda each: each.weight),
     (

@@ -60,7 +60,7 @@ class MadeOfFiles(Generic[Made]):
             try:
                 made = self._make()
             except CertificateError as error:
-                _logger.warning("%s; continuing to use the previous certificates", error)
+                _logger.warning("cannot reload the TLS files: %s; continuing to use the previous certificates", error)
             else:
                 if self._look() != state:
                     return self._made  # The files are still being replaced. The next call checks again.
@@ -321,9 +321,9 @@ def why_not_connected(details: str, tls: Tls | None) -> str:
     if found := _OTHER_NAME.search(details):
         return f"the node's certificate is not valid for {found[1]}"
     if "ALPN" in details:
-        return "this is not a client port (use the node's client address)"
+        return "the address is not a node's client port (use the node's client address)"
     if "WRONG_VERSION_NUMBER" in details:
-        return "the node does not use TLS"
+        return "the node does not use TLS, but the client is configured for TLS"
     if "failed to connect" in details and _CLOSED.search(details):  # The node sends no reason.
         if tls is None:
             return (

@@ -410,7 +410,10 @@ class Txn(Operation[TxnResult]):
         if self._depth > _ENCODABLE_DEPTH:
             raise TooLarge(f"the transaction is nested {self._depth:,} levels deep; a cluster accepts at most 8")
         if self._size > _ENCODABLE_OPERATIONS:
-            raise TooLarge(f"the transaction has {self._size:,} operations, including those of nested transactions")
+            raise TooLarge(
+                f"the transaction has {self._size:,} operations, including those of nested transactions, "
+                "which is more than a cluster accepts"
+            )
         request.compares.extend(compare.wire for compare in self.compares)
         for listed, to in ((self.then, request.then), (self.otherwise, request.otherwise)):
             for operation in listed:

@@ -109,7 +109,7 @@ class TxnResult:
         for each, result in zip(self._done, self.results, strict=True):
             if each is operation:
                 return cast("Done", result)
-        raise KeyError(f"{operation!r} was not executed: check `succeeded` to see which list was")
+        raise KeyError(f"{operation!r} was not executed: check `succeeded` to see whether `then` or `otherwise` ran")
 
 
 Result = KeyValue | RangeResult | PutResult | DeleteResult | TxnResult | int | None

@@ -29,7 +29,7 @@ async def test_one_says_where_to_split_in_one_way(clock: VirtualClock) -> None:
     cluster = LoneCluster(clock)
     async with client_of(cluster, clock) as client:
         for how in ({}, {"key": "m", "shard": 1}, {"key": "", "shard": 1}):
-            with pytest.raises(ValueError, match="pass either key, the first key of the new shard, or shard"):
+            with pytest.raises(ValueError, match=r"pass either key= .* or shard= "):
                 await client.split(**how)
         with pytest.raises(TypeError, match="keys and values must be bytes or str"):
             await client.split(7)

@@ -28,7 +28,7 @@ class AbandonedWrite(NamedTuple, Generic[S]):
 
 
 class AbandonedWrites(Generic[S]):
-    """One client's writes that were cancelled or have an unknown outcome, indexed by key."""
+    """Tracks one client's writes that were cancelled or have an unknown outcome, indexed by key."""
 
     def __init__(self) -> None:
         self._by_key: dict[bytes, dict[S, int]] = {}

@@ -177,7 +177,9 @@ class Failover:
             is_bypassed = attempt.node_lacks_leader and leader != attempt.address
             if attempt.key is not None and leader and (leader != attempt.leader or is_bypassed):
                 self._router.record_leader(attempt.key, leader)
-                error = to_wire(Status.UNAVAILABLE, f"no response, and {leader} leads the shard", reason=NOT_LEADER)
+                error = to_wire(
+                    Status.UNAVAILABLE, f"the node has not responded, and {leader} leads the shard", reason=NOT_LEADER
+                )
                 error.detail.leader_address = leader
                 self._abandon(attempt, error)
             elif attempt.address in silent:

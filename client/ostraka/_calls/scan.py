@@ -116,7 +116,7 @@ class Scan(AsyncIterator[KeyValue]):
         self._more = answer.more
         self._left -= len(answer.kvs)
         if answer.more and not answer.kvs:
-            raise ServerFault("the node returned an empty page but reported that more keys follow")
+            raise ServerFault("the node returned an empty page of a range scan but reported that more keys follow")
         if self.position is None:
             self.revision = max((part.revision for part in answer.position.parts), default=answer.read_revision)
             if answer.HasField("position"):
@@ -128,7 +128,8 @@ class Scan(AsyncIterator[KeyValue]):
             return
         if request.sort_target != BY_KEY:
             raise TooLarge(
-                "the result does not fit in one response, and only results sorted by key are paginated: set limit="
+                "the result does not fit in one response, and only results sorted by key are paginated: "
+                "set limit= to read fewer keys, or sort by key"
             )
         if request.sort_order == DESCENDING:
             request.range_end = answer.kvs[-1].key

@@ -72,7 +72,7 @@ ABANDONED_POLL_S: Final = 0.01
 CLOSE_TIMEOUT_S: Final = 0.5
 """The time limit for closing a session. Closing is optional, because the nodes eventually evict idle sessions."""
 
-_BLOCKED: Final = "an earlier write that was cancelled or timed out is still in flight"
+_BLOCKED: Final = "this write had to wait for an earlier write that was cancelled or timed out and is still in flight"
 
 
 class Writer:
@@ -214,7 +214,7 @@ class Session:
     def has_passed(self, sequence: int) -> bool:
         """Return whether all writes of the session up to `sequence` have completed or been abandoned.
 
-        The session's next write then tells the nodes to reject delayed copies of them.
+        The session's next write then makes the nodes reject delayed copies of them.
         """
         return sequence < self._lowest
 
@@ -290,12 +290,14 @@ class Sessions:
         await self._caller.wait_for_first_refresh(self._clock.now() + LAYOUT_SHARE * timeout)
         while (session := self.current(key)) is None:
             if self._closed:
-                raise ClientClosed("close() was called")
+                raise ClientClosed("close() was called on this client")
             registration = self._registration(key, deadline)
             await self._caller.pause(registration.ends_by(deadline), registration.task)
             error = registration.error
             if not registration.task.done():
-                error = DeadlineExceeded(f"the client could not be registered with the key's shard in {timeout:g} s")
+                error = DeadlineExceeded(
+                    f"the client's write session could not be registered with the key's shard in {timeout:g} s"
+                )
             if error is not None and not (isinstance(error, Retryable) and registration.leaves_time_for(deadline)):
                 raise error.again()
         return session
@@ -346,7 +348,7 @@ class Sessions:
                 session = Session(client, shard, key)
                 self._current[shard] = self._current[reply.register.header.shard] = session
                 return None
-        return DeadlineExceeded(f"the client could not be registered: {why or 'no time was left'}")
+        return DeadlineExceeded(f"the client's write session could not be registered: {why or 'no time was left'}")
 
     async def _close(self, session: Session) -> None:
         command = Command()

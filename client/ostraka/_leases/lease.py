@@ -102,7 +102,7 @@ class Leasing:
     def check_open(self) -> None:
         """Raise ClientClosed if the client has been closed."""
         if self.is_closed:
-            raise ClientClosed("close() was called")
+            raise ClientClosed("close() was called on this client")
 
     async def run_shielded(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
         """Return the result of a coroutine, which continues to run if the caller is cancelled."""
@@ -193,7 +193,7 @@ def logging_failure(*, unless: bool) -> Iterator[None]:
     except OstrakaError as failure:
         if unless:
             raise
-        _logger.warning("the release at the end of a `with` block failed: %s", failure)
+        _logger.warning("releasing a lock or lease at the end of a `with` block failed: %s", failure)
 
 
 def _held_or_id(lease: Any) -> HeldLease | int:

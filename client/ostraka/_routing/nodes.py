@@ -198,7 +198,7 @@ class Nodes:
             return
         ejected = sum(member in self._ejections for member in self._members)
         if 2 * (ejected + 1) < len(self._members):
-            self.eject(endpoint.address, now, "it does not respond", reachable=True)
+            self.eject(endpoint.address, now, "the node does not respond", reachable=True)
 
     def next_probe(self, now: float) -> str | None:
         """Return an unhealthy endpoint whose health probe is due, if any.

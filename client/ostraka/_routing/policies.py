@@ -172,7 +172,9 @@ def with_weights(balancer: Balancer, weights: Mapping[str, float] | None) -> tup
     if not isinstance(balancer, Mapping):
         return balancer, checked_weights(weights or {})
     if weights is not None:
-        raise ValueError('balancer and weights both give weights: name a policy, such as balancer="weighted"')
+        raise ValueError(
+            'balancer= and weights= both give weights: keep weights=, and pass a name such as balancer="weighted"'
+        )
     return "round_robin", checked_weights(balancer)
 
 

@@ -148,12 +148,14 @@ class _Link:
         Raises ClientClosed if the client is closed, or RuntimeError if the current thread cannot wait for a call.
         """
         if self._closed:
-            raise ClientClosed("close() was called")
+            raise ClientClosed("close() was called on this client")
         if self._thread is None:
             process.check_threads()
             self._thread = _enter(self)
         if self._thread.current:
-            raise RuntimeError("a call from the client's background thread would wait for itself: use another thread")
+            raise RuntimeError(
+                "a blocking call from the client's own background thread would deadlock: call it from another thread"
+            )
         return self._thread
 
     async def _leave(self, thread: LoopThread) -> None:

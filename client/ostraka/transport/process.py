@@ -17,7 +17,7 @@ from typing import Final
 
 from ostraka.errors import ClientClosed
 
-LOST: Final = "gRPC cannot work in a process forked after the first call; fork before it, or spawn"
+LOST: Final = "gRPC cannot work in a process forked after the first call; fork earlier, or use the spawn start method"
 
 _used = False
 _lost = False

@@ -129,7 +129,7 @@ def test_a_call_on_the_loop_thread_is_refused_and_closing_there_does_not_wait() 
     for thread in loop_threads():
         thread.join(WAIT_SECONDS_MAX)
     assert cluster.closed
-    assert len(refusals) == 1 and "wait for itself" in str(refusals[0])
+    assert len(refusals) == 1 and "would deadlock" in str(refusals[0])
 
 
 # -- interruption
@@ -290,7 +290,7 @@ needs_fork = pytest.mark.skipif(not hasattr(os, "fork"), reason="there is no for
 
 @needs_fork
 def test_a_process_forked_after_the_first_call_says_so_and_its_parent_goes_on() -> None:
-    lost = "gRPC cannot work in a process forked after the first call; fork before it, or spawn"
+    lost = "gRPC cannot work in a process forked after the first call; fork earlier, or use the spawn start method"
     program = """
 import warnings
 warnings.simplefilter("ignore", DeprecationWarning)  # from 3.12 on for a fork beside threads, and rightly so
@@ -317,4 +317,4 @@ child_of(lambda: [attempt(client), client.close(), attempt(client)])
 attempt(client)
 client.close()
 """
-    assert printed(SETTING + program) == ["2", "close() was called", "2"]
+    assert printed(SETTING + program) == ["2", "close() was called on this client", "2"]
