@@ -24,6 +24,7 @@ from ostraka_server.disk.store import MemoryFactory
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import SHARDS
 from ostraka_server.hosting.replicas import Replicas
+from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.metrics.registry import Metrics
 from ostraka_server.node import metric_definitions
 from ostraka_server.paxos.formation import Announcement, Identity, Stage
@@ -37,6 +38,7 @@ from ostraka_server.tls.certificates import Certificates
 from tests.api.cluster import ManualClock, Wire
 from tests.api.loads import SteadyLoad
 from tests.gateway.wiring import connect
+from tests.rosters import roster_of
 from tests.shard.script import StoppedWall
 
 T = TypeVar("T")
@@ -152,7 +154,18 @@ class MeteredNode:
         self._links, self._levels = Links("n1", (), 1, self.peers, clock), handshake.levels
         self.serving: Serving | None = None
         self.samples: list[CallSample] = []
-        self.status = NodeStatus(CONFIG, self.peers, self._links, handshake, self.samples, clock, lambda: self.serving)
+        self.roster, self.board = roster_of(CONFIG, FORMED), NoticeBoard(clock)
+        self.status = NodeStatus(
+            CONFIG,
+            self.peers,
+            self._links,
+            handshake,
+            self.samples,
+            clock,
+            lambda: self.serving,
+            roster=self.roster,
+            board=self.board,
+        )
         self.rpcs = MethodStats("unary")
         self.metrics = Metrics()
         metric_definitions.show_node(
@@ -166,7 +179,16 @@ class MeteredNode:
         metric_definitions.show_certificates(self.metrics, cast(Certificates, Lasting()))
         open_log(CONFIG, cluster_id(FORMED.members), storage, must_exist=False).close()
         self.replicas = Replicas(
-            CONFIG, FORMED, self.gateway, self.peers, storage=storage, clock=clock, wall=StoppedWall(), random=Random(1)
+            CONFIG,
+            FORMED,
+            self.gateway,
+            self.peers,
+            roster=self.roster,
+            board=self.board,
+            storage=storage,
+            clock=clock,
+            wall=StoppedWall(),
+            random=Random(1),
         )
         asyncio.run(self.replicas.open())
         self.reserve = self.replicas.reserve
@@ -177,7 +199,16 @@ class MeteredNode:
         self.serving = Serving(
             self.replicas,
             connect(self.gateway, self.replicas.local, self.clock),
-            ControlPlane(CONFIG, self.replicas, self.peers, self._levels, Wire(), self.clock),
+            ControlPlane(
+                CONFIG,
+                self.replicas,
+                self.peers,
+                self._levels,
+                Wire(),
+                self.clock,
+                roster=self.roster,
+                board=self.board,
+            ),
             Reporter(self.peers, self._links, self.replicas.digest_checks, self.clock),
         )
         metric_definitions.show_serving(self.metrics, self.serving)

@@ -10,12 +10,14 @@ from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.api.v1.cluster_service import ClusterService
 from ostraka_server.cluster.admin import Admin
 from ostraka_server.config import Address, Member
+from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.paxos.formation import Identity
 from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group
 from ostraka_server.status.node_status import NodeStatus
 from tests.api.cluster import Cluster, Wire
 from tests.metered_node import CONFIG
+from tests.rosters import roster_of
 
 
 class FakeUpgrade:
@@ -68,7 +70,17 @@ class ClusterNode:
         links: Any = Fake(problems=list)
         handshake: Any = Fake(known={}, announcement=Fake(members=[Identity(name, ((0, 1),))]))
         serving = self._serving(members) if is_formed else None
-        self.status = NodeStatus(config, peers, links, handshake, (), self.clock, lambda: serving)
+        self.status = NodeStatus(
+            config,
+            peers,
+            links,
+            handshake,
+            (),
+            self.clock,
+            lambda: serving,
+            roster=roster_of(config),
+            board=NoticeBoard(self.clock),
+        )
         self.service = ClusterService(self.status, self.gateway)
 
     def _serving(self, members: tuple[Member, ...]) -> Any:

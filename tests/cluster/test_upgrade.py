@@ -11,9 +11,11 @@ from ostraka_server.cluster.upgrade import CHECK_INTERVAL_S, Upgrade
 from ostraka_server.config import Address, Config, Member
 from ostraka_server.config import Upgrade as Settings
 from ostraka_server.levels import HIGHEST
+from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.peers.member_levels import MemberLevels
 from ostraka_server.wire.replica_pb2 import Hello
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
+from tests.rosters import roster_of
 from tests.shard.script import Script
 
 DAY_S = 24 * 3600.0
@@ -55,7 +57,15 @@ class Node:
         self.connections = Connections()
         self.script = Script()
         self.group = self.script.group
-        self.upgrade = Upgrade(config, {1: self.group}, self.levels, self.connections, clock)  # type: ignore[arg-type]
+        self.upgrade = Upgrade(
+            config,
+            {1: self.group},
+            self.levels,
+            self.connections,
+            clock,
+            roster=roster_of(config),
+            board=NoticeBoard(clock),
+        )
         for name, hello in zip(("n2", "n3"), others, strict=False):
             self.levels.hear(name, hello)
         self.upgrade.follow(self.group)

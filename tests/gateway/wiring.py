@@ -74,4 +74,5 @@ def connect(gateway: Gateway, local: LocalReplicas, clock: Clock, others: OtherN
         listen_replica=Address(node, 7501),
         limits=gateway._limits,
     )
-    return open_gateway(gateway, local, config, others, others.relays, clock)
+    addresses = {member.node: str(member.client_address) for member in MEMBERS}
+    return open_gateway(gateway, local, config, others, others.relays, addresses, clock)

@@ -22,6 +22,7 @@ from ostraka_server.gateway.routing import FIRST_GROUP, SHARDS
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import UnknownEntry
+from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.status.readiness import node_problems
 from ostraka_server.values import NO_BALLOT
 from ostraka_server.wire.entry_pb2 import Entry
@@ -29,6 +30,7 @@ from tests.api.cluster import ManualClock
 from tests.client.virtual_time import turns
 from tests.disk.store.histories import some_delta
 from tests.metered_node import CONFIG, FORMED
+from tests.rosters import roster_of
 from tests.shard.script import StoppedWall
 
 
@@ -50,6 +52,8 @@ def replicas_of(storage: Storage, gateway: Gateway | None = None, clock: Clock |
         FORMED,
         gateway or new_gateway(),
         Nobody(),
+        roster=roster_of(CONFIG, FORMED),
+        board=NoticeBoard(clock or ManualClock()),
         storage=storage,
         clock=clock or ManualClock(),
         wall=StoppedWall(),

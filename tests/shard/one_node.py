@@ -15,9 +15,11 @@ from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import FIRST_GROUP
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import Level
+from ostraka_server.membership.notices import NoticeBoard
 from tests.gateway.wiring import connect
 from tests.metered_node import CONFIG as DEFAULTS
 from tests.metered_node import FORMED, FREE
+from tests.rosters import roster_of
 from tests.shard.script import StoppedWall
 
 CONFIG = replace(
@@ -103,7 +105,16 @@ class OneNode:
         self.clock, self.disk = clock, disk
         gateway = Gateway(node="n1", limits=Limits(), clock=clock)
         self.replicas = Replicas(
-            CONFIG, FORMED, gateway, Nobody(), storage=disk, clock=clock, wall=StoppedWall(), random=Random(1)
+            CONFIG,
+            FORMED,
+            gateway,
+            Nobody(),
+            roster=roster_of(CONFIG, FORMED),
+            board=NoticeBoard(clock),
+            storage=disk,
+            clock=clock,
+            wall=StoppedWall(),
+            random=Random(1),
         )
         self.gateway = gateway
 

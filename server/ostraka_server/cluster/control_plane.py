@@ -16,6 +16,8 @@ from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.config import Config
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.hosting.replicas import Replicas
+from ostraka_server.membership.notices import NoticeBoard
+from ostraka_server.membership.roster import Roster
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.member_levels import MemberLevels
 
@@ -24,20 +26,29 @@ class ControlPlane:
     """The components that change the shard layout, the leaders and the feature level of the cluster."""
 
     def __init__(
-        self, config: Config, replicas: Replicas, peers: Peers, levels: MemberLevels, clients: Transport, clock: Clock
+        self,
+        config: Config,
+        replicas: Replicas,
+        peers: Peers,
+        levels: MemberLevels,
+        clients: Transport,
+        clock: Clock,
+        *,
+        roster: Roster,
+        board: NoticeBoard,
     ) -> None:
         """Create the components that change the shard layout, the leaders and the feature level.
 
         `clients` connects to the client ports of the other nodes.
         """
         system = replicas.groups[SYSTEM_GROUP]
-        addresses = {member.node: str(member.client_address) for member in config.members}
+        addresses = roster.client_addresses
         publisher = LayoutPublisher(system, replicas.local.table, clock)
         self.splitter = Splitter(config, replicas.hosted, replicas.local.table, publisher.next_number, clock)
         self.balancer = LeaderBalancer(
             replicas, OneCluster(clients, replicas.cluster), addresses, clock, config.paxos.election_timeout_ms / 1000
         )
-        self.upgrade = Upgrade(config, replicas.groups, levels, peers, clock)
+        self.upgrade = Upgrade(config, replicas.groups, levels, peers, clock, roster=roster, board=board)
         replicas.driver.for_each_group(self.upgrade.follow)
         self.admin = Admin(replicas.local, self.splitter, self.balancer, self.upgrade, clients, addresses, clock)
 

@@ -16,6 +16,8 @@ from math import inf
 from ostraka.clock import Clock
 from ostraka_server.config import Config
 from ostraka_server.logging_setup import fields
+from ostraka_server.membership.notices import NoticeBoard
+from ostraka_server.membership.roster import Roster
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.member_levels import Known, MemberLevels
 from ostraka_server.shard.group import Group
@@ -33,9 +35,19 @@ class Upgrade:
     """Raises the feature level of the groups that this node leads, and reports what the upgrade is waiting for."""
 
     def __init__(
-        self, config: Config, groups: Mapping[int, Group], levels: MemberLevels, peers: Peers, clock: Clock
+        self,
+        config: Config,
+        groups: Mapping[int, Group],
+        levels: MemberLevels,
+        peers: Peers,
+        clock: Clock,
+        *,
+        roster: Roster,
+        board: NoticeBoard,
     ) -> None:
         self._nodes = tuple(member.node for member in config.members)
+        self._roster = roster
+        self._board = board
         self._own = config.node
         self._finish_after_s = config.upgrade.finish_after_ms / 1000 or inf
         self._levels = levels

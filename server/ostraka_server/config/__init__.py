@@ -9,17 +9,32 @@ from pathlib import Path
 from typing import Annotated
 
 from ostraka_server.config.parsers import (
+    REPLICA_PORT,
     Address,
     Member,
     is_loopback,
+    is_wildcard,
     parse_directory,
+    parse_join,
     parse_keys,
     parse_loopback,
     parse_members,
     parse_name,
     parse_zone,
 )
-from ostraka_server.config.sections import History, KiB, Limits, Log, Logging, Paxos, Split, Store, Tls, Upgrade
+from ostraka_server.config.sections import (
+    History,
+    KiB,
+    Limits,
+    Log,
+    Logging,
+    Paxos,
+    Placement,
+    Split,
+    Store,
+    Tls,
+    Upgrade,
+)
 from ostraka_server.config.settings import About, ConfigError, Setting, build, read, settings_of
 
 __all__ = [
@@ -32,6 +47,7 @@ __all__ = [
     "Logging",
     "Member",
     "Paxos",
+    "Placement",
     "Split",
     "Store",
     "Tls",
@@ -46,7 +62,7 @@ SEGMENT_OVERHEAD_BYTES = 144 * KiB
 
 
 # Where the first node of a development cluster listens, so that the client's defaults find it.
-CLIENT, REPLICA, HTTP = Address("127.0.0.1", 7401), Address("127.0.0.1", 7501), Address("127.0.0.1", 9401)
+CLIENT, REPLICA, HTTP = Address("127.0.0.1", 7401), Address("127.0.0.1", REPLICA_PORT), Address("127.0.0.1", 9401)
 
 AS_LISTENED = Address("", 0)
 """Placeholder for an advertised address that is not set. `Config` replaces it with the listen address."""
@@ -67,7 +83,7 @@ class Config:
 
     Constructing it raises ConfigError unless all of the following hold:
 
-    1. `members` lists every node once, and lists this node with its advertised addresses.
+    1. `members` lists no node twice. Without `join`, it lists this node with its advertised addresses.
     2. No advertised address is a wildcard, and none has port 0 unless this is the only node.
     3. The election timeout is more than twice the heartbeat interval.
     4. The largest put fits in a request, a request in the proposal window, and the window in a log segment. The
@@ -75,7 +91,7 @@ class Config:
     5. One request fits in the limit on bytes in flight, and Exchange streams cannot use up all RPCs.
     6. Every request reaches its deadline before its stream is closed because of the connection's age.
     7. A certificate is configured together with its key and the CA of the other nodes. With `require_tls`, either
-       there is a certificate or every port listens on a loopback address.
+       there is a certificate or every port listens on a loopback address. Automatic admission has a certificate.
     """
 
     cluster: Annotated[
@@ -89,11 +105,23 @@ class Config:
     members: Annotated[
         tuple[Member, ...],
         About(
-            "All nodes of the cluster, including this one. Write NODE=REPLICA_ADDRESS/CLIENT_ADDRESS,... or, in the "
-            "file, one [[members]] table per node with the keys node, replica_address and client_address.",
+            "The nodes that form a new cluster, including this one. Required unless join is set. Write "
+            "NODE=REPLICA_ADDRESS/CLIENT_ADDRESS,... or, in the file, one [[members]] table per node with the keys "
+            "node, replica_address and client_address. Once the cluster is formed, this only provides addresses.",
             parse=parse_members,
+            default="none",
         ),
-    ]
+    ] = ()
+    join: Annotated[
+        tuple[Address, ...],
+        About(
+            "Replica addresses of nodes of an existing cluster. Write HOST:PORT,... or, in the file, a list. The "
+            "default port is 7501, and every address of a DNS name is tried. With this setting, a node with an empty "
+            "data directory asks to be admitted, and never forms a new cluster.",
+            parse=parse_join,
+            default="none",
+        ),
+    ] = ()
     listen_client: Annotated[Address, _listen("client requests")] = CLIENT
     advertise_client: Annotated[Address, _advertise("listen_client")] = AS_LISTENED
     listen_replica: Annotated[Address, _listen("replication traffic from other nodes")] = REPLICA
@@ -142,6 +170,7 @@ class Config:
     store: Store = Store()
     history: History = History()
     split: Split = Split()
+    placement: Placement = Placement()
     upgrade: Upgrade = Upgrade()
     tls: Tls = Tls()
     limits: Limits = Limits()
@@ -191,7 +220,7 @@ class Config:
     def _problems_of_addresses(self) -> Iterator[str]:
         for kind in ("client", "replica", "http"):
             advertised: Address = getattr(self, f"advertise_{kind}")
-            if advertised.host in ("0.0.0.0", "::"):
+            if is_wildcard(advertised.host):
                 yield (
                     f"cannot advertise the wildcard address {advertised}: "
                     f"set advertise_{kind} to an address that other hosts can reach"
@@ -202,8 +231,19 @@ class Config:
 
     def _problems_of_members(self) -> Iterator[str]:
         own = Member(self.node, self.advertise_replica, self.advertise_client)
-        if self.node not in {member.node for member in self.members}:
-            yield f"members does not list this node, {self.node}: add it to members, or correct the node setting"
+        if self.join:
+            if 0 in (own.replica_address.port, own.client_address.port):
+                yield "other nodes cannot connect to port 0: with join, use fixed replica and client ports"
+        elif not self.members:
+            yield (
+                "members is required to form a new cluster, or join to enter an existing one: set one of them in the "
+                "file, as OSTRAKA_MEMBERS or OSTRAKA_JOIN, or with --members or --join"
+            )
+        elif self.node not in {member.node for member in self.members}:
+            yield (
+                f"members does not list this node, {self.node}: add it to members, correct the node setting, or set "
+                "join to enter an existing cluster"
+            )
         elif own not in self.members:
             yield (
                 f"the addresses of {self.node} in members differ from advertise_replica ({own.replica_address}) and "
@@ -222,6 +262,11 @@ class Config:
         tls = self.tls
         if any((tls.cert, tls.key, tls.ca, tls.client_ca, tls.http_ca)) and not (tls.cert and tls.key and tls.ca):
             yield "the TLS settings are incomplete: set tls.cert, tls.key and tls.ca, or remove all tls settings"
+        if self.placement.admit == "auto" and not tls.cert:
+            yield (
+                'placement.admit = "auto" would give all data to anyone who can reach the replica port: set tls.cert, '
+                'tls.key and tls.ca, or use "manual"'
+            )
         if self.require_tls and self.open_to_others:
             ports = ", ".join(map(str, self.open_to_others))
             yield f"require_tls does not allow listening on {ports} without TLS: set tls.cert, tls.key and tls.ca"

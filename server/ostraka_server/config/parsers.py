@@ -12,6 +12,9 @@ from ostraka.parsing import addresses, paths
 from ostraka.parsing.text import check_unquoted
 from ostraka_server.config.settings import nearest
 
+REPLICA_PORT = 7501
+"""The default port for replication traffic."""
+
 
 class Address(NamedTuple):
     """A host name or IP address, and a port. Port 0 selects any free port."""
@@ -82,11 +85,31 @@ def is_loopback(host: str) -> bool:
         return False  # A host name can later resolve to another address.
 
 
+def is_wildcard(host: str) -> bool:
+    """Return whether `host` stands for all interfaces, so that it can be listened on but not connected to."""
+    return host in ("0.0.0.0", "::")
+
+
 def parse_keys(raw: object) -> tuple[bytes, ...]:
     texts = addresses.several(raw) if isinstance(raw, str) else raw
     if not isinstance(texts, list) or not all(isinstance(each, str) and each for each in texts):
         raise ValueError(f"expected KEY,... or a list of non-empty strings, got {raw!r}")
     return tuple(sorted({each.encode() for each in texts}))
+
+
+def parse_join(raw: object) -> tuple[Address, ...]:
+    """Parse a list of replica addresses whose ports are optional. An empty list is the same as no setting."""
+    texts = [raw] if isinstance(raw, str) else raw
+    if not isinstance(texts, list) or not all(isinstance(each, str) for each in texts):
+        raise ValueError(f"expected HOST:PORT,... or a list of such strings, got {raw!r}")
+    found = []
+    for text in addresses.several(",".join(texts)):
+        if "=" in text:
+            raise ValueError(f"{text!r} has the form of members: write only the replica address, such as db1:7501")
+        found.append(Address(*addresses.host_and_port(text, REPLICA_PORT)))
+        if found[-1].port == 0 or is_wildcard(found[-1].host):
+            raise ValueError(f"cannot connect to {text!r}: use the advertise_replica address of a running node")
+    return tuple(dict.fromkeys(found))
 
 
 def parse_members(raw: object) -> tuple[Member, ...]:

@@ -148,6 +148,23 @@ class Split:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Placement:
+    """Admission of new nodes, and copying of shards to them."""
+
+    admit: Annotated[
+        Literal["manual", "auto"],
+        About(
+            "How a node that was started with join is admitted: manual waits for `ostraka node add` or `ostraka node "
+            "replace`, and auto admits every node that has a valid certificate. auto requires TLS. Use the same value "
+            "on all nodes."
+        ),
+    ] = "manual"
+    copy_bytes_per_s: Annotated[
+        int, About("Maximum rate at which this node receives copies of shards from other nodes.", low=64 * KiB)
+    ] = 32 * MiB
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
     """Limits on requests and connections. The error for a rejected request names the limit."""
 

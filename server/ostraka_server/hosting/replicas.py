@@ -25,6 +25,8 @@ from ostraka_server.hosting.hosted_group import Descriptor, HostedGroup, NodePar
 from ostraka_server.levels import UnknownLevel
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import Caches, ChildShard
+from ostraka_server.membership.notices import NoticeBoard
+from ostraka_server.membership.roster import Roster
 from ostraka_server.paxos.formation import Announcement, members_of
 from ostraka_server.shard.budgets import MemoryBudget
 from ostraka_server.shard.divergence import DigestCheck
@@ -52,6 +54,8 @@ class Replicas:
         gateway: Gateway,
         transport: Transport,
         *,
+        roster: Roster,
+        board: NoticeBoard,
         storage: Storage,
         clock: Clock,
         wall: WallClock,
@@ -62,6 +66,8 @@ class Replicas:
         `transport` carries messages to the replicas of other nodes. Raises LogError if the log cannot be opened.
         """
         self._members = members
+        self._roster = roster
+        self._board = board
         self._gateway = gateway
         self._storage = storage
         self._clock = clock

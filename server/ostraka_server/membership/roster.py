@@ -8,6 +8,9 @@ from dataclasses import dataclass
 from ostraka_server.membership.directory import Contact, Directory, NodeId, NodeRecord
 from ostraka_server.values import ReplicaId
 
+UNKNOWN = Directory.of_founders(())
+"""The directory of a node that does not know its cluster yet."""
+
 
 @dataclass(frozen=True, slots=True)
 class Applicant:
@@ -24,10 +27,11 @@ class Roster:
     The mappings are live: they are updated in place, so other components may keep them.
     """
 
-    def __init__(self, own: NodeRecord, directory: Directory) -> None:
+    def __init__(self, own: NodeRecord, directory: Directory = UNKNOWN) -> None:
         self.own = own
         """This node, as it introduces itself to others. Its state is in `directory`, which lacks a pending node."""
         self.directory = directory
+        """It is empty until the cluster is formed or joined. It includes this node before any replica is opened."""
         self.applicants: dict[str, Applicant] = {}
         """The nodes that have recently tried to join, by name."""
         self.listeners: list[Callable[[], object]] = []
@@ -56,8 +60,8 @@ class Roster:
         return self._contacts.get(node.id, node.contact)
 
     def adopt(self, directory: Directory) -> None:
-        """Use a stored version of the node directory if it is newer than the current one."""
-        if directory.version > self.directory.version:
+        """Use a version of the node directory if it is the first one, or newer than the current one."""
+        if directory.version > self.directory.version or not self.directory.nodes:
             self.directory = directory
             self._changed()
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Mapping
 from functools import partial
 from typing import Protocol
 
@@ -25,6 +25,7 @@ from ostraka_server.gateway.local import LocalReplicas
 from ostraka_server.gateway.shard_client import Relays, Remote, ShardClient
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.logging_setup import fields
+from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.node.surroundings import Surroundings
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.handshake import Handshake
@@ -78,7 +79,6 @@ class Node:
         self._stop = asyncio.Event()
         self._failed = asyncio.Event()
         self._failure: BaseException | None = None
-        addresses = {member.node: str(member.client_address) for member in config.members}
         self.gateway = Gateway(node=config.node, limits=config.limits, clock=clock)
         self.handshake = Handshake(
             config,
@@ -89,13 +89,24 @@ class Node:
             on_waiting=self.gateway.waits_for,
             say_hello=lambda: self.peers.say_hello(),
         )
+        self.roster = self.handshake.roster
+        self.board = NoticeBoard(clock)
+        addresses = self.roster.client_addresses
         replica_addresses = {node: member.replica_address for node, member in others.items()}
         self.peers = Peers(self.handshake, self.gateway.serve, replica_addresses, clock, surroundings.sockets)
         self.remote = LegacyAdapter(self.peers, self.handshake, clients, addresses, clock, surroundings.random)
         self.links = Links(config.node, others, surroundings.wall.unix_ms(), self.peers, clock)
         self._samples = CallSamples(self.gateway.tally, clock, surroundings.cpu_seconds)
         self.status = NodeStatus(
-            config, self.peers, self.links, self.handshake, self._samples, clock, lambda: self.serving
+            config,
+            self.peers,
+            self.links,
+            self.handshake,
+            self._samples,
+            clock,
+            lambda: self.serving,
+            roster=self.roster,
+            board=self.board,
         )
         self.load = NodeLoad(self.gateway, clock, surroundings.cpu_seconds, lambda: self.serving)
         self.services = Services(self.gateway, self.status, self.load, config.limits, clock, surroundings.random)
@@ -103,10 +114,14 @@ class Node:
     def _assemble(self, replicas: Replicas) -> Serving:
         """Construct the components that need the cluster ID or the open replicas, and start accepting requests."""
         clock, clients = self.surroundings.clock, self.surroundings.clients
+        config, roster, board = self.config, self.roster, self.board
+        addresses, levels = roster.client_addresses, self.handshake.levels
         return Serving(
             replicas=replicas,
-            transactions=open_gateway(self.gateway, replicas.local, self.config, self.remote, self.links.relays, clock),
-            control=ControlPlane(self.config, replicas, self.peers, self.handshake.levels, clients, clock),
+            transactions=open_gateway(
+                self.gateway, replicas.local, config, self.remote, self.links.relays, addresses, clock
+            ),
+            control=ControlPlane(config, replicas, self.peers, levels, clients, clock, roster=roster, board=board),
             reporter=Reporter(self.peers, self.links, replicas.digest_checks, clock),
         )
 
@@ -145,6 +160,8 @@ class Node:
             self.handshake.announcement,
             self.gateway,
             self.peers,
+            roster=self.roster,
+            board=self.board,
             storage=self.surroundings.storage,
             clock=self.surroundings.clock,
             wall=self.surroundings.wall,
@@ -203,10 +220,18 @@ class Node:
 
 
 def open_gateway(
-    gateway: Gateway, local: LocalReplicas, config: Config, remote: Remote, relays: Relays, clock: Clock
+    gateway: Gateway,
+    local: LocalReplicas,
+    config: Config,
+    remote: Remote,
+    relays: Relays,
+    addresses: Mapping[str, str],
+    clock: Clock,
 ) -> Coordinator:
-    """Connect the gateway to the open replicas. Return the coordinator of cross-shard transactions, to be run."""
-    addresses = {member.node: str(member.client_address) for member in config.members}
+    """Connect the gateway to the open replicas. Return the coordinator of cross-shard transactions, to be run.
+
+    `addresses` is a live mapping of each node's client address.
+    """
     shards = ShardClient(config.node, local, gateway, remote=remote, relays=relays, addresses=addresses, clock=clock)
     transactions = Coordinator(shards, gateway.begin, clock)
     scatter = ScatterGather(MERGES, shards, gateway.begin, config.limits.range_response_bytes_max, clock)

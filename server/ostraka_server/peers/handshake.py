@@ -27,7 +27,9 @@ from ostraka_server.disk.log import AcceptorLog, LogError
 from ostraka_server.gateway.routing import SHARDS
 from ostraka_server.levels import HIGHEST, UnknownLevel
 from ostraka_server.logging_setup import fields
+from ostraka_server.membership.roster import Roster
 from ostraka_server.paxos.formation import Announcement, Formation, FormationError, Identity, PeerRejected, Stage
+from ostraka_server.peers.identities import first_directory, own_record
 from ostraka_server.peers.member_levels import MemberLevels
 from ostraka_server.shard.group import Group
 from ostraka_server.wire import replica_pb2 as wire
@@ -70,6 +72,7 @@ class Handshake:
         record = self._record = storage.record(config.cluster, config.node, tuple(SHARDS), random)
         self._formation = Formation(record.announcement, frozenset(member.node for member in config.members))
         self._rollback_guard = RollbackGuard(config.node, storage.seen_logs())
+        self.roster = Roster(own_record(record.announcement.identity, config))
         self.levels = MemberLevels(config.node, clock)
         self._log: AcceptorLog | None = None
         self._deliver: Deliver = lambda node, messages: None
@@ -102,6 +105,7 @@ class Handshake:
             log.info("cluster formation advanced", extra=fields(stage=step.stage.name.lower()))
             self._say_hello()
         if self._formation.started:
+            self.roster.adopt(first_directory(step.members, self._config.members))
             self.formed.set()
         else:
             self._on_waiting(self._formation.missing)

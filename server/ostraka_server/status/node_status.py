@@ -11,6 +11,8 @@ from ostraka.v1.common_pb2 import ResponseHeader
 from ostraka_server.config import Config
 from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.levels import HIGHEST
+from ostraka_server.membership.notices import NoticeBoard
+from ostraka_server.membership.roster import Roster
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.handshake import Handshake
 from ostraka_server.peers.links import Links
@@ -37,6 +39,9 @@ class NodeStatus:
         samples: Iterable[pb.CallSample],
         clock: Clock,
         serving: Callable[[], Serving | None],
+        *,
+        roster: Roster,
+        board: NoticeBoard,
     ) -> None:
         """Create a read-only view of the node's state.
 
@@ -46,6 +51,8 @@ class NodeStatus:
         self.cluster_name = config.cluster
         self.version = version("ostraka")
         self.serving = serving
+        self.roster = roster
+        self.board = board
         self._config = config
         self._peers = peers
         self._links = links
