@@ -13,6 +13,7 @@ decides anything, so equal seeds have equal event hashes.
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -103,6 +104,16 @@ def configs(
     ]
 
 
+def _located(config: Config, hostname: str, others: Iterable[Host], **settings: Any) -> Config:
+    """Return the config with the addresses of another host name. It knows no addresses but those of `others`."""
+    client, replica, http = (Address(hostname, port) for port in (1, 2, 3))
+    join = tuple(host.config.listen_replica for host in others)
+    members = () if join else (Member(settings.get("node", config.node), replica, client),)
+    ports = {"client": client, "replica": replica, "http": http}
+    addresses = {f"{use}_{kind}": address for kind, address in ports.items() for use in ("listen", "advertise")}
+    return replace(config, **{"members": members, "join": join, **addresses, **settings})
+
+
 class SimulatedClient(Client):
     """The SDK's client, and what else the scenario needs to know of it. `number` is its address on the wires."""
 
@@ -129,12 +140,16 @@ class Cluster:
         self.clients: list[SimulatedClient] = []
         self.on_client: Callable[[SimulatedClient], object] = lambda client: None
         """Called with each new client."""
+        self.host_listeners: list[Callable[[Host], object]] = []
+        """Called with each host that is added after the founders, before it starts."""
         of = tuple(of)
         self.watch = Watch(trace, len(of))
         self._timeline = timeline
         self._seed = seed
         self._observer = self._process("observer")
         self.nodes = [Host(i, config, self.wires, timeline, trace, seed, self.watch) for i, config in enumerate(of, 1)]
+        """The hosts that are in use. They include pending nodes, and removed nodes that are not retired yet."""
+        self.retired: list[Host] = []
         for node in self.nodes:
             self.wires.add(node, node.address, node.name)
             node.older_release = older_releases
@@ -226,6 +241,51 @@ class Cluster:
         self.clients.append(client)
         self.on_client(client)
         return client
+
+    def join(
+        self, name: str = "", *, hostname: str = "", through: Iterable[Host] | None = None, **settings: Any
+    ) -> Host:
+        """Start a node with an empty data directory that asks to join, by default through all other hosts.
+
+        The default name is an unused one, and the default host name is the node's name. `settings` override the config.
+        """
+        number = len(self.nodes) + len(self.retired) + 1
+        name, like = name or f"n{number}", (self.nodes or self.retired)[0].config
+        config = _located(like, hostname or name, self.nodes if through is None else through, node=name, **settings)
+        host = Host(number, config, self.wires, self._timeline, self.trace, self._seed, self.watch)
+        self._put_in_use(host)
+        for listener in self.host_listeners:
+            listener(host)
+        host.start()
+        return host
+
+    def wipe(self, host: Host, **settings: Any) -> Host:
+        """Retire a host, and start a node with an empty data directory under its name and at its address."""
+        self.retire(host)
+        return self.join(host.name, hostname=host.config.listen_replica.host, **settings)
+
+    def move(self, host: Host, hostname: str, *, through: Iterable[Host] | None = None) -> None:
+        """Give new addresses to a host that is down or retired. It is told those of `through`, by default of all."""
+        assert host.life is None
+        self.wires.remove(host)
+        others = [each for each in (self.nodes if through is None else through) if each is not host]
+        host.config = _located(host.config, hostname, others)
+        self._put_in_use(host)
+
+    def retire(self, host: Host) -> None:
+        """Take a host out of use. Its process is killed, and its addresses become vacant."""
+        self.nodes.remove(host)
+        self.retired.append(host)
+        self.wires.remove(host)
+        if host.life is not None:
+            host.kill()
+
+    def _put_in_use(self, host: Host) -> None:
+        if host in self.retired:
+            self.retired.remove(host)
+        if host not in self.nodes:
+            self.nodes.append(host)
+        self.wires.add(host, host.address, host.config.listen_replica.host)
 
     def cut_off(self, nodes: Iterable[Host], seconds: float, *, clients_too: bool = False) -> None:
         """A partition: `nodes` do not reach the others for so long."""

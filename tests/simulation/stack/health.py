@@ -111,7 +111,7 @@ class Health:
         ) and all(map(self._is_intact, members))
 
     def _is_intact(self, node: Host) -> bool:
-        return node.repaired and node.up.gateway.rejection is None and node.name not in self._cluster.watch.distrusted
+        return node.repaired and node.up.gateway.rejection is None and node.label not in self._cluster.watch.distrusted
 
     def _network_recovers_at(self) -> float:
         """Return the time by which every message that a gray failure has delayed so far will have arrived."""

@@ -43,15 +43,18 @@ from tests.simulation.violation import Violation
 
 
 class Host:
-    """`life` while a process runs on it."""
+    """A machine with one data directory, and therefore one node ID. It has a `life` while a process runs on it."""
 
     def __init__(
         self, number: int, config: Config, wires: Wires, timeline: Timeline, trace: Trace, seed: int, watch: Watch
     ) -> None:
         self.number = number
         self.name = config.node
+        self.label = config.node if config.node == f"n{number}" else f"{config.node}#{number}"
+        """Identifies the host to the checkers and in the trace. Unlike the node's name, it is unique."""
+        self.id = 0
+        """The node ID, which the first process generates."""
         self.config = config
-        self.address = str(config.listen_client)
         self.disk = Disk()
         self.clock = Clock(timeline, early_s=Random(f"{seed} early timers {number}").choice((0.0, 0.001)))
         self.wall = WallClock(self.clock)
@@ -76,6 +79,11 @@ class Host:
         self._timeline = timeline
         self._trace = trace
         self._random = Random(f"{seed} host {number}")
+
+    @property
+    def address(self) -> str:
+        """The address for clients."""
+        return str(self.config.listen_client)
 
     @property
     def up(self) -> Life:
@@ -111,7 +119,7 @@ class Host:
 
     def lose_store(self, group: int) -> None:
         """While nothing runs here: what the store of a group held is gone."""
-        self.watch.store_struck(self.name, group)
+        self.watch.store_struck(self.label, group)
         self.disk.lose_store(group)
 
     def slow_down(self, busy_s: float) -> None:
@@ -123,17 +131,19 @@ class Host:
     def start(self) -> None:
         """Start a process from what the disk holds; once it `serves` its groups are there, unless it dies before."""
         assert self.life is None
-        self._trace.note(f"{self.name} starts")
+        self._trace.note(f"{self.label} starts")
         self._trace.state(self.number, State.DOWN, False)
         self._wires.host_died(self.number)
         random = Random(self._random.random())
-        process = self.process = Process(self.name, self._timeline, self._trace, self.clock, random)
+        process = self.process = Process(self.label, self._timeline, self._trace, self.clock, random)
         process.busy_s = self.busy_s
         self.life = Life(self, process, self._wires, self._surroundings(process, random))
+        if self.label not in self.watch.distrusted:
+            self.id = self.life.node.roster.own.id
 
     def kill(self, *, power_loss: bool = False) -> None:
         """End the process at once; with a power loss, what was not synced is in doubt."""
-        self._trace.note(f"{self.name} is killed{' by a power loss' * power_loss}")
+        self._trace.note(f"{self.label} is killed{' by a power loss' * power_loss}")
         self.ended_by = None
         if power_loss:
             self.disk.lose_power(self._random)
@@ -180,7 +190,7 @@ class Host:
         if isinstance(error, Interrupted):  # while it opened the log
             self.interrupted(error)
             return
-        self._trace.note(f"{self.name} ends{f': {error!r}' if error else ''}")
+        self._trace.note(f"{self.label} ends{f': {error!r}' if error else ''}")
         self.ended_by = error
         violation = _violation(error)
         if violation is not None:
@@ -211,7 +221,7 @@ class Host:
                 self._trace,
                 random,
                 self,
-                lambda: self.watch.synced(self.name),
+                lambda: self.watch.synced(self.label),
             ),
             sockets=ProcessSockets(self, process, self._wires),
             clients=ClientWire(self.number, process, self._wires),
@@ -219,9 +229,9 @@ class Host:
 
     # What arrives, in the process
 
-    def overtake(self, source: int, frame: Frame) -> None:
+    def overtake(self, source: Host, frame: Frame) -> None:
         if self.serves:
-            self.up.replicas.driver.receive(f"n{source}", frame.messages)
+            self.up.replicas.driver.receive(source.name, frame.messages)
             for request in frame.requests:
                 if request.internal:
                     self.up.gateway.serve(request, lambda reply: None)
@@ -302,7 +312,7 @@ class Life:
 
     def serve(self, serving: Serving) -> None:
         replicas = serving.replicas
-        self._host.watch.begins(self._host.name, replicas)
+        self._host.watch.begins(self._host.label, replicas)
         if self.older_release:
             older_release.refuse(self._host.name, replicas.groups)
         group = replicas.groups[FIRST_GROUP]

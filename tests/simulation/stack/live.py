@@ -213,7 +213,7 @@ class Run:
 
     def _level(self, scene: Scene) -> bool:
         """Whether every replica that is not lost has applied the same."""
-        nodes = [node for node in self._cluster.nodes if node.name not in scene.lost]
+        nodes = [node for node in self._cluster.nodes if node.label not in scene.lost]
         if not all(node.serves and node.whole for node in nodes):
             return False
         replicas = [self._cluster.groups(number) for number in self._cluster.group_numbers]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Iterable
 from random import Random
 from typing import Protocol
@@ -33,7 +34,7 @@ class Host(Protocol):
     def boundary(self, where: str) -> bool:
         """Whether its process dies at this moment."""
 
-    def overtake(self, source: int, frame: Frame) -> None:
+    def overtake(self, source: Host, frame: Frame) -> None:
         """Receive a frame from another node outside of its connection. This runs in the host's process."""
 
     def start_exchange(self, context: ExchangeContext) -> asyncio.Task[None]:
@@ -41,6 +42,16 @@ class Host(Protocol):
 
     def start_unary(self, method: str, request: bytes, context: UnaryContext) -> asyncio.Task[None]:
         """A client made a unary call; in the process."""
+
+
+class Vacancy:
+    """A machine on which no process runs. Every address that no host has leads here, and refuses connections."""
+
+    number = 99
+    process = listener = None
+
+    def boundary(self, where: str) -> bool:
+        return False
 
 
 class Breakable(Protocol):
@@ -105,8 +116,8 @@ class Wires:
     def __init__(self, timeline: Timeline, random: Random, trace: Trace) -> None:
         self.lines = Lines(timeline, random, trace)
         self.frames = Frames(timeline, random, trace, Conditions(), self._overtake)
-        self.hosts: dict[str, Host] = {}
-        """By client address, and by name."""
+        self.hosts: dict[str, Host] = defaultdict(Vacancy)
+        """The hosts by client address and by host name."""
         self._numbered: dict[int, Host] = {}
         self.connections: dict[Breakable, None] = {}
         self._timeline = timeline
@@ -117,6 +128,11 @@ class Wires:
         """Have a host reached by these names."""
         self._numbered[host.number] = host
         self.hosts.update(dict.fromkeys(names, host))
+
+    def remove(self, host: Host) -> None:
+        """Make the host's addresses vacant."""
+        for name in [name for name, each in self.hosts.items() if each is host]:
+            del self.hosts[name]
 
     def cut(self, links: Iterable[Link], seconds: float) -> None:
         """Nothing gets through these links for so long."""
@@ -151,4 +167,4 @@ class Wires:
         if host.process is not None:
             self._trace.note(f"{source} > {target} late frame {len(letter.data)}")
             (frame,) = FrameReader().feed(letter.data)
-            host.process.happen(f"late {source}", lambda: host.overtake(source, frame))
+            host.process.happen(f"late {source}", lambda: host.overtake(self._numbered[source], frame))

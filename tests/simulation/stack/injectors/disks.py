@@ -121,7 +121,7 @@ class DiskInjectors:
         host = self._damage(random)
         if host is not None:
             group = random.choice(sorted(SHARDS))
-            host.watch.store_struck(host.name, group)
+            host.watch.store_struck(host.label, group)
             flips = host.disk.decay_store(group, random.choice((1, 1, 3)), random)
             self._scene.fired(Fault.STORE_DECAY, flips)
 
@@ -133,7 +133,8 @@ class DiskInjectors:
             kept = host.disk.record if random.random() < 0.5 else None
             host.disk = Disk()
             host.disk.record = kept
-            host.watch.distrust(host.name, wiped=True)
+            host.watch.distrust(host.label, wiped=True)
+            self._scene.restore_once_pending(host)
 
     def _put_back(self, random: Random) -> None:
         """Somebody comes back with an old copy of its disk, if there is one, and enough others know of a newer."""
@@ -141,14 +142,14 @@ class DiskInjectors:
         if not host.serves:
             return
         sequence = host.up.replicas.log.sequence
-        before, backup = self._backups.setdefault(host.name, (sequence, host.disk.copy()))
+        before, backup = self._backups.setdefault(host.label, (sequence, host.disk.copy()))
         if before < sequence and self._known_beyond(host, before) and self._scene.may_damage(host):
             self._scene.down(host, random)
             self._scene.damages(host)
-            del self._backups[host.name]
+            del self._backups[host.label]
             self._scene.fired(Fault.STALE_DISK)
             host.disk = backup
-            host.watch.distrust(host.name)
+            host.watch.distrust(host.label)
 
     def _known_beyond(self, host: Host, sequence: int) -> bool:
         """Whether every quorum that the host may be part of has somebody who is up and saw its log further."""

@@ -84,8 +84,8 @@ class Withholder:
 
     def tap(self, host: Host) -> None:
         """Intercept the requests of the host's current process. Call this again after a restart."""
-        if self._rules and host.serves and self._tapped.get(host.name) is not host.process:
-            self._tapped[host.name], gateway = host.process, host.up.gateway
+        if self._rules and host.serves and self._tapped.get(host.label) is not host.process:
+            self._tapped[host.label], gateway = host.process, host.up.gateway
             gateway._execute = partial(self._intercept, host, host.process, gateway._execute)
 
     def _intercept(self, host: Host, process: Process, execute: Submit, group: Group, call: Call) -> None:

@@ -33,6 +33,9 @@ def lasting(random: Random) -> float:
 SEEN_WITHIN_S = 0.05
 """As often is looked whether others have seen how far a log is."""
 
+PENDING_SEEN_WITHIN_S = 0.5
+"""The interval at which the operator looks for a wiped node among the pending ones."""
+
 REFUSALS = (LogCorrupt, LogRefused, EntryDamaged, DirectoryRefused, FormationError, StoreError)
 """What a node ends by, naming what is wrong with its directory."""
 
@@ -124,13 +127,13 @@ class Scene:
 
     def start(self, host: Host) -> None:
         """Start it, unless it is up."""
-        if host.life is None and host.name not in self.lost and host is not self.away:
+        if host.life is None and host in self.hosts and host.label not in self.lost and host is not self.away:
             host.start()
 
     def served(self, host: Host) -> None:
         """A process runs on what is on the disk: the spare one grows old."""
-        if host.name not in self.cluster.watch.distrusted:
-            self.spares.pop(host.name, None)
+        if host.label not in self.cluster.watch.distrusted:
+            self.spares.pop(host.label, None)
 
     def ended(self, host: Host) -> None:
         """Its process has ended: it is started again, on a disk that it does not refuse."""
@@ -148,17 +151,30 @@ class Scene:
             host.disk.log.heal()
         self.start_later(host, lasting(self.chance))
 
+    def restore_once_pending(self, host: Host) -> None:
+        """Restore a wiped disk as soon as the cluster reports its node as pending, unless the node stops before."""
+        if host.label not in self.cluster.watch.distrusted:
+            return
+        own = host.life and host.up.node.roster.own.id
+        applicants = [each for other in self.cluster.alive for each in other.up.node.roster.applicants.values()]
+        if any(each.record.id == own for each in applicants):
+            self.cluster.trace.count("wiped node is pending")
+            host.kill()
+            self._replace(host)
+        else:
+            self.timeline.after(PENDING_SEEN_WITHIN_S, partial(self.restore_once_pending, host))
+
     def _replace(self, host: Host) -> None:
         """Put the disk back as it was. Where nobody has it, the node is lost."""
         if _has(host.ended_by, (EntryDamaged,)):
             return  # started again, it has it repaired; whether it has forgotten something else is yet to be seen
-        self.cluster.watch.trust(host.name)
-        if host.name in self.spares:
-            host.disk = self.spares.pop(host.name)
-            host.watch.forgets(host.name)
+        self.cluster.watch.trust(host.label)
+        if host.label in self.spares:
+            host.disk = self.spares.pop(host.label)
+            host.watch.forgets(host.label)
         elif host is self.damaged:
             self.cluster.trace.count("node lost")
-            self.lost[host.name] = None
+            self.lost[host.label] = None
         else:
             assert host.ended_by is not None
             raise host.ended_by
@@ -173,14 +189,14 @@ class Scene:
         """The host, which is up, is about to forget something. It ends soon, once the others have seen how far its log
         is, and no other one before: only their memory can tell."""
         self.damaged = host
-        self.cluster.watch.may_forget(host.name)
+        self.cluster.watch.may_forget(host.label)
         for each in self.hosts:
             each.doom.spare()
             each.disk.log.heal()
         self.timeline.after(lasting(self.chance), partial(self._settle, host))
 
     def _settle(self, host: Host) -> None:
-        if host.name not in self.cluster.watch.doubtful or host.life is None:
+        if host.label not in self.cluster.watch.doubtful or host.life is None:
             return
         others = [other for other in self.hosts if other is not host and other.serves]
         if host.serves and any(other.has_seen(host.name) < host.up.replicas.log.sequence for other in others):
@@ -191,4 +207,4 @@ class Scene:
     def damages(self, host: Host) -> None:
         """The host, which is down, is about to be damaged."""
         self.damaged = host
-        self.spares[host.name] = host.disk.copy()
+        self.spares[host.label] = host.disk.copy()
