@@ -36,6 +36,7 @@ class Disk:
         self.record: Announcement | None = None
         """What the formation has recorded; None in an empty directory."""
         self.seen_logs: dict[str, int] = {}
+        self.known_peers = ""
         self.free_bytes = PLENTY
         self.slowness: dict[str, float] = {}
         self._images: deque[Images] = deque([{}], IMAGES_KEPT)
@@ -98,5 +99,6 @@ class Disk:
         """A copy of what is durable on it, as a backup has it."""
         other = Disk()
         other.log, other.record, other.seen_logs = self.log.copy(), self.record, dict(self.seen_logs)
+        other.known_peers = self.known_peers
         other._images = deque([self.images], IMAGES_KEPT)
         return other

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ostraka.v1.exchange_pb2 import Reply
@@ -143,7 +143,10 @@ class ProcessSockets:
         listener = self._me.listener = SimulatedListener(self._me, self._process, make, address)
         return listener
 
-    async def connect(self, make: Callable[[], P], address: Address) -> P:
+    async def resolve(self, host: str) -> Sequence[str]:
+        return (host,)
+
+    async def connect(self, make: Callable[[], P], address: Address, ip: str | None = None) -> P:
         host = self._wires.hosts[address.host]
         made: asyncio.Future[P] = asyncio.get_running_loop().create_future()
         attempt = _Attempt(self._wires, self._me, self._process, host, make, made)

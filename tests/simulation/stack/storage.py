@@ -98,6 +98,13 @@ class ProcessStorage:
         if self.process.alive:
             self.disk.seen_logs = dict(seen)
 
+    def known_peers(self) -> str:
+        return self.disk.known_peers
+
+    def save_known_peers(self, text: str) -> None:
+        if self.process.alive and self.disk.free_bytes > 0:
+            self.disk.known_peers = text
+
     def free_bytes(self) -> int:
         return self.disk.free_bytes
 
