@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from ostraka.errors import (
         Aborted,
         AnswerLost,
+        ChangeIncomplete,
+        ChangeRejected,
         ClientClosed,
         Compacted,
         ConnectionLost,
@@ -60,6 +62,8 @@ if TYPE_CHECKING:
 __all__ = [
     "Aborted",
     "AnswerLost",
+    "ChangeIncomplete",
+    "ChangeRejected",
     "Client",
     "ClientClosed",
     "Compacted",

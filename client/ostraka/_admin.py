@@ -3,26 +3,43 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Final
+from typing import Final, TypeAlias
+
+from google.protobuf.message import Message
 
 from ostraka._calls.caller import Caller
+from ostraka._calls.changes import ChangeWatch
 from ostraka._calls.scatter import scatter
 from ostraka._calls.writer import Writer
 from ostraka._codec import SMALLEST_KEY, as_bytes, check_revision
 from ostraka._routing.endpoints import checked
 from ostraka.balancing import Balancing
 from ostraka.clock import Clock
-from ostraka.errors import Compacted, DeadlineExceeded, OutcomeUnknown, Unsupported, _RpcNotUpgraded
+from ostraka.errors import Compacted, DeadlineExceeded, OstrakaError, OutcomeUnknown, Unsupported, _RpcNotUpgraded
 from ostraka.parsing.numbers import TOKEN_FLOOR_LIMIT
 from ostraka.position import Position
-from ostraka.transport import FINISH_UPGRADE, MEMBERS, SHARDS, SPLIT, STATUS, TRANSFER_LEADER
+from ostraka.transport import (
+    ADD_NODE,
+    FINISH_UPGRADE,
+    MEMBERS,
+    NODES,
+    REMOVE_NODES,
+    REPLACE_NODE,
+    SHARDS,
+    SPLIT,
+    STATUS,
+    TRANSFER_LEADER,
+    Method,
+)
 from ostraka.v1 import cluster_pb2, lease_pb2, lock_pb2
 from ostraka.v1.exchange_pb2 import Command
 
 RETRY_PAUSE_S: Final = 0.1
-"""The pause before a shard split is retried, or before the list of shards is requested again."""
+"""The pause before a change of the cluster is retried, or before the list of shards is requested again."""
+
+Progress: TypeAlias = Callable[[cluster_pb2.NodesResponse], object]
 
 
 class AdminClient:
@@ -202,8 +219,13 @@ class AdminClient:
                     raise
                 await self._caller.pause(self._clock.now() + RETRY_PAUSE_S)
 
-    async def finish_upgrade(self, *, timeout: float | None = None) -> int:
+    async def finish_upgrade(self, *, without: str | Iterable[str] = (), timeout: float | None = None) -> int:
         """Finish a rolling upgrade by enabling the new release's features. After this, no node can be downgraded.
+
+        Args:
+            without: The names of nodes that are permanently down, and that the upgrade must not wait for. Replace or
+                remove them afterwards.
+            timeout: The time limit in seconds. The default is the client's.
 
         Returns:
             The new feature level, once every shard has it.
@@ -211,9 +233,189 @@ class AdminClient:
         Raises:
             NotUpgraded: A node is down or runs an older release. The message names it.
         """
-        request, seconds = cluster_pb2.FinishUpgradeRequest(), self._seconds(timeout)
+        request, seconds = cluster_pb2.FinishUpgradeRequest(without=_names(without)), self._seconds(timeout)
         with _newer_rpc("finishing an upgrade"):
             return (await self._caller.call_any(FINISH_UPGRADE, request, write=True, timeout=seconds)).feature_level
+
+    async def nodes(self, *, timeout: float | None = None) -> cluster_pb2.NodesResponse:
+        """Return every node with its state, and the progress of any change, as seen by the node that responds.
+
+        Unlike `members`, the result includes the nodes that wait to be admitted and those that were recently removed.
+
+        Raises:
+            NotUpgraded: The node that responds runs an older release.
+        """
+        request, seconds = cluster_pb2.NodesRequest(), self._seconds(timeout)
+        with _newer_rpc("listing the states of nodes"):
+            return await self._caller.call_any(NODES, request, write=False, timeout=seconds)
+
+    async def add_node(
+        self,
+        node: str,
+        *,
+        dry_run: bool = False,
+        wait: bool = True,
+        progress: Progress | None = None,
+        wait_timeout: float | None = None,
+        timeout: float | None = None,
+    ) -> cluster_pb2.ChangeResponse:
+        """Admit a pending node, which is one that was started with `join`, and wait until it has copied the data.
+
+        The call is idempotent. If it is interrupted, the change continues, and repeating the call resumes the wait.
+
+        Args:
+            node: The name of the pending node.
+            dry_run: Only check the request and return its moves.
+            wait: If false, return as soon as the change is recorded. `wait_for_change` can wait for it later.
+            progress: A function that receives the result of `nodes` several times per second during the wait.
+            wait_timeout: The time limit of the wait in seconds. By default, there is none.
+            timeout: The time limit in seconds of each request. The default is the client's.
+
+        Returns:
+            The change as it was recorded, with its planned `moves` and its `warnings`.
+
+        Raises:
+            ChangeRejected, NoSuchNode: The change is not possible. The message gives the remedy.
+            NotUpgraded: The cluster is below feature level 10.
+            ChangeIncomplete: The change was recorded, but the wait ended before it was complete.
+            OutcomeUnknown: The change may have been recorded. Repeat the call.
+
+        Example:
+            await client.add_node("n4", progress=lambda report: print(len(report.moves), "moves remain"))
+        """
+        request = cluster_pb2.AddNodeRequest(node=_name(node), dry_run=dry_run)
+        return await self._change(ADD_NODE, request, dry_run, wait, progress, wait_timeout, timeout)
+
+    async def replace_node(
+        self,
+        old: str,
+        new: str | None = None,
+        *,
+        dry_run: bool = False,
+        wait: bool = True,
+        progress: Progress | None = None,
+        wait_timeout: float | None = None,
+        timeout: float | None = None,
+    ) -> cluster_pb2.ChangeResponse:
+        """Admit a pending node, move the votes of an existing node to it, and wait until the old node is removed.
+
+        The other arguments, the result and the exceptions are those of `add_node`.
+
+        Args:
+            old: The name of the node to remove. It may be running or permanently down.
+            new: The name of the pending node. The default is `old`, for a node that has lost its data directory.
+
+        Example:
+            await client.replace_node("n2", "n4")
+        """
+        successor = "" if new is None else _name(new)
+        request = cluster_pb2.ReplaceNodeRequest(old_node=_name(old), new_node=successor, dry_run=dry_run)
+        return await self._change(REPLACE_NODE, request, dry_run, wait, progress, wait_timeout, timeout)
+
+    async def remove_nodes(
+        self,
+        nodes: str | Iterable[str],
+        *,
+        cancel: bool = False,
+        dry_run: bool = False,
+        wait: bool = True,
+        progress: Progress | None = None,
+        wait_timeout: float | None = None,
+        timeout: float | None = None,
+    ) -> cluster_pb2.ChangeResponse:
+        """Move the votes of nodes to the remaining nodes, and wait until they are removed.
+
+        A removed node stops, and its data directory cannot be used again. The other arguments, the result and the
+        exceptions are those of `add_node`.
+
+        Args:
+            nodes: The name of one node, or several names.
+            cancel: Make leaving nodes active again instead. Votes that have already moved are not moved back.
+
+        Example:
+            await client.remove_nodes(["n4", "n5"])
+        """
+        if not (names := _names(nodes)):
+            raise ValueError("no nodes given: pass at least one name")
+        request = cluster_pb2.RemoveNodesRequest(nodes=names, cancel=cancel, dry_run=dry_run)
+        return await self._change(REMOVE_NODES, request, dry_run, wait, progress, wait_timeout, timeout)
+
+    async def wait_for_change(
+        self,
+        change: cluster_pb2.ChangeResponse,
+        *,
+        progress: Progress | None = None,
+        wait_timeout: float | None = None,
+        timeout: float | None = None,
+    ) -> cluster_pb2.NodesResponse:
+        """Wait until a change is complete: its new nodes have the data, its old nodes are removed, and no move remains.
+
+        Args:
+            change: The result of `add_node`, `replace_node` or `remove_nodes` with `wait=False`, but not of a dry run.
+            progress: A function that receives the result of `nodes` several times per second, including the last one.
+            wait_timeout: The time limit of the wait in seconds. By default, there is none.
+            timeout: The time limit in seconds of each request. The default is the client's.
+
+        Returns:
+            The state of the nodes after the change.
+
+        Raises:
+            ChangeIncomplete: `wait_timeout` has passed, no node has responded within `timeout`, or another request has
+                reversed the change.
+        """
+        watch = self._watch(change, wait_timeout, timeout)
+        while True:
+            report = await watch.poll()
+            if progress is not None:
+                progress(report)
+            if watch.is_complete:
+                return report
+
+    def _watch(
+        self, change: cluster_pb2.ChangeResponse, wait_timeout: float | None, timeout: float | None
+    ) -> ChangeWatch:
+        return ChangeWatch(self._caller, self._clock, change, self._seconds(timeout), _wait_seconds(wait_timeout))
+
+    async def _change(
+        self,
+        method: Method[cluster_pb2.ChangeResponse],
+        request: Message,
+        dry_run: bool,
+        wait: bool,
+        progress: Progress | None,
+        wait_timeout: float | None,
+        timeout: float | None,
+    ) -> cluster_pb2.ChangeResponse:
+        """Record a change of the nodes, and wait for it if that is requested."""
+        _wait_seconds(wait_timeout)  # Invalid arguments are rejected before anything changes.
+        if progress is not None and not callable(progress):
+            raise TypeError(f"progress must be a function, not {type(progress).__name__}")
+        change = await self._record(method, request, self._clock.now() + self._seconds(timeout), write=not dry_run)
+        if wait and not dry_run:
+            await self.wait_for_change(change, progress=progress, wait_timeout=wait_timeout, timeout=timeout)
+        return change
+
+    async def _record(
+        self, method: Method[cluster_pb2.ChangeResponse], request: Message, deadline: float, *, write: bool
+    ) -> cluster_pb2.ChangeResponse:
+        """Send an idempotent request until its outcome is known, or until the deadline."""
+        doubt: OutcomeUnknown | None = None
+        while True:
+            try:
+                with _newer_rpc("adding, replacing and removing nodes"):
+                    return await self._caller.call_any(
+                        method, request, write=write, timeout=deadline - self._clock.now()
+                    )
+            except OutcomeUnknown as error:
+                doubt = error
+            except OstrakaError as error:
+                if doubt is None:
+                    raise
+                # The error describes only the last attempt, and an earlier one may have been applied.
+                raise OutcomeUnknown(f"an attempt got no response; then {error.what}: {error.why}") from None
+            await self._caller.pause(min(deadline, self._clock.now() + RETRY_PAUSE_S))
+            if self._clock.now() >= deadline:
+                raise doubt
 
     async def _shards_of(self, position: Position, deadline: float) -> list[tuple[int, bytes, int]]:
         """Return the number, first key and revision of each shard.
@@ -250,3 +452,21 @@ def _checked_timeout(timeout: float) -> float:
     if not 0 < timeout < math.inf:
         raise ValueError(f"timeout must be positive and finite; got {timeout}")
     return timeout
+
+
+def _wait_seconds(wait_timeout: float | None) -> float:
+    if wait_timeout is not None and not wait_timeout > 0:
+        raise ValueError(f"wait_timeout must be positive; got {wait_timeout}")
+    return math.inf if wait_timeout is None else wait_timeout
+
+
+def _name(node: str) -> str:
+    if not isinstance(node, str):
+        raise TypeError(f"the name of a node must be a str, not {type(node).__name__}")
+    if not node:
+        raise ValueError("the name of a node must not be empty")
+    return node
+
+
+def _names(nodes: str | Iterable[str]) -> list[str]:
+    return [_name(node) for node in ([nodes] if isinstance(nodes, str) else nodes)]

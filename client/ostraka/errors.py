@@ -83,6 +83,13 @@ class OutcomeUnknown(OstrakaError):
     remedy = "The write may or may not have been applied: read the data before you write again."
 
 
+class ChangeIncomplete(OutcomeUnknown):
+    """The cluster recorded a change of its nodes, but the wait ended before the change was complete."""
+
+    what = "change incomplete"
+    remedy = "Run `ostraka node list` to see the state of the nodes. Repeating the request resumes the change."
+
+
 class AnswerLost(OstrakaError):
     """A retried write had already been applied, but its result is unavailable because it was too large to keep."""
 
@@ -227,6 +234,14 @@ class NoSuchNode(Permanent):
     refusal = True
 
 
+class ChangeRejected(Permanent):
+    """A node cannot be added, replaced or removed in the cluster's current state. The message gives the remedy."""
+
+    what = "change rejected"
+    remedy = "Nothing was changed; `ostraka node list` shows the state of every node."
+    refusal = True
+
+
 class NotUpgraded(Permanent):
     """The request needs a feature that a node's release lacks, or that is not enabled until an upgrade is finished."""
 
@@ -326,6 +341,7 @@ TABLE: Final[tuple[tuple[pb.Reason.ValueType | None, Status | None, type[Ostraka
     (pb.NO_SUCH_LEASE, None, NoSuchLease),
     (pb.FENCED, None, Fenced),
     (pb.CLAIMED, Status.ABORTED, Aborted),
+    (pb.CHANGE_REJECTED, None, ChangeRejected),
     (None, Status.UNAVAILABLE, ConnectionLost),
     (None, Status.UNIMPLEMENTED, Unsupported),
     (None, Status.CANCELLED, ConnectionLost),

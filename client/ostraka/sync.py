@@ -12,11 +12,12 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, cast, overload
 
 from ostraka import aio
+from ostraka._admin import Progress
 from ostraka._calls.scan import Scan
 from ostraka._routing.endpoints import ClientFactories
 from ostraka._sync.blocking import Wrapper, blocking_method, documented_like
@@ -26,6 +27,7 @@ from ostraka.balancing import Balancing
 from ostraka.position import Position
 from ostraka.sync_locks import Election, Lease, Lock, in_a_thread
 from ostraka.sync_transactions import Transaction, transact
+from ostraka.v1 import cluster_pb2
 from ostraka.values import KeyValue
 
 if TYPE_CHECKING:
@@ -123,6 +125,26 @@ def _making(
     return call
 
 
+def _changing(
+    method: Callable[Concatenate[aio.Client, Parameters], Coroutine[Any, Any, cluster_pb2.ChangeResponse]],
+) -> Callable[Concatenate[Client, Parameters], cluster_pb2.ChangeResponse]:
+    """Wrap a method that changes the cluster's nodes, so that its `progress` function runs on the calling thread."""
+
+    @documented_like(method)
+    @functools.wraps(method)
+    def call(self: Client, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> cluster_pb2.ChangeResponse:
+        options: dict[str, Any] = dict(kwargs)
+        kwargs["wait"] = False
+        change = self._portal.run(method(self._inner, *args, **kwargs))
+        if options.get("wait", True) and not options.get("dry_run"):
+            self.wait_for_change(
+                change, **{name: options.get(name) for name in ("progress", "wait_timeout", "timeout")}
+            )
+        return change
+
+    return call
+
+
 class Client(Wrapper[aio.Client], ClientFactories):
     """A client of one cluster. One endpoint is enough, because the client discovers the other nodes.
 
@@ -196,6 +218,23 @@ class Client(Wrapper[aio.Client], ClientFactories):
     ) -> Callable[Parameters, Result]:
         return decorate(function, Transaction, self.transact)
 
+    @documented_like(aio.Client.wait_for_change)
+    def wait_for_change(
+        self,
+        change: cluster_pb2.ChangeResponse,
+        *,
+        progress: Progress | None = None,
+        wait_timeout: float | None = None,
+        timeout: float | None = None,
+    ) -> cluster_pb2.NodesResponse:
+        watch = self._inner._watch(change, wait_timeout, timeout)
+        while True:
+            report = self._portal.run(watch.poll())
+            if progress is not None:
+                progress(report)
+            if watch.is_complete:
+                return report
+
     get = blocking_method(aio.Client.get)
     read = blocking_method(aio.Client.read)
     put = blocking_method(aio.Client.put)
@@ -218,3 +257,7 @@ class Client(Wrapper[aio.Client], ClientFactories):
     transfer_leader = blocking_method(aio.Client.transfer_leader)
     split = blocking_method(aio.Client.split)
     finish_upgrade = blocking_method(aio.Client.finish_upgrade)
+    nodes = blocking_method(aio.Client.nodes)
+    add_node = _changing(aio.Client.add_node)
+    replace_node = _changing(aio.Client.replace_node)
+    remove_nodes = _changing(aio.Client.remove_nodes)

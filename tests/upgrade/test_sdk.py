@@ -160,6 +160,11 @@ OTHER_CALLS = {
     "transfer_leader": [lambda client: client.transfer_leader(1, "n1")],
     "compact": [lambda client: client.compact(Position.at(3, b"\0", b""))],
     "finish_upgrade": [lambda client: done(client.finish_upgrade())],
+    "nodes": [lambda client: done(client.nodes())],
+    "add_node": [lambda client: client.add_node("absent")],
+    "replace_node": [lambda client: client.replace_node("n1", "absent")],
+    "remove_nodes": [lambda client: client.remove_nodes("absent")],
+    "wait_for_change": [],  # It needs the result of one of the three methods above.
     "split": [lambda client: done(client.split("k/c"))],
 }
 """Calls of every other method. The split comes last, so that the reads can be repeated across two shards."""
@@ -219,4 +224,5 @@ def test_a_call_has_todays_result_or_raises_not_upgraded(release, tmp_path):
         assert all(str(TWO_PARTS) in each or str(OTHER_KEYS) in each for each in rejected_reads)
         assert {"lock", "lease", "split", "transact"} <= set(rejected_others)
     else:
-        assert (rejected_reads, rejected_others) == ([], ["raise_token_floor"])
+        assert rejected_reads == []
+        assert rejected_others == ["raise_token_floor", "nodes", "add_node", "replace_node", "remove_nodes"]

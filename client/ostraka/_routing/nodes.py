@@ -91,6 +91,11 @@ class Nodes:
         """The node addresses that the user passed to the client, as opposed to those that it has discovered."""
         return self._seeds
 
+    @property
+    def members(self) -> Sequence[str]:
+        """The addresses that the cluster's nodes advertise, as far as the client knows."""
+        return self._members
+
     def learn(self, members: Iterable[Member]) -> None:
         """Update the client's endpoints from the list of cluster members that a node has reported."""
         present = [member for member in members if member.client_address]

@@ -21,8 +21,10 @@ from google.protobuf.message import DecodeError, Message
 
 from ostraka.errors import Status, to_wire
 from ostraka.v1.cluster_pb2 import (
+    ChangeResponse,
     FinishUpgradeResponse,
     MembersResponse,
+    NodesResponse,
     ShardsResponse,
     SplitResponse,
     StatusResponse,
@@ -113,3 +115,7 @@ SHARDS: Final = Method("/ostraka.v1.Cluster/Shards", ShardsResponse)
 TRANSFER_LEADER: Final = Method("/ostraka.v1.Cluster/TransferLeader", TransferLeaderResponse)
 SPLIT: Final = Method("/ostraka.v1.Cluster/Split", SplitResponse)
 FINISH_UPGRADE: Final = Method("/ostraka.v1.Cluster/FinishUpgrade", FinishUpgradeResponse)
+NODES: Final = Method("/ostraka.v1.Cluster/Nodes", NodesResponse)
+ADD_NODE: Final = Method("/ostraka.v1.Cluster/AddNode", ChangeResponse)
+REPLACE_NODE: Final = Method("/ostraka.v1.Cluster/ReplaceNode", ChangeResponse)
+REMOVE_NODES: Final = Method("/ostraka.v1.Cluster/RemoveNodes", ChangeResponse)

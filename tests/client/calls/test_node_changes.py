@@ -1,0 +1,148 @@
+"""Adding, replacing and removing nodes through the SDK, and waiting for the result."""
+
+from __future__ import annotations
+
+import threading
+from typing import Any
+
+import pytest
+
+from ostraka import Client, errors
+from ostraka.errors import Status, to_wire
+from ostraka.v1 import cluster_pb2 as pb
+from ostraka.v1.common_pb2 import CHANGE_REJECTED, NO_LEADER
+from tests.client.changing_cluster import GROUPS, ChangingCluster
+from tests.client.fake_cluster import FakeCluster, client_of
+from tests.client.virtual_time import VirtualClock, virtual_time
+
+IN_DOUBT = to_wire(Status.UNAVAILABLE, "the leader was deposed", reason=NO_LEADER)
+REJECTED = to_wire(Status.FAILED_PRECONDITION, "n4 is not pending", reason=CHANGE_REJECTED)
+
+
+@virtual_time
+async def test_adding_a_node_waits_until_it_has_every_group(clock: VirtualClock) -> None:
+    cluster, copies = ChangingCluster(), list[int]()
+    async with client_of(cluster, clock) as client:
+        change = await client.add_node("n4", progress=lambda report: copies.append(report.nodes[-1].copies))
+    assert change.changed
+    assert copies == list(range(GROUPS + 1))
+
+
+@virtual_time
+async def test_the_wait_survives_the_removal_of_the_only_configured_node(clock: VirtualClock) -> None:
+    cluster = ChangingCluster(1)
+    async with client_of(cluster, clock) as client:
+        await client.put("key", "value")
+        await client.replace_node("n1", "n2")
+        assert [node.state for node in (await client.nodes()).nodes] == [pb.Node.REMOVED, pb.Node.ACTIVE]
+        assert await client.get("key") is not None
+
+
+@virtual_time
+async def test_a_dry_run_and_a_call_without_wait_return_immediately(clock: VirtualClock) -> None:
+    cluster = ChangingCluster(5)
+    async with client_of(cluster, clock) as client:
+        assert not (await client.remove_nodes("n4", dry_run=True)).changed
+        change = await client.remove_nodes(iter(["n4", "n5"]), wait=False)
+        assert (clock.now(), cluster.entry("n5").state) == (0, pb.Node.LEAVING)
+        report = await client.wait_for_change(change)
+    assert [node.node for node in report.nodes if node.state == pb.Node.REMOVED] == ["n4", "n5"]
+    assert cluster.requests[0] == pb.RemoveNodesRequest(nodes=["n4"], dry_run=True)
+
+
+@virtual_time
+async def test_a_request_is_repeated_through_a_leader_change(clock: VirtualClock) -> None:
+    cluster = ChangingCluster()
+    cluster.errors = [IN_DOUBT, IN_DOUBT]
+    async with client_of(cluster, clock) as client:
+        assert (await client.add_node("n4")).changed
+    assert len(cluster.requests) == 3
+
+
+@virtual_time
+async def test_a_rejection_is_definite_only_if_no_earlier_attempt_is_in_doubt(clock: VirtualClock) -> None:
+    cluster = ChangingCluster()
+    cluster.errors = [REJECTED, IN_DOUBT, REJECTED, *[IN_DOUBT] * 100]
+    async with client_of(cluster, clock) as client:
+        with pytest.raises(errors.ChangeRejected, match="n4 is not pending"):
+            await client.add_node("n4")
+        with pytest.raises(errors.OutcomeUnknown, match="n4 is not pending"):
+            await client.add_node("n4")
+        began = clock.now()
+        with pytest.raises(errors.OutcomeUnknown, match="deposed"):
+            await client.add_node("n4", timeout=1)
+        assert clock.now() - began == pytest.approx(1)
+
+
+@virtual_time
+async def test_a_wait_that_times_out_names_what_blocks_the_change(clock: VirtualClock) -> None:
+    cluster = ChangingCluster()
+    cluster.is_blocked = True
+    async with client_of(cluster, clock) as client:
+        change = await client.replace_node("n3", "n4", wait=False)
+        cluster.report.moves[0].waits_for = "n4 is unreachable"
+        with pytest.raises(errors.ChangeIncomplete, match=r"after 60 s: n4 has copied 0 of 2.*n4 is unreachable"):
+            await client.wait_for_change(change, wait_timeout=60)
+        assert clock.now() == pytest.approx(60)
+
+
+@virtual_time
+async def test_a_report_from_before_the_change_does_not_end_the_wait(clock: VirtualClock) -> None:
+    async with client_of(ChangingCluster(), clock) as client:
+        with pytest.raises(errors.ChangeIncomplete, match="no node has reported the change"):
+            await client.wait_for_change(pb.ChangeResponse(version=2, leaving=[3]), wait_timeout=1)
+
+
+@virtual_time
+async def test_the_wait_ends_if_another_request_reverses_the_change(clock: VirtualClock) -> None:
+    for name, state, why in (("n3", pb.Node.ACTIVE, "n3 was cancelled"), ("n4", pb.Node.REMOVED, "n4 was removed")):
+        cluster = ChangingCluster()
+        async with client_of(cluster, clock) as client:
+            change = await client.replace_node("n3", "n4", wait=False)
+            cluster.entry(name).state = state
+            with pytest.raises(errors.ChangeIncomplete, match=why):
+                await client.wait_for_change(change)
+
+
+@virtual_time
+async def test_losing_the_cluster_during_the_wait_is_not_reported_as_unchanged(clock: VirtualClock) -> None:
+    cluster = ChangingCluster()
+
+    def stop_all(_: pb.NodesResponse) -> None:
+        for node in cluster.nodes:
+            node.die()
+
+    async with client_of(cluster, clock) as client:
+        with pytest.raises(errors.ChangeIncomplete, match=r"recorded.*connection lost"):
+            await client.add_node("n4", progress=stop_all)
+
+
+@virtual_time
+async def test_an_older_release_raises_not_upgraded(clock: VirtualClock) -> None:
+    async with client_of(FakeCluster(), clock) as client:
+        for call in (client.nodes(), client.add_node("n4"), client.replace_node("n1"), client.remove_nodes("n1")):
+            with pytest.raises(errors.NotUpgraded, match="older release"):
+                await call
+
+
+@pytest.mark.parametrize(
+    "arguments", [{"nodes": []}, {"nodes": ""}, {"nodes": b"n1"}, {"wait_timeout": 0}, {"progress": True}]
+)
+def test_invalid_arguments_change_nothing(arguments: dict[str, Any]) -> None:
+    cluster = ChangingCluster()
+    with Client("a1:1", _transport=cluster) as client, pytest.raises((TypeError, ValueError)):
+        client.remove_nodes(**{"nodes": "n1"} | arguments)
+    assert not cluster.requests
+
+
+def test_the_synchronous_client_reports_progress_on_the_calling_thread() -> None:
+    cluster, threads = ChangingCluster(), set[threading.Thread]()
+    with Client("a1:1", _transport=cluster) as client:
+
+        def progress(_: pb.NodesResponse) -> None:
+            threads.add(threading.current_thread())
+            client.put("key", "value")
+
+        client.add_node("n4", progress=progress)
+    assert threads == {threading.current_thread()}
+    assert cluster.entry("n4").copies == GROUPS
