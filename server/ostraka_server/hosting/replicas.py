@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from random import Random
 
 from ostraka.background import Background
@@ -22,9 +22,11 @@ from ostraka_server.gateway.local import LocalReplicas
 from ostraka_server.gateway.routing import FIRST_GROUP, SHARDS, SYSTEM_GROUP, RoutingTable
 from ostraka_server.hosting.child_shards import ChildShards
 from ostraka_server.hosting.hosted_group import Descriptor, HostedGroup, NodeParts
+from ostraka_server.hosting.notices import notice_of
 from ostraka_server.levels import UnknownLevel
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import Caches, ChildShard
+from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
 from ostraka_server.paxos.formation import Announcement, members_of
@@ -32,6 +34,7 @@ from ostraka_server.shard.budgets import MemoryBudget
 from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.transfer import hand_over, within
+from ostraka_server.wire.membership_pb2 import Notices
 
 EPOCH = 1
 
@@ -111,6 +114,19 @@ class Replicas:
     def lacks_space(self) -> bool:
         """Return whether writes on this node would be rejected or stall because its disk is full."""
         return self.reserve.refusal is not None or bool(self._children.uncopied)
+
+    def notices(self) -> Notices:
+        """Return the current state of all replicas on this node, to be sent to the other nodes."""
+        revisions = {shard.group: shard.revision for shard in self.local.table.layout.shards}
+        return Notices(
+            replicas=[notice_of(hosted, revisions.get(number, 0)) for number, hosted in self.hosted.items()],
+            directory_version=self._roster.directory.version,
+            free_bytes=max(0, self.reserve.free_bytes - self.reserve.needed_bytes),
+        )
+
+    def receive(self, sender: NodeRecord, messages: Iterable[bytes]) -> None:
+        """Handle replica messages from the node that has identified itself as `sender` on its connection."""
+        self.driver.receive(sender.name, messages)
 
     async def open(self) -> None:
         """Open the initial groups and every group in the log. Raises StoreError if a store cannot be opened."""

@@ -15,6 +15,7 @@ from ostraka_server.calls.call import Call
 from ostraka_server.calls.responses import ReplyBuilder, needs_other_shards
 from ostraka_server.commands.results import Result
 from ostraka_server.disk.store import DamagedStore
+from ostraka_server.epochs import Voters
 from ostraka_server.machine import Machine
 from ostraka_server.paxos import Ready, Replica
 from ostraka_server.paxos.messages import Message, Send
@@ -140,6 +141,11 @@ class Group:
     def leads(self) -> bool:
         """Whether this replica is the leader, as far as it knows."""
         return self.replica.leads
+
+    @property
+    def voters(self) -> Voters:
+        """The voters of the latest epoch that this replica knows."""
+        return self.members
 
     @property
     def leader_node(self) -> str | None:

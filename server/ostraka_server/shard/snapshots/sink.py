@@ -94,6 +94,12 @@ class SnapshotSink:
         self.received_bytes = 0
         """The snapshots installed and rejected, and the bytes received, since the process started."""
 
+    @property
+    def progress(self) -> tuple[int, int]:
+        """The received bytes and the size of the snapshot that is being transferred. Both are 0 if there is none."""
+        transfer = self._transfer
+        return (0, 0) if transfer is None else (transfer.received, transfer.offer.size)
+
     def receive(self, sender: ReplicaId, message: Delivery) -> None:
         """Queue a message from another replica."""
         if not self._inbox.full():
