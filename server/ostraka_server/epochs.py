@@ -8,13 +8,18 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from ostraka_server.values import ReplicaId
+from google.protobuf.message import DecodeError
+
+from ostraka_server.values import Entry, ReplicaId
 from ostraka_server.wire import entry_pb2 as wire
 
 FIRST_EPOCH: Final = 1
 
 ROUNDS_PER_EPOCH: Final = 10**9
 """Each epoch has its own range of ballot rounds, so that round and replica ID alone order all ballots of a group."""
+
+SEAL_TAG: Final = bytes([wire.Entry.SEAL_FIELD_NUMBER << 3 | 2])
+"""The first byte of a seal's payload: the protobuf tag of `Entry.seal`. No other payload has to be parsed."""
 
 Voters = Mapping[ReplicaId, str]
 """The replicas that vote in an epoch, each with the name of its node."""
@@ -45,3 +50,23 @@ def encode_seal(epoch: int, voters: Voters) -> bytes:
     The other fields of the entry are appended. Protobuf merges concatenated messages.
     """
     return wire.Entry(seal=wire.Seal(epoch=epoch, voters=encode_voters(voters))).SerializeToString()
+
+
+def next_configuration(epoch: int, slot: int, payload: bytes) -> Configuration | None:
+    """Return the configuration that follows if `payload` is decided for `slot` in `epoch`, or None if the epoch stays.
+
+    A seal has no effect if it is malformed, is for another epoch, or names no voter or an invalid one.
+    """
+    if not payload.startswith(SEAL_TAG):
+        return None
+    try:
+        seal = wire.Entry.FromString(payload).seal
+    except DecodeError:
+        return None
+    voters = {voter.replica: voter.node for voter in seal.voters}
+    return Configuration(epoch + 1, voters, slot) if seal.epoch == epoch and voters and 0 not in voters else None
+
+
+def ends_epoch(entry: Entry) -> bool:
+    """Return whether deciding this entry ends the epoch of its ballot, which is the epoch in which it is decided."""
+    return next_configuration(entry.ballot.epoch, entry.slot, entry.payload) is not None

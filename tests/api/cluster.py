@@ -12,6 +12,7 @@ from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.config import Limits
+from ostraka_server.epochs import Configuration
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.machine import Machine
 from ostraka_server.paxos import Durable, PaxosConfig, Replica
@@ -140,8 +141,7 @@ class Cluster:
         members = {10 * group + number: f"n{number}" for number in range(1, nodes + 1)}
         replica = Replica(
             replica=10 * group + node,
-            epoch=1,
-            members=members,
+            configuration=Configuration(1, members),
             config=CONFIG,
             random=Random(node),
             durable=Durable(NO_BALLOT, 0, ()),

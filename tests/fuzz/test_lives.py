@@ -17,7 +17,7 @@ _step = Replica.step
 
 
 def _heeds_strangers(replica: Replica, sender: int, message: Message, now: float) -> None:
-    _step(replica, sender if sender in replica.members else replica.others[0], message, now)
+    _step(replica, sender if sender in replica.configuration.voters else replica.others[0], message, now)
 
 
 BUGS: dict[Kind, tuple[type, str, Callable[..., object]]] = {

@@ -9,6 +9,7 @@ from random import Random
 from ostraka_server.disk.log import AcceptorLog, LogConfig
 from ostraka_server.disk.log.memory import MemoryDirectory
 from ostraka_server.driver import codec
+from ostraka_server.epochs import Configuration
 from ostraka_server.paxos import Durable, PaxosConfig, Ready, Replica
 from ostraka_server.paxos.acceptor import AHEAD_ENTRIES_MAX
 from ostraka_server.paxos.messages import Accepted, Decided, HeartbeatAck, Message, Promise, Send
@@ -61,7 +62,12 @@ class Seat:
         self.decided = {each.slot: each.payload for each in self._read(1, durable.decided_through)}
         assert len(self.decided) == durable.decided_through, "a decided entry is not in the log"
         self.replica = Replica(
-            replica=self.me, epoch=EPOCH, members=MEMBERS, config=CONFIG, random=self._random, durable=durable, now=now
+            replica=self.me,
+            configuration=Configuration(EPOCH, dict.fromkeys(MEMBERS, "")),
+            config=CONFIG,
+            random=self._random,
+            durable=durable,
+            now=now,
         )
 
     def step(self, sender: int, message: Message, now: float) -> None:

@@ -11,6 +11,7 @@ from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.config import Limits
+from ostraka_server.epochs import Configuration
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import SHARDS
 from ostraka_server.levels import HIGHEST
@@ -114,8 +115,7 @@ class LoneNode:
         host, slot, shard = _Host(self), base.state.applied_slot, SHARDS.get(number, number)
         replica = Replica(
             replica=1,
-            epoch=1,
-            members={1: "n1"},
+            configuration=Configuration(1, {1: "n1"}),
             config=PaxosConfig(),
             random=Random(1),
             durable=Durable(decided_through=slot),

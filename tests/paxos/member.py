@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
 
+from ostraka_server.epochs import Configuration
 from ostraka_server.paxos import Durable, PaxosConfig, Ready, Replica, ServeDecided
 from ostraka_server.paxos.messages import Decided, Message, Send
 from ostraka_server.values import NO_BALLOT, Ballot, Entry, Faulty
@@ -82,8 +83,7 @@ class Member:
         """Live on from what the disk holds."""
         self.replica = Replica(
             replica=self.number,
-            epoch=1,
-            members=self._members,
+            configuration=Configuration(1, dict.fromkeys(self._members, "")),
             config=self._config,
             random=self._random,
             durable=self.disk.durable(),

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from ostraka_server.epochs import Configuration
 from ostraka_server.paxos import Durable, PaxosConfig, Replica
 from ostraka_server.paxos.acceptor import AHEAD_ENTRIES_MAX, PROMISE_BYTES_MAX
+from ostraka_server.paxos.epoch import ROUND_MAX
 from ostraka_server.paxos.messages import (
     Accept,
     Decided,
@@ -19,18 +21,18 @@ from ostraka_server.paxos.messages import (
     Send,
     TakeOver,
 )
-from ostraka_server.paxos.replica import ROUND_MAX
 from ostraka_server.values import NO_BALLOT, Ballot, Entry, Faulty
 from tests.paxos.member import SteadyRandom
 from tests.paxos.script import play, play_on
 
+FOUNDERS = Configuration(1, {1: "n1", 2: "n2", 3: "n3"})
 EMPTY, DEFAULTS = Durable(), PaxosConfig()
 
 
 def replica(durable: Durable = EMPTY, config: PaxosConfig = DEFAULTS) -> Replica:
     """Replica 1 of three."""
     random = SteadyRandom(0.0)
-    return Replica(replica=1, epoch=1, members=(1, 2, 3), config=config, random=random, durable=durable, now=0.0)
+    return Replica(replica=1, configuration=FOUNDERS, config=config, random=random, durable=durable, now=0.0)
 
 
 LEADER_OVERTAKEN = """
@@ -216,7 +218,7 @@ def test_an_installed_snapshot_is_gone_on_from() -> None:
     ballot = Ballot(1, 1, 2)
     accepted = (Entry(4, ballot, b"d"), Entry(7, ballot, b"g"))
     member = replica(Durable(ballot, 3, accepted, (Faulty(5, ballot), Faulty(6, ballot))))
-    member.install(5, 0.0)
+    member.install(5, FOUNDERS, 0.0)
     assert (member.decided_through, member.ballot) == (5, ballot)
     member.step(2, Prepare(Ballot(1, 2, 2), 1), 0.0)
     (send,) = member.ready().after_sync
@@ -241,10 +243,10 @@ def test_a_replica_with_more_to_report_than_a_promise_holds_gives_none() -> None
 
 def test_a_snapshot_that_is_not_ahead_changes_nothing() -> None:
     member = replica(Durable(decided_through=7))
-    member.install(7, 0.0)
+    member.install(7, FOUNDERS, 0.0)
     assert member.decided_through == 7
     leader = play("group 3\n elapse 850 delivering").group.members[1].up
-    leader.install(50, 1.0)
+    leader.install(50, FOUNDERS, 1.0)
     assert leader.decided_through == 1
     assert leader.ignored["a snapshot that is not ahead"] == 1
 
@@ -256,7 +258,7 @@ def test_a_candidate_that_waits_for_decided_slots_leads_once_a_snapshot_has_them
     for sender, decided in ((1, 0), (2, 9)):
         member.step(sender, Promise(ballot, (), decided), 2.0)
     assert member.role == "candidate"
-    member.install(9, 2.0)
+    member.install(9, FOUNDERS, 2.0)
     assert member.leads and member.decided_through == 9
 
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from ostraka_server.epochs import Configuration
 from ostraka_server.paxos import Durable, PaxosConfig, Ready, Replica
 from ostraka_server.paxos.messages import (
     Accept,
@@ -137,7 +138,14 @@ class Watched:
 def watched() -> Watched:
     config, random = PaxosConfig(window_entries=2), SteadyRandom(0.0)
     return Watched(
-        Replica(replica=ME, epoch=1, members=MEMBERS, config=config, random=random, durable=Durable(), now=0.0)
+        Replica(
+            replica=ME,
+            configuration=Configuration(1, dict.fromkeys(MEMBERS, "")),
+            config=config,
+            random=random,
+            durable=Durable(),
+            now=0.0,
+        )
     )
 
 
@@ -155,11 +163,13 @@ def test_nothing_that_arrives_breaks_a_replica(arriving: list[tuple[float, int, 
 
 
 @given(st.sampled_from((2, 3)), messages)
-def test_messages_of_another_epoch_change_nothing(sender: int, message: Message) -> None:
+def test_a_message_of_a_later_epoch_gets_no_vote_and_no_response(sender: int, message: Message) -> None:
     replica = watched().replica
     other = replace(message, ballot=Ballot(2, 5, sender))
     replica.step(sender, other, now=0.1)
-    assert not replica.ready() and replica.ignored == {"other epoch": 1}
+    ready = replica.ready()
+    assert not (ready.before_sync or ready.after_sync or ready.entries or ready.learned or ready.decided)
+    assert (replica.epoch, replica.ballot.round) == (1, 0)
 
 
 @given(messages)

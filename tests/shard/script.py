@@ -10,6 +10,7 @@ from typing import Any, cast
 from ostraka.clock import Clock
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.responses import ReplyBuilder
+from ostraka_server.epochs import Configuration
 from ostraka_server.machine import Machine
 from ostraka_server.machine.mvcc.rows import Base
 from ostraka_server.paxos import Durable, PaxosConfig, Ready, Replica
@@ -117,7 +118,12 @@ def new_group(
     """Replica 1 of 1 to `members`, at time 0."""
     nodes = {replica: f"n{replica}" for replica in range(1, members + 1)}
     replica = Replica(
-        replica=1, epoch=1, members=nodes, config=config, random=Random(1), durable=durable or Durable(), now=0.0
+        replica=1,
+        configuration=Configuration(1, nodes),
+        config=config,
+        random=Random(1),
+        durable=durable or Durable(),
+        now=0.0,
     )
     return Group(
         group=number,

@@ -17,6 +17,7 @@ from ostraka_server.driver import codec
 from ostraka_server.driver.deferral import Deferral
 from ostraka_server.driver.outbox import Outbox, Transport
 from ostraka_server.driver.schedule import Schedule
+from ostraka_server.epochs import FIRST_EPOCH
 from ostraka_server.metrics.histogram import quadrupling, seconds
 from ostraka_server.paxos import Ready, ServeDecided
 from ostraka_server.paxos.messages import Accepted, Decided, Heartbeat, HeartbeatAck, Send
@@ -190,8 +191,9 @@ class Driver:
                 self._log.accept(group.id, entry.slot, entry.ballot, entry.payload)
                 entries += 1
                 payload_bytes += len(entry.payload)
-            if ready.decided:
-                self._log.decided(group.id, ready.decided[-1].slot)
+            # The promise of a new epoch must not become durable without the record that the seal is decided.
+            if ready.decided or (ready.promise is not None and ready.promise.epoch > FIRST_EPOCH):
+                self._log.decided(group.id, group.replica.decided_through)
             must_sync = must_sync or ready.must_sync()
         if must_sync:
             self.sync_entries.observe(entries)

@@ -25,6 +25,7 @@ from ostraka_server.disk.store import (
     records_in,
 )
 from ostraka_server.driver.driver import Driver
+from ostraka_server.epochs import Configuration
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import Caches, ChildShard, Machine, children_in
 from ostraka_server.paxos import Durable, PaxosConfig, Replica
@@ -304,8 +305,7 @@ class HostedGroup:
             shard=descriptor.shard,
             replica=Replica(
                 replica=descriptor.replica,
-                epoch=descriptor.epoch,
-                members=descriptor.members,
+                configuration=Configuration(descriptor.epoch, descriptor.members),
                 config=_paxos_config(config),
                 random=node.random,
                 durable=durable,

@@ -6,6 +6,7 @@ with a higher ballot is held. This includes learned entries, because the log tre
 Rule 3: Decided entries are emitted once each, in slot order, with no gaps except slots covered by an installed
 snapshot. A decided slot is never accepted again.
 Rule 4: An entry that the disk has lost still counts as accepted. Its slot is faulty until another entry replaces it.
+Rule 5: Once a seal of the promise's epoch is decided, nothing is decided until a later epoch is promised.
 
 A call that changes the state also appends to the `Ready` whatever must become durable.
 """
@@ -15,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from ostraka_server.epochs import SEAL_TAG, ends_epoch
 from ostraka_server.paxos.messages import Promise
 from ostraka_server.paxos.ready import Ready
 from ostraka_server.values import NO_BALLOT, Ballot, Entry, Faulty
@@ -47,6 +49,8 @@ class Durable:
     """The entries accepted above `decided_through`, at most one per slot."""
     faulty: tuple[Faulty, ...] = ()
     """The slots above `decided_through` whose accepted entry the disk has lost."""
+    is_sealed: bool = False
+    """Whether the entry of slot `decided_through` ends the epoch of `promised` (see `epochs.ends_epoch`)."""
 
 
 class Acceptor:
@@ -57,6 +61,8 @@ class Acceptor:
         self.promised_durably = durable.promised
         """The highest promise that the driver has reported as durable."""
         self.decided_through = durable.decided_through
+        self.is_sealed = durable.is_sealed
+        """Whether the decided prefix ends with the seal of the promise's epoch."""
         self.accepted = {entry.slot: entry for entry in durable.entries}
         self._accepted_bytes = sum(len(entry.payload) for entry in durable.entries)
         self.faulty = {each.slot: each for each in durable.faulty}
@@ -71,6 +77,12 @@ class Acceptor:
         if ballot > self.promised:
             self.promised = ballot
             ready.promise = ballot
+
+    def enter(self, opening: Ballot, ready: Ready) -> None:
+        """Promise the first ballot of a later epoch. The entries accepted above the seal remain."""
+        assert opening.epoch > self.promised.epoch
+        self.is_sealed = False
+        self.promise(opening, ready)
 
     def accept(self, ballot: Ballot, entries: Iterable[Entry], ready: Ready) -> list[int]:
         """Accept entries of `ballot`, and return the slots that count as accepted, in the given order.
@@ -151,12 +163,22 @@ class Acceptor:
         This applies only to entries accepted under that same ballot, because an entry of an older ballot may not be the
         chosen one. Return False if some entries are missing and must be fetched.
         """
-        while self.decided_through < through:
+        while self.decided_through < through and not self.is_sealed:
             entry = self.accepted.get(self.decided_through + 1)
             if entry is None or entry.ballot != ballot:
                 return False
             self._decide(entry, ready)
         return True
+
+    def up_to_seal(self, entries: Iterable[Entry], epoch: int) -> list[Entry]:
+        """Return the fetched entries that are new to this replica, up to and including the seal of `epoch`."""
+        new = []
+        for entry in entries:
+            if entry.slot > self.decided_through:
+                new.append(entry)
+                if entry.ballot.epoch == epoch and ends_epoch(entry):
+                    break
+        return new
 
     def learn(self, entries: Iterable[Entry], ready: Ready) -> None:
         """Add decided entries fetched from another replica, skipping those that this replica knows to be decided."""
@@ -186,3 +208,5 @@ class Acceptor:
         self._accepted_bytes -= len(entry.payload)
         self.decided_through = entry.slot
         ready.decided.append(entry)
+        if entry.payload.startswith(SEAL_TAG) and entry.ballot.epoch == self.promised.epoch:
+            self.is_sealed = ends_epoch(entry)

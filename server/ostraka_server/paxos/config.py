@@ -39,6 +39,16 @@ class PaxosConfig:
         """The heartbeat interval of idle groups, of which a node may have many. Two may be lost without an election."""
         return max(self.heartbeat_s, self.election_timeout_s / 3)
 
+    @property
+    def first_election_step_s(self) -> float:
+        """In a new epoch, how much later each voter starts an election than the voter that is ranked before it."""
+        return self.heartbeat_s / 2
+
+    @property
+    def first_election_retry_s(self) -> float:
+        """In a new epoch, the interval at which a pre-vote is repeated while the other voters are still entering."""
+        return self.heartbeat_s / 8
+
     def __post_init__(self) -> None:
         if not 0 < 2 * self.heartbeat_s < self.election_timeout_s:
             raise ValueError(

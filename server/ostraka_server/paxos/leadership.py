@@ -8,6 +8,8 @@ Rule 4: Entries that a follower has not accepted within a heartbeat are retransm
 Rule 5: A slow follower is not flooded. If it takes longer than a heartbeat to accept a batch, the next batch waits for
 the next heartbeat. An unacknowledged batch is repeated with backoff.
 Rule 6: Only a response to the latest heartbeat triggers an early heartbeat. Otherwise duplicates would multiply.
+Rule 7: Nothing is proposed after a seal, whether it is new or adopted. A leader that has adopted one never serves.
+Rule 8: Learners receive the periodic heartbeats, and nothing else. Their responses never reach this module.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from collections import deque
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 
+from ostraka_server.epochs import SEAL_TAG, ends_epoch
 from ostraka_server.paxos.acceptor import Acceptor
 from ostraka_server.paxos.config import PaxosConfig
 from ostraka_server.paxos.messages import Accept, Accepted, Heartbeat, HeartbeatAck, Message, Send, TakeOver
@@ -84,6 +87,11 @@ class Leadership:
         self.heard = dict.fromkeys(others, now)
         self.reads = ReadRounds(quorum - 1)
         self.transfer: LeadershipTransfer | None = None
+        self.learners: tuple[ReplicaId, ...] = ()
+        self.is_paused = False
+        """Whether proposals other than a seal are rejected."""
+        self.is_sealing = False
+        """Whether this leader has proposed a seal. The leadership ends when the seal is decided."""
         self.spare: Collection[ReplicaId] = ()
         """The followers that were not needed to choose the latest entry."""
         self._spare_reset_slot = self.next_slot
@@ -100,11 +108,17 @@ class Leadership:
         self._retransmissions: dict[ReplicaId, Retransmission] = {}
 
     def begin(self, adopted: Iterable[tuple[int, bytes]], now: float, ready: Ready) -> None:
-        """Propose again every entry that may have been chosen earlier, followed by a no-op as the barrier."""
+        """Propose again every entry that may have been chosen earlier, followed by a no-op as the barrier.
+
+        If one of them is a seal, the entries above it are left to the next epoch, and there is no barrier.
+        """
         for slot, payload in adopted:
             proposed = self.propose(payload, now, ready)
             assert proposed == slot, "adopted entries must be proposed in consecutive slots"
-        self.barrier = self.propose(NO_OP, now, ready)
+            if self.is_sealing:
+                break
+        else:
+            self.barrier = self.propose(NO_OP, now, ready)
         self._spare_reset_slot = self.next_slot
         self.send_heartbeats(now, ready)
 
@@ -122,13 +136,18 @@ class Leadership:
 
     @property
     def has_room(self) -> bool:
-        """Whether the leader accepts proposals: it is `serving`, is not transferring, and its window is not full."""
-        if not self.serving or self.transfer is not None:
+        """Whether the leader accepts proposals: it `may_seal`, is not paused, and its window is not full."""
+        if not self.serving or self.transfer is not None or self.is_paused or self.is_sealing:
             return False
         config = self._config
         return not self.pending or (
             len(self.pending) < config.window_entries and self.pending_bytes < config.window_bytes
         )
+
+    @property
+    def may_seal(self) -> bool:
+        """Whether the leader accepts a seal: it is `serving`, is not transferring, and has not proposed one yet."""
+        return self.serving and self.transfer is None and not self.is_sealing
 
     def propose(self, payload: bytes, now: float, ready: Ready) -> int:
         """Propose a payload for the next slot, which is returned."""
@@ -138,6 +157,8 @@ class Leadership:
         self.pending_bytes += len(payload)
         self._unsent.append(entry)
         self._acceptor.accept_own(entry, ready)
+        if payload.startswith(SEAL_TAG) and ends_epoch(entry):
+            self.is_sealing = True
         return entry.slot
 
     def flush(self, ready: Ready) -> None:
@@ -211,18 +232,19 @@ class Leadership:
         if now < self.heartbeat_at or not self.is_idle or not self.has_active_quorum(now):
             return ()
         heartbeat = self._heartbeat(now, again_at)
-        return [Send(other, heartbeat) for other in self._others]
+        return [Send(peer, heartbeat) for peer in self._others + self.learners]
 
     def receive_idle_ack(self, sender: ReplicaId, ack: HeartbeatAck, now: float) -> bool:
         """Process an idle leader's heartbeat acknowledgement. Return False if `acknowledged` must handle it instead."""
         if ack.ballot != self.ballot or not self.is_idle or sender not in self.heard:
-            return False
+            return sender in self.learners
         self.heard[sender], self._acks[sender] = now, (ack, now)
         return True
 
     def send_heartbeats(self, now: float, ready: Ready) -> None:
-        """Send a heartbeat to every follower."""
-        self._broadcast(self._heartbeat(now, now + self._config.heartbeat_s), ready)
+        """Send a heartbeat to every follower and learner."""
+        heartbeat = self._heartbeat(now, now + self._config.heartbeat_s)
+        ready.before_sync.extend([Send(peer, heartbeat) for peer in self._others + self.learners])
 
     def _heartbeat(self, now: float, again_at: float) -> Heartbeat:
         self.heartbeat_at = again_at
@@ -277,13 +299,14 @@ class Leadership:
 
     # Reads
 
-    def read_index_for(self, ballot: Ballot) -> int | None:
+    def read_index_for(self, replica: ReplicaId, ballot: Ballot) -> int | None:
         """Return the read index for a replica that has promised `ballot`, or None if heartbeats must confirm it.
 
-        No heartbeats are needed if that replica and the leader form a quorum at the leader's ballot (rule 5 in
-        `reads.py`).
+        No heartbeats are needed if that replica is a voter, and forms a quorum with the leader at the leader's ballot
+        (rule 5 in `reads.py`).
         """
-        return self.decided_through if self.serving and self._quorum == 2 and ballot == self.ballot else None
+        is_quorum = self._quorum == 2 and replica in self._others and ballot == self.ballot
+        return self.decided_through if is_quorum and self.serving else None
 
     def _begin_round(self, ready: Ready) -> None:
         nonce = self._next_nonce()

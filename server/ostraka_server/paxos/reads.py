@@ -7,9 +7,9 @@ Rule 2: The read index is taken before the round's messages are sent.
 Rule 3: A response to nonce n confirms every round with a nonce up to n, because it was sent after all of them began.
 Rule 4: Nonces only increase within a ballot. In etcd #20418, a retry reused an id, and a delayed response to the first
 attempt caused a stale read.
-Rule 5: A replica that requests a read index includes the ballot that it has promised. If that replica and the leader
-form a quorum, no round is needed. Had another leader decided anything before the request, one of the two would have
-promised a higher ballot (`Leadership.read_index_for`).
+Rule 5: A replica that requests a read index includes the ballot that it has promised. If that replica is a voter, and
+forms a quorum with the leader, no round is needed. Had another leader decided anything before the request, one of the
+two would have promised a higher ballot (`Leadership.read_index_for`).
 
 See Ongaro, "Consensus: Bridging Theory and Practice", section 6.4.
 """

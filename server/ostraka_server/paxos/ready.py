@@ -25,7 +25,8 @@ class Ready:
     """The output of one replica for one iteration of the driver.
 
     1. `before_sync` may be sent first, because none of its messages asserts that anything is durable.
-    2. `promise`, `entries` and `learned` are appended to the log, and one sync makes them durable.
+    2. `promise`, `entries` and `learned` are appended to the log, and one sync makes them durable. With a promise
+    after the first epoch, the log atomically records the replica's `decided_through`, which covers the seal.
     3. After that sync, `after_sync` is sent and `decided` is applied. The entries from `take_durable` need not wait for
     the sync. Neither do the reads in `confirmed`, which are served once their read index is applied.
     4. Messages to the replica itself are only ever in `after_sync`, so its own vote counts once it is durable.

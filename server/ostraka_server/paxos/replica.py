@@ -11,13 +11,16 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from math import inf
 from typing import TYPE_CHECKING, Any
 
+from ostraka_server.epochs import FIRST_EPOCH, Configuration, next_configuration
 from ostraka_server.paxos.acceptor import AHEAD_ENTRIES_MAX, Acceptor, Durable
 from ostraka_server.paxos.adoption import adopt, open_slots
 from ostraka_server.paxos.campaign import Campaign, Phase
 from ostraka_server.paxos.catchup import CatchUp
 from ostraka_server.paxos.config import PaxosConfig
+from ostraka_server.paxos.epoch import ROUND_MAX, Epoch
 from ostraka_server.paxos.leadership import Leadership
 from ostraka_server.paxos.messages import (
     Accept,
@@ -35,55 +38,83 @@ from ostraka_server.paxos.messages import (
     Send,
     TakeOver,
 )
-from ostraka_server.paxos.quorum import majority
 from ostraka_server.paxos.ready import Ready, ServeDecided
 from ostraka_server.values import Ballot, ReplicaId
 
 if TYPE_CHECKING:
     from random import Random
 
-ROUND_MAX = 1 << 62
-"""The highest valid round of a ballot. Messages above it are ignored, because an election adds only one round."""
-
 
 class Replica:
-    """One member of one group in one epoch. `now` is in seconds and must never decrease between calls."""
+    """One voter or learner of one group, through all epochs. `now` is in seconds and must never decrease."""
 
     def __init__(
         self,
         *,
         replica: ReplicaId,
-        epoch: int,
-        members: Iterable[ReplicaId],
+        configuration: Configuration,
         config: PaxosConfig,
         random: Random,
         durable: Durable,
         now: float,
     ) -> None:
+        """Start from the log's `durable` state and the `configuration` of the state machine."""
         self.id = replica
-        self.epoch = epoch
-        self.members = frozenset(members)
-        assert replica in self.members, "a replica must be a member of its group"
-        self.others = tuple(sorted(self.members - {replica}))
-        self.quorum = majority(len(self.members))
         self.config = config
         self.ignored: Counter[str] = Counter()
         self.elections = 0
         self.may_lead = True
         """False from the loss of this replica's state machine until a snapshot is installed."""
         self._random = random
+        self._epoch = Epoch(replica, configuration, durable.promised)
         self._acceptor = Acceptor(durable)
         self._catchup = CatchUp(config.heartbeat_s, config.election_timeout_s)
         self._campaign: Campaign | None = None
         self.leadership: Leadership | None = None
         """The leader's state, or None if this replica is not the leader."""
         self._leader: ReplicaId | None = None
-        self._leader_heard_at = float("-inf")
-        self._highest_round = durable.promised.round
+        self._leader_heard_at = self._hurry_until = -inf
         self._ready = Ready()
         self._restart_election_timer(now)
+        if self.epoch > max(durable.promised.epoch, FIRST_EPOCH):
+            self._acceptor.enter(self._epoch.opening, self._ready)
 
     # Public state
+
+    @property
+    def epoch(self) -> int:
+        """The epoch that this replica has entered."""
+        return self._epoch.number
+
+    @property
+    def configuration(self) -> Configuration:
+        """The latest configuration known. It is older than `epoch` while the state machine is behind the promise."""
+        return self._epoch.configuration
+
+    @property
+    def is_voter(self) -> bool:
+        """Whether `configuration` names this replica."""
+        return self._epoch.is_voter
+
+    @property
+    def others(self) -> tuple[ReplicaId, ...]:
+        """The other voters of `configuration`."""
+        return self._epoch.others
+
+    @property
+    def peers(self) -> tuple[ReplicaId, ...]:
+        """All other voters and learners."""
+        return self._epoch.peers
+
+    @property
+    def quorum(self) -> int:
+        """The size of a majority of the voters."""
+        return self._epoch.quorum
+
+    @property
+    def is_sealed(self) -> bool:
+        """Whether this replica has decided the seal of its epoch, and waits for `configure`."""
+        return self._acceptor.is_sealed
 
     @property
     def leads(self) -> bool:
@@ -102,8 +133,8 @@ class Replica:
 
     @property
     def role(self) -> str:
-        """The current role: "leader", "candidate" or "follower"."""
-        return "leader" if self.leads else "candidate" if self._campaign else "follower"
+        """The current role: "leader", "candidate", "follower" or "learner"."""
+        return "leader" if self.leads else "candidate" if self._campaign else "follower" if self.is_voter else "learner"
 
     @property
     def ballot(self) -> Ballot:
@@ -124,21 +155,22 @@ class Replica:
     def deadline(self) -> float:
         """The next time at which `tick` has work to do."""
         own = self.leadership.heartbeat_at if self.leadership else self._election_at
-        return min(own, self._catchup.deadline)
+        return own if self._acceptor.is_sealed else min(own, self._catchup.deadline)
 
     # Input
 
     def step(self, sender: ReplicaId, message: Message, now: float) -> None:
         """Process a message from another replica, or a message to itself that a sync has released."""
-        if sender not in self.members:
-            return self._ignore("unlisted sender")
-        if message.ballot.epoch != self.epoch:
-            return self._ignore("other epoch")
-        if message.ballot.round > ROUND_MAX:
+        epoch, ballot = self._epoch, message.ballot
+        is_from_voter = sender in epoch.possible_voters and ballot.epoch == epoch.number
+        if not is_from_voter and not self._screen(sender, message, now):
+            return None
+        if ballot.round > ROUND_MAX:
             return self._ignore("absurd round")
         if sender == self.id and not isinstance(message, Prepare | Promise | Accepted):
             return self._ignore("not a message to oneself")
-        self._note_round(message.ballot)
+        if ballot.round > epoch.highest_round:
+            epoch.note_round(ballot)
         _HANDLERS[type(message)](self, sender, message, now)
 
     def tick(self, now: float) -> None:
@@ -151,7 +183,7 @@ class Replica:
             lead.tick(now, self._ready)
         else:
             self._step_down(now)
-        if (source := self._catchup.due(now)) is not None:
+        if not self._acceptor.is_sealed and (source := self._catchup.due(now)) is not None:
             self._before_sync(source, Fetch(self.ballot, self.decided_through + 1))
 
     def idle_heartbeats(self, now: float, again_at: float) -> Sequence[Send]:
@@ -177,9 +209,19 @@ class Replica:
             self._mark_decided(leader, ballot, through, now)
 
     def propose(self, payload: bytes, now: float) -> int | None:
-        """Propose a payload and return its slot, or return None if `has_room` is false."""
+        """Propose a payload and return its slot, or return None if `has_room` is false.
+
+        A seal of this epoch is also proposed while the window is full or proposals are paused.
+        """
         lead = self.leadership
-        return lead.propose(payload, now, self._ready) if lead is not None and lead.has_room else None
+        if lead is not None and (lead.has_room or (lead.may_seal and next_configuration(self.epoch, 0, payload))):
+            return lead.propose(payload, now, self._ready)
+        return None
+
+    def pause_proposals(self, is_paused: bool) -> None:
+        """Reject all proposals except a seal, or accept them again. A pause ends with the leadership."""
+        if self.leadership is not None:
+            self.leadership.is_paused = is_paused
 
     def read(self, read: int, now: float) -> None:
         """Request a read index. The id `read` later appears in `Ready.confirmed` or `Ready.failed_reads`."""
@@ -205,15 +247,28 @@ class Replica:
     def resign(self, now: float) -> None:
         """Step down and stay out of elections until `may_lead` is set again, because the state machine is lost."""
         self.may_lead = False
-        self._campaign = None
+        self._abandon_ballot(now)
+
+    def set_peers(self, replicas: Iterable[ReplicaId]) -> None:
+        """Name the replicas of all admitted nodes. Those that are not voters are learners."""
+        self._epoch.admit(replicas)
         if self.leadership is not None:
-            self._step_down(now)
+            self.leadership.learners = self._epoch.learners
 
-    def install(self, through: int, now: float) -> None:
-        """Continue after slot `through`, for which a snapshot has been durably installed.
+    def configure(self, configuration: Configuration, now: float) -> None:
+        """Adopt the configuration that this replica's own state machine has reached, and enter its epoch.
 
-        This is ignored on a leader, and if the snapshot is not ahead, because decided slots are final.
+        A configuration that is not later than the known one is ignored.
         """
+        if self._epoch.configure(configuration):
+            self._enter_epoch(now)
+
+    def install(self, through: int, configuration: Configuration, now: float) -> None:
+        """Continue after slot `through`, for which a snapshot with this `configuration` has been durably installed.
+
+        The slot is ignored on a leader, and if the snapshot is not ahead, because decided slots are final.
+        """
+        self.configure(configuration, now)  # A candidate of the old epoch must not take office above the seal.
         if self.leads or through <= self.decided_through:
             return self._ignore("a snapshot that is not ahead")
         self._acceptor.install(through)
@@ -251,6 +306,68 @@ class Replica:
         """Count an ignored message. `reason` is a label value in the metrics, so existing ones must not be reworded."""
         self.ignored[reason] += 1
 
+    # Epochs: messages that cross them, and leaving and entering them
+
+    def _screen(self, sender: ReplicaId, message: Message, now: float) -> bool:
+        """Return whether to handle a message that is from a learner or of another epoch.
+
+        A request of an older epoch is handled like any other with a low ballot, so its sender learns the later promise.
+        """
+        epoch = message.ballot.epoch
+        if sender not in self._epoch.known:
+            self._ignore("unlisted sender")
+        elif epoch >= FIRST_EPOCH and isinstance(message, Fetch):
+            return True
+        elif not FIRST_EPOCH <= epoch <= self.epoch:
+            self._ignore("other epoch")
+            if epoch > self.epoch and sender != self.id:
+                self._on_later_epoch(sender, _decided_through(message), now)
+        elif epoch < self.epoch or isinstance(message, PrePrepare | PrePromise | Decided | Nack):
+            return True
+        elif not isinstance(message, HeartbeatAck):  # Learners acknowledge heartbeats, but that confirms nothing.
+            self._ignore("not a voter")
+        return False
+
+    def _on_later_epoch(self, source: ReplicaId, through: int | None, now: float) -> None:
+        """Stop leading an epoch that has ended, and fetch from a replica that has left it and may be ahead."""
+        self._abandon_ballot(now)
+        if through is None or through > self.decided_through:
+            # A Fetch carries the promise, so a replica that has never promised anything needs one.
+            self._acceptor.promise(max(self.ballot, self._epoch.opening), self._ready)
+            self._catchup.behind(source, through or self.decided_through + 1, now, urgent=True)
+
+    def _on_sealed(self, now: float) -> None:
+        """Give up every role in an epoch whose seal is decided. A leader first announces the seal to all replicas."""
+        self.announce_decided(now)
+        self._abandon_ballot(now)
+        self._leader = None
+
+    def _enter_epoch(self, now: float) -> None:
+        """Promise the new epoch. Its voters start elections one after another, beginning with the former leader."""
+        former_leader = self.ballot.replica
+        self._abandon_ballot(now)
+        self._leader, self._leader_heard_at = None, -inf
+        self._acceptor.enter(self._epoch.opening, self._ready)
+        self._restart_election_timer(now)
+        if self.is_voter:
+            self._election_at = now + self._epoch.election_rank(former_leader) * self.config.first_election_step_s
+            self._hurry_until = self._election_at + self.config.election_timeout_s
+
+    @property
+    def _may_campaign(self) -> bool:
+        """Whether this replica is a voter of an open epoch, has a state machine, and has decided all earlier epochs."""
+        epoch = self._epoch
+        is_current = epoch.is_configured and self.decided_through >= epoch.configuration.began
+        return self.may_lead and epoch.is_voter and is_current and not self._acceptor.is_sealed
+
+    def _probe(self) -> None:
+        """Compare epochs and progress with all peers, because nobody else may know what this replica knows or lacks.
+
+        The probe is a pre-vote for a ballot that no candidate uses.
+        """
+        for peer in self.peers:
+            self._before_sync(peer, PrePrepare(self._epoch.opening, self.decided_through))
+
     # Follower: accepting, acknowledging, learning decisions, and fetching or serving entries
 
     def _on_accept(self, sender: ReplicaId, message: Accept, now: float) -> None:
@@ -286,8 +403,10 @@ class Replica:
 
     def _mark_decided(self, leader: ReplicaId, ballot: Ballot, through: int, now: float) -> None:
         if not self._acceptor.mark_decided(ballot, through, self._ready):
-            self._catchup.behind(leader, through, now)
+            self._catchup.behind(leader, through, now, urgent=not self.is_voter)  # No Accept reaches a learner.
         self._catchup.reached(self.decided_through)
+        if self._acceptor.is_sealed:
+            self._on_sealed(now)
 
     def _on_fetch(self, sender: ReplicaId, message: Fetch, now: float) -> None:
         if not 1 <= message.first <= self.decided_through:
@@ -301,26 +420,29 @@ class Replica:
             # first.
             return self._ignore("a leader learns from nobody")
         slots = [entry.slot for entry in message.entries]
-        if not slots or message.first > self.decided_through + 1:
+        if not slots or message.first > self.decided_through + 1 or self._acceptor.is_sealed:
             return self._ignore("decided entries of no use")
         if slots != list(range(message.first, message.first + len(slots))) or slots[-1] > message.decided_through:
             return self._ignore("decided entries with a gap")
-        if any(entry.ballot.epoch > self.epoch or entry.ballot.round > ROUND_MAX for entry in message.entries):
+        entries = self._acceptor.up_to_seal(message.entries, self.epoch)
+        if any(entry.ballot.epoch > self.epoch or entry.ballot.round > ROUND_MAX for entry in entries):
             return self._ignore("decided entries of an absurd ballot")
         if not self._catchup.answered(sender, now):
             return self._ignore("decided entries not asked for")
-        highest = max(entry.ballot for entry in message.entries)
+        highest = max((entry.ballot for entry in entries), default=self.ballot)
         if highest > self.ballot:  # Learned entries count as accepted, so they raise the promise.
-            self._note_round(highest)
+            self._epoch.note_round(highest)
             self._follow(highest, now)
-        self._acceptor.learn(message.entries, self._ready)
+        self._acceptor.learn(entries, self._ready)
         self._catchup.behind(sender, message.decided_through, now)
         self._catch_up(now)
 
     def _catch_up(self, now: float) -> None:
         """Handle a decided prefix that has grown by a fetch or a snapshot. A waiting candidate resumes recovery."""
         self._catchup.reached(self.decided_through)
-        if (campaign := self._campaign) is not None and campaign.phase is Phase.RECOVERING:
+        if self._acceptor.is_sealed:
+            self._on_sealed(now)
+        elif (campaign := self._campaign) is not None and campaign.phase is Phase.RECOVERING:
             self._restart_election_timer(now)
             self._recover(campaign, now)
 
@@ -330,9 +452,13 @@ class Replica:
         """Start a pre-vote, which asks whether a quorum would promise a higher ballot."""
         self._leader = None
         self._restart_election_timer(now)
-        if not self.may_lead:
+        if not self._may_campaign:
+            if self.epoch > FIRST_EPOCH or not self.is_voter:
+                self._probe()
             return
-        ballot = Ballot(self.epoch, self._highest_round + 1, self.id)
+        if now < self._hurry_until and self.ballot == self._epoch.opening:  # Other voters may still be entering.
+            self._election_at = now + self.config.first_election_retry_s
+        ballot = Ballot(self.epoch, self._epoch.highest_round + 1, self.id)
         self._campaign = Campaign(ballot, self.quorum)
         for other in self.others:
             self._before_sync(other, PrePrepare(ballot, self.decided_through))
@@ -347,25 +473,27 @@ class Replica:
 
     def _on_pre_promise(self, sender: ReplicaId, message: PrePromise, now: float) -> None:
         campaign = self._campaign
-        self._note_round(message.promised)
+        self._epoch.note_round(message.promised)
+        if message.promised.epoch > self.epoch:
+            return self._on_later_epoch(sender, message.decided_through, now)
         if message.decided_through > self.decided_through and not self.leads:
             self._catchup.behind(sender, message.decided_through, now)
         if campaign is None or campaign.phase is not Phase.PRE_VOTING or message.ballot != campaign.ballot:
             return self._ignore("late pre-promise")
-        if message.granted and campaign.granted(sender):
+        if message.granted and sender in self._epoch.voters and campaign.granted(sender):
             self._prepare(now)
 
     def _prepare(self, now: float) -> None:
-        """Promise a new ballot locally, and request promises from all members once that is durable."""
+        """Promise a new ballot locally, and request promises from all voters once that is durable."""
         self.elections += 1
-        ballot = Ballot(self.epoch, self._highest_round + 1, self.id)
-        self._highest_round = ballot.round
+        ballot = Ballot(self.epoch, self._epoch.highest_round + 1, self.id)
+        self._epoch.note_round(ballot)
         self._campaign = Campaign(ballot, self.quorum, Phase.PREPARING)
         self._leader = None
         self._restart_election_timer(now)
         self._acceptor.promise(ballot, self._ready)
-        for member in (self.id, *self.others):
-            self._after_sync(member, Prepare(ballot, self.decided_through + 1))
+        for voter in (self.id, *self.others):
+            self._after_sync(voter, Prepare(ballot, self.decided_through + 1))
 
     def _on_prepare(self, sender: ReplicaId, message: Prepare, now: float) -> None:
         if self._reject(sender, message.ballot):
@@ -398,7 +526,7 @@ class Replica:
         source, through = campaign.most_advanced()
         if self.decided_through < through:
             self._catchup.behind(source, through, now, urgent=True)
-        elif open_slots(campaign.promises.values(), self.decided_through + 1, len(self.members), self.quorum):
+        elif open_slots(campaign.promises.values(), self.decided_through + 1, len(self._epoch.voters), self.quorum):
             self._ignore("a slot is faulty and may have been chosen")
         else:
             self._lead(campaign, now)
@@ -408,24 +536,20 @@ class Replica:
         self._leader = self.id
         self._catchup.stop()
         lead = Leadership(campaign.ballot, self.others, self.quorum, self.config, self._acceptor, now)
+        lead.learners = self._epoch.learners
         lead.begin(adopt(campaign.promises.values(), self.decided_through + 1), now, self._ready)
         self.leadership = lead
 
     def _on_take_over(self, sender: ReplicaId, message: TakeOver, now: float) -> None:
         if sender != self._leader or message.ballot != self.ballot:
             return self._ignore("take-over from a leader of the past")
-        if not self.may_lead:
+        if not self._may_campaign:
             return self._ignore("take-over by one that may not lead")
         self._prepare(now)
 
     def _restart_election_timer(self, now: float) -> None:
         self._election_timeout_s = self.config.election_timeout_s * (1 + self._random.random())
         self._election_at = now + self._election_timeout_s
-
-    def _note_round(self, ballot: Ballot) -> None:
-        """Track the highest valid ballot round seen, which the next election must exceed."""
-        if ballot.round <= ROUND_MAX:
-            self._highest_round = max(self._highest_round, ballot.round)
 
     # Leader
 
@@ -434,6 +558,8 @@ class Replica:
         if lead is None or message.ballot != lead.ballot:
             return self._ignore("late accepted")
         lead.accepted(sender, message.slots, now, self._ready)
+        if self._acceptor.is_sealed:
+            self._on_sealed(now)
 
     def _on_heartbeat_ack(self, sender: ReplicaId, message: HeartbeatAck, now: float) -> None:
         lead = self.leadership
@@ -460,9 +586,11 @@ class Replica:
         return True
 
     def _on_nack(self, sender: ReplicaId, message: Nack, now: float) -> None:
-        self._note_round(message.promised)
+        self._epoch.note_round(message.promised)
         lead, campaign = self.leadership, self._campaign
-        if lead is not None and message.ballot == lead.ballot < message.promised:
+        if message.promised.epoch > self.epoch:
+            self._on_later_epoch(sender, None, now)
+        elif lead is not None and message.ballot == lead.ballot < message.promised:
             self._step_down(now)
         elif campaign is not None and message.ballot == campaign.ballot < message.promised:
             self._campaign = None
@@ -481,11 +609,22 @@ class Replica:
             self._restart_election_timer(now)
         self._acceptor.promise(ballot, self._ready)
 
+    def _abandon_ballot(self, now: float) -> None:
+        """End this replica's election or leadership, if it has one."""
+        self._campaign = None
+        if self.leadership is not None:
+            self._step_down(now)
+
     def _step_down(self, now: float) -> None:
         assert self.leadership is not None
         self._ready.failed_reads.extend(self.leadership.reads.abandon())
         self.leadership = self._leader = None
         self._restart_election_timer(now)
+
+
+def _decided_through(message: Message) -> int | None:
+    """Return the end of the sender's decided prefix if the message reports it."""
+    return message.decided_through if isinstance(message, PrePrepare | Accept | Heartbeat) else None
 
 
 _HANDLERS: dict[type, Callable[[Replica, ReplicaId, Any, float], None]] = {

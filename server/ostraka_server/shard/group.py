@@ -308,7 +308,7 @@ class Group:
         """Continue with a machine that was created from a snapshot."""
         self.replica.may_lead = True
         if machine.applied_slot > self.replica.decided_through:
-            self.replica.install(machine.applied_slot, now)
+            self.replica.install(machine.applied_slot, self.replica.configuration, now)
         self.applier.replace_machine(machine)
         for call in self.proposer.writes.forget(machine.applied_slot):
             call.respond(errors.outcome_unknown(self.shard))

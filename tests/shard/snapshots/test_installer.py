@@ -80,6 +80,6 @@ async def test_a_snapshot_that_was_overtaken_while_a_flush_was_under_way_is_left
     async with here.flusher.idle():
         installing = asyncio.create_task(here.installer.install(image, 5))
         await turns()
-        here.group.replica.install(5, clock.now())
+        here.group.replica.install(5, here.group.replica.configuration, clock.now())
     assert not await installing
     assert (here.store.state(), here.group.lost, here.done) == (None, False, [])

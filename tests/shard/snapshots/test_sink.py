@@ -127,7 +127,7 @@ async def test_a_transfer_that_has_ceased_gives_its_room_back_once_it_is_not_nee
     sink.receive(2, offer(b"", 600))
     await clock.sleep(10 * STALLED_S)
     assert not space.has_room(600)
-    sink._group.replica.install(offer(b"", 600).slot, clock.now())
+    sink._group.replica.install(offer(b"", 600).slot, sink._group.replica.configuration, clock.now())
     await clock.sleep(2 * STALLED_S)
     assert space.has_room(1000)
     running.cancel()

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
-from ostraka_server.paxos import replica
+from ostraka_server.paxos import epoch, replica
 from ostraka_server.paxos.acceptor import Acceptor
 from ostraka_server.paxos.adoption import adopt, open_slots
 from ostraka_server.paxos.leadership import Leadership
@@ -150,4 +150,4 @@ def waits_for_all() -> Patches:
 
 def quorum_of_half() -> Patches:
     """Two of four are taken for a majority. Awake from the start: no unit test minds."""
-    return [patch.object(replica, "majority", lambda members: 2 if members == 4 else majority(members))]
+    return [patch.object(epoch, "majority", lambda members: 2 if members == 4 else majority(members))]

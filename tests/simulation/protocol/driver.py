@@ -14,6 +14,7 @@ from math import inf
 from random import Random
 from typing import TypeVarTuple
 
+from ostraka_server.epochs import Configuration
 from ostraka_server.paxos import Ready, Replica, ServeDecided
 from ostraka_server.paxos.messages import Decided, Message, Send
 from ostraka_server.values import Entry
@@ -76,8 +77,7 @@ class Life:
         self._alarm_at = self._alarm_for = inf
         self.replica = Replica(
             replica=me,
-            epoch=1,
-            members=range(1, world.plan.members + 1),
+            configuration=Configuration(1, dict.fromkeys(range(1, world.plan.members + 1), "")),
             config=world.plan.config,
             random=random,
             durable=durable,

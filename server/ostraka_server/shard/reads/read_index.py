@@ -308,7 +308,7 @@ class ReadIndex:
         if isinstance(message, ReadIndexRequest):
             self._last_request_at[sender] = now
             leadership = self._replica.leadership
-            slot = None if leadership is None else leadership.read_index_for(message.ballot)
+            slot = None if leadership is None else leadership.read_index_for(sender, message.ballot)
             if slot is None:
                 self._incoming.add(sender, message)
                 return False
