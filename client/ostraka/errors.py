@@ -164,7 +164,7 @@ class WrongShard(Retryable):
     """The shard layout kept changing while the call was being routed."""
 
     what = "wrong shard"
-    remedy = "Nothing was changed. Try again; the client has requested the new layout."
+    remedy = "Nothing was changed. Try again; the client is reloading the assignment of keys to shards."
 
 
 class Aborted(Retryable):

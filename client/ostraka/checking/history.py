@@ -45,8 +45,8 @@ class Operation(Recorded):
             raise ValueError("existed can be recorded only for a delete: omit it for a get or a put")
         if self.outcome is not Outcome.OK and self._has_answer():
             raise ValueError(
-                f"a recorded operation whose outcome is {self.outcome.value} cannot have a result: omit revision, "
-                "existed and the value of a get"
+                f"an operation in a history cannot have a result if its outcome is {self.outcome.value}: omit the "
+                "fields `revision` and `existed`, and for a get also `value`"
             )
         if self.revision is not None and not (self.existed or self.value is not None):
             raise ValueError(

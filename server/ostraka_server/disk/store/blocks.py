@@ -1,11 +1,12 @@
-"""Packs old row versions into blocks. Each block is one row of the table `past`.
+"""Packs the old versions of keys into blocks. Each block is one row of the SQLite table `past`.
 
-A flush writes one old version for each overwrite, and few of them are ever read. Storing each as its own table row
+Every overwrite adds an old version to the store, and few of them are ever read. Storing each as its own table row
 would cost several times more CPU in SQLite and Python than all other work on them.
 
-Rule 1: The rows of a block are sorted by key and then by end revision. The last row identifies the block.
-Rule 2: The CRC of a block covers its content, its identifying row and its run, which is the sorted sequence of blocks
-that it belongs to (see `past.py`).
+Rule 1: The versions in a block are sorted by key and then by end revision, which is the revision that replaced or
+deleted the version. The last version identifies the block.
+Rule 2: The CRC of a block covers its content, its identifying version and its run, which is the sorted sequence of
+blocks that it belongs to (see `past.py`).
 """
 
 from __future__ import annotations

@@ -46,7 +46,7 @@ class Stage:
 
     @property
     def name(self) -> bytes:
-        """The unique id of this part of a transaction, which starts with the id of the transaction attempt."""
+        """The unique id of one shard's share of a cross-shard transaction. Its prefix is the id of the attempt."""
         return name_of(self.attempt) + _ENTRY.pack(self.group, self.slot)
 
 
