@@ -13,6 +13,7 @@ from ostraka_server.config import Upgrade as Settings
 from ostraka_server.levels import HIGHEST
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.peers.member_levels import MemberLevels
+from ostraka_server.wire.membership_pb2 import Notice, Notices
 from ostraka_server.wire.replica_pb2 import Hello
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.rosters import roster_of
@@ -56,6 +57,7 @@ class Node:
         self.levels = MemberLevels("n1", clock)
         self.connections = Connections()
         self.script = Script()
+        self.board = NoticeBoard(clock)
         self.group = self.script.group
         self.upgrade = Upgrade(
             config,
@@ -64,7 +66,7 @@ class Node:
             self.connections,
             clock,
             roster=roster_of(config),
-            board=NoticeBoard(clock),
+            board=self.board,
         )
         for name, hello in zip(("n2", "n3"), others, strict=False):
             self.levels.hear(name, hello)
@@ -182,3 +184,67 @@ def test_what_a_group_waits_for_is_said_by_name(connected: bool) -> None:
         await node.stop()
 
     test()
+
+
+@virtual_time
+async def test_the_upgrade_finishes_without_a_node_that_died_on_an_old_release(clock: VirtualClock) -> None:
+    node = Node(clock, NEW, OLD)
+    node.connections.heard.remove("n3")
+    node.script.lead()
+    assert (node.upgrade.missing_without(()), node.upgrade.missing_without(["n3"])) == (node.upgrade.missing, [])
+    finishing = asyncio.create_task(node.upgrade.finish(clock.now() + 10.0, ["n3"]))
+    assert await node.level() == HIGHEST
+    assert await finishing
+    await node.stop()
+
+
+@pytest.mark.parametrize(
+    ("asked", "returns", "level"), [(HIGHEST, False, HIGHEST), (HIGHEST, True, 4), (HIGHEST - 1, False, 4)]
+)
+def test_an_exclusion_holds_only_for_its_level_and_while_the_node_is_down(
+    asked: int, returns: bool, level: int
+) -> None:
+    @virtual_time
+    async def test(clock: VirtualClock) -> None:
+        node = Node(clock, NEW, OLD, finish_after_s=1)
+        node.connections.heard = {"n2", "n3"} if returns else {"n2"}
+        node.script.lead()
+        node.levels.hear("n2", Hello(feature_level=HIGHEST, asked_level=asked, asked_without=["n3"]))
+        assert await node.level(5.0) == level
+        await node.stop()
+
+    test()
+
+
+@pytest.mark.parametrize(
+    ("heard", "without", "problem"),
+    [
+        ({"n2", "n3"}, ["n9"], "n9 is not a node of the cluster (n1, n2, n3)"),
+        ({"n2", "n3"}, ["n3"], "n3 is running, so it cannot be excluded"),
+        ({"n2", "n3"}, ["n1"], "n1 is running, so it cannot be excluded"),
+        (set(), ["n2", "n3"], "only 1 of 3 nodes would remain, which is not a majority"),
+        (set(), ["n3"], "n2 is not connected"),
+    ],
+)
+def test_only_a_minority_of_dead_nodes_can_be_excluded(heard: set[str], without: list[str], problem: str) -> None:
+    @virtual_time
+    async def test(clock: VirtualClock) -> None:
+        node = Node(clock, NEW, NEW)
+        node.connections.heard = heard
+        assert node.upgrade.missing_without(without) == [problem]
+        await node.stop()
+
+    test()
+
+
+@virtual_time
+async def test_the_upgrade_is_incomplete_while_a_notice_shows_another_group_at_a_lower_level(
+    clock: VirtualClock,
+) -> None:
+    node = Node(clock, NEW, NEW, finish_after_s=1)
+    node.script.lead()
+    assert await node.level() == HIGHEST
+    for sender, level, is_complete in ((2, 9, False), (3, HIGHEST, True)):
+        node.board.post(sender, Notices(replicas=[Notice(group=7, feature_level=level)]))
+        assert node.upgrade.is_complete(HIGHEST) == is_complete
+    await node.stop()

@@ -1,6 +1,7 @@
 """Decides when the groups that this node leads are raised to a higher feature level.
 
-1. A leader raises its group to the highest level that all nodes support, and only while all of them are connected.
+1. A leader raises its group to the highest level that all admitted nodes support, and only while all of them are
+   connected. A node that an operator has excluded with `--without` does not count while it is not connected.
 2. It does so immediately if the cluster was formed by nodes that supported the level, or if an operator has run
    `ostraka upgrade --finish`. Otherwise it waits until all nodes have supported it for `upgrade.finish_after_ms`.
 3. Raising the level is final. From then on, a release that does not support the level cannot take part.
@@ -9,12 +10,13 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from math import inf
 
 from ostraka.clock import Clock
 from ostraka_server.config import Config
+from ostraka_server.levels import HIGHEST
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
@@ -45,7 +47,6 @@ class Upgrade:
         roster: Roster,
         board: NoticeBoard,
     ) -> None:
-        self._nodes = tuple(member.node for member in config.members)
         self._roster = roster
         self._board = board
         self._own = config.node
@@ -67,19 +68,28 @@ class Upgrade:
         """Also check whether the feature level of `group` can be raised whenever its leader changes."""
         group.listeners.append(partial(self._raise_if_due, group))
 
-    async def finish(self, deadline: float) -> bool:
+    async def finish(self, deadline: float, without: Collection[str] = ()) -> bool:
         """Request the highest feature level (`goal`) for all groups, and return whether they reached it in time.
 
-        Call this only if no node prevents the upgrade, that is, if `missing` is empty.
+        Call this only if no node prevents the upgrade, that is, if `missing_without(without)` is empty.
         """
         goal = self.goal
-        self._levels.asked = max(goal, self._levels.asked)
+        self._levels.ask(goal, without)
         self._peers.say_hello()  # The Hello carries the request to the leaders.
-        while any(group.machine.level < goal for group in self._groups.values()):
+        while not self.is_complete(goal):
             if self._clock.now() >= deadline:
                 return False
             await self._clock.sleep(POLL_S)
         return True
+
+    def is_complete(self, level: int) -> bool:
+        """Return whether this node's replicas, and all groups that it knows only from notices, have this level."""
+        remote: dict[int, int] = {}
+        for _, notices in self._board.current():
+            for each in notices.replicas:
+                remote[each.group] = max(each.feature_level, remote.get(each.group, 0))
+        levels = remote | {number: group.machine.level for number, group in self._groups.items()}
+        return all(each >= level for each in levels.values())
 
     @property
     def goal(self) -> int:
@@ -89,8 +99,19 @@ class Upgrade:
     @property
     def missing(self) -> Sequence[str]:
         """The nodes that prevent the upgrade to the highest feature level (`goal`), each with the reason."""
-        obstacles = ((node, self._obstacle(node, known)) for node, known in zip(self._nodes, self._known, strict=True))
-        return [f"{node} {obstacle}" for node, obstacle in obstacles if obstacle]
+        return self.missing_without(())
+
+    def missing_without(self, without: Collection[str]) -> Sequence[str]:
+        """Return what prevents the upgrade if an operator also excludes these nodes, which must be down."""
+        admitted = self._admitted
+        found = [
+            f"{node} is not a node of the cluster ({', '.join(admitted)})" for node in without if node not in admitted
+        ]
+        found += [f"{node} is running, so it cannot be excluded" for node in without if self._is_connected(node)]
+        remaining = [node for node in self._nodes if node not in without or self._is_connected(node)]
+        if without and 2 * len(remaining) <= len(admitted):
+            found.append(f"only {len(remaining)} of {len(admitted)} nodes would remain, which is not a majority")
+        return found + [f"{node} {obstacle}" for node in remaining if (obstacle := self._obstacle(node))]
 
     def waits_for(self, group: Group) -> Sequence[str]:
         """Return what the group needs to reach the highest feature level (`goal`), or nothing if it has that level."""
@@ -102,6 +123,17 @@ class Upgrade:
         return ["`ostraka upgrade --finish`" + ("" if left == inf else f", or {max(0.0, left):.0f} s")]
 
     @property
+    def _admitted(self) -> list[str]:
+        return list(dict.fromkeys(node.name for node in self._roster.directory.admitted))
+
+    @property
+    def _nodes(self) -> list[str]:
+        """The nodes that the upgrade waits for. An exclusion does not extend to a later release's feature level."""
+        without = self._levels.asked_without if self._levels.asked >= HIGHEST else frozenset()
+        others = (node for node in self._admitted if node != self._own)
+        return sorted([self._own, *(node for node in others if node not in without or self._is_connected(node))])
+
+    @property
     def _known(self) -> Sequence[Known]:
         """The feature level that each node supports, or 0 if the node has not reported one yet."""
         return [self._levels.known.get(node, Known(0, 0.0)) for node in self._nodes]
@@ -111,10 +143,13 @@ class Upgrade:
         """The time at which the upgrade is finished automatically, provided that all nodes support the same level."""
         return max(known.since for known in self._known) + self._finish_after_s
 
-    def _obstacle(self, node: str, known: Known) -> str:
-        if 0 < known.level < self.goal:
+    def _is_connected(self, node: str) -> bool:
+        return node == self._own or self._peers.hears(node)
+
+    def _obstacle(self, node: str) -> str:
+        if (known := self._levels.known.get(node)) is not None and known.level < self.goal:
             return f"supports only feature levels up to {known.level}"
-        return "" if node == self._own or self._peers.hears(node) else "is not connected"
+        return "" if self._is_connected(node) else "is not connected"
 
     def _raise_if_due(self, group: Group) -> None:
         """Raise the feature level of a group that this node leads, if all nodes are connected and support the level.
@@ -127,7 +162,5 @@ class Upgrade:
             return
         if level > max(self._levels.formed_with, self._levels.asked) and self._clock.now() < self._due_at:
             return
-        if all(node == self._own or self._peers.hears(node) for node in self._nodes) and group.proposer.raise_level(
-            level
-        ):
+        if all(map(self._is_connected, self._nodes)) and group.proposer.raise_level(level):
             log.info("raising the feature level", extra=fields(group=group.id, to=level))

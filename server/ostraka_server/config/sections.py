@@ -149,7 +149,7 @@ class Split:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Placement:
-    """Admission of new nodes, and copying of shards to them."""
+    """Admission of new nodes, copying of shards to them, and removal of nodes."""
 
     admit: Annotated[
         Literal["manual", "auto"],
@@ -162,6 +162,15 @@ class Placement:
     copy_bytes_per_s: Annotated[
         int, About("Maximum rate at which this node receives copies of shards from other nodes.", low=64 * KiB)
     ] = 32 * MiB
+    removed_linger_ms: Annotated[
+        int,
+        About(
+            "How long a node keeps running after it was removed from the cluster, so that its clients can ask it for "
+            "the remaining nodes.",
+            low=0,
+            high=WEEK_MS,
+        ),
+    ] = 10_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

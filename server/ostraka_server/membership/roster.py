@@ -19,6 +19,8 @@ class Applicant:
     record: NodeRecord
     problem: str = ""
     """Why the node cannot be admitted, with the remedy. It is empty for a pending node that can be admitted."""
+    free_bytes: int | None = None
+    """The node's free disk space beyond its reserve, or None if it is unknown."""
 
 
 class Roster:
@@ -34,6 +36,10 @@ class Roster:
         """It is empty until the cluster is formed or joined. It includes this node before any replica is opened."""
         self.applicants: dict[str, Applicant] = {}
         """The nodes that have recently tried to join, by name."""
+        self.founders: frozenset[str] = frozenset()
+        """The names of the nodes that formed the cluster."""
+        self.with_join: set[NodeId] = set()
+        """The admitted nodes, including this one, that are known to run with the setting `join`."""
         self.listeners: list[Callable[[], object]] = []
         """Called when the directory or an address has changed."""
         self._contacts = {own.id: own.contact}

@@ -155,6 +155,7 @@ class Handshake:
             feature_level=HIGHEST,
             cluster_level=self.levels.cluster,
             asked_level=self.levels.asked,
+            asked_without=sorted(self.levels.asked_without),
             zone=config.zone,
             sends_reports=True,
         )

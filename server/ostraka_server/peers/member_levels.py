@@ -6,6 +6,7 @@ Rule 2: a node that learns that its own release does not support the cluster's l
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from ostraka.clock import Clock
@@ -36,6 +37,15 @@ class MemberLevels:
         """The highest feature level that all nodes supported when this process formed the cluster, if it did."""
         self.asked = 0
         """The highest feature level that an operator has requested. Every handshake message propagates it."""
+        self.asked_without: frozenset[str] = frozenset()
+        """The nodes that the operator has excluded from that request, because they are permanently down."""
+
+    def ask(self, level: int, without: Iterable[str] = ()) -> None:
+        """Record an operator's request for a feature level. Nodes are excluded only from the request for that level."""
+        if level > self.asked:
+            self.asked, self.asked_without = level, frozenset()
+        if level == self.asked:
+            self.asked_without |= frozenset(without)
 
     def hear(self, node: str, hello: Hello) -> None:
         """Record the levels in a peer's Hello. A Hello without levels comes from the release of the first level.
@@ -45,7 +55,7 @@ class MemberLevels:
         level = hello.feature_level or Level.FIRST
         if node not in self.known or self.known[node].level != level:
             self.known[node] = Known(level, self._clock.now())
-        self.asked = max(self.asked, hello.asked_level)
+        self.ask(hello.asked_level, hello.asked_without)
         self.notice(hello.cluster_level)
         if self.cluster > HIGHEST:
             raise UnknownLevel(f"node {node} reports that the cluster has feature level {self.cluster}")

@@ -785,8 +785,13 @@ class Frame(_message.Message):
     REQUESTS_FIELD_NUMBER: _builtins.int
     CANCELLATIONS_FIELD_NUMBER: _builtins.int
     RESPONSES_FIELD_NUMBER: _builtins.int
+    REJECTION_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     """The durable position of the sender's log. Every frame with messages includes it."""
+    rejection: _builtins.str
+    """Why the node that accepted the connection does not use it. That node responds to the first Hello of a peer of
+    feature level 10 with its own Hello, with this field, or with both.
+    """
     @_builtins.property
     def hello(self) -> Global___Hello:
         """It is sent in the first frame of a connection, and again whenever the formation of the cluster advances."""
@@ -821,10 +826,11 @@ class Frame(_message.Message):
         requests: _abc.Iterable[Global___Request] | None = ...,
         cancellations: _abc.Iterable[_builtins.int] | None = ...,
         responses: _abc.Iterable[Global___Response] | None = ...,
+        rejection: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello", "report", b"report"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancellations", b"cancellations", "hello", b"hello", "messages", b"messages", "report", b"report", "requests", b"requests", "responses", b"responses", "sequence", b"sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancellations", b"cancellations", "hello", b"hello", "messages", b"messages", "rejection", b"rejection", "report", b"report", "requests", b"requests", "responses", b"responses", "sequence", b"sequence"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1053,6 +1059,7 @@ class Seen(_message.Message):
     NODE_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
     node: _builtins.str
+    """The name of a founder, or NAME/ID for any other node, with the ID as 16 hexadecimal digits."""
     sequence: _builtins.int
     def __init__(
         self,
@@ -1087,6 +1094,12 @@ class Hello(_message.Message):
     ZONE_FIELD_NUMBER: _builtins.int
     SENDS_REPORTS_FIELD_NUMBER: _builtins.int
     RECEIVER_FIELD_NUMBER: _builtins.int
+    DIRECTORY_FIELD_NUMBER: _builtins.int
+    ADDRESSES_FIELD_NUMBER: _builtins.int
+    JOINS_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    FREE_BYTES_FIELD_NUMBER: _builtins.int
+    ASKED_WITHOUT_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     cluster_name: _builtins.str
     stage: Global___Stage.ValueType
@@ -1105,7 +1118,17 @@ class Hello(_message.Message):
     sends_reports: _builtins.bool
     """True if the node sends and understands Report."""
     receiver: _builtins.str
-    """The node that the sender intended to connect to. Older releases omit it."""
+    """The node that the sender intended to connect to. It is empty in a probe, which only exchanges Hellos, and in a
+    response. Older releases omit it.
+    """
+    directory: _builtins.bytes
+    """The newest stored version of the node directory that the sender knows, as a serialized Directory, if there is one."""
+    joins: _builtins.bool
+    """True if the sender never forms a new cluster, because `join` is set or it has found a running cluster."""
+    problem: _builtins.str
+    """Set by a pending node: why it must not be admitted, if it knows a reason."""
+    free_bytes: _builtins.int
+    """Set by a pending node: its free disk space beyond the reserve, if that is known."""
     @_builtins.property
     def self(self) -> Global___Identity: ...
     @_builtins.property
@@ -1115,6 +1138,14 @@ class Hello(_message.Message):
     @_builtins.property
     def seen(self) -> _containers.RepeatedCompositeFieldContainer[Global___Seen]:
         """The furthest positions that this node has observed in the logs of other nodes."""
+
+    @_builtins.property
+    def addresses(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerAddress]:
+        """The replica addresses that other nodes have advertised to the sender since it started."""
+
+    @_builtins.property
+    def asked_without(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The nodes that the upgrade to `asked_level` does not wait for."""
 
     def __init__(
         self_,  # pyright: ignore[reportSelfClsParameterName]
@@ -1134,11 +1165,41 @@ class Hello(_message.Message):
         zone: _builtins.str = ...,
         sends_reports: _builtins.bool = ...,
         receiver: _builtins.str = ...,
+        directory: _builtins.bytes = ...,
+        addresses: _abc.Iterable[Global___PeerAddress] | None = ...,
+        joins: _builtins.bool = ...,
+        problem: _builtins.str = ...,
+        free_bytes: _builtins.int | None = ...,
+        asked_without: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["self", b"self"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "free_bytes", b"free_bytes", "self", b"self"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_level", b"asked_level", "client_address", b"client_address", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "feature_level", b"feature_level", "format", b"format", "http_address", b"http_address", "members", b"members", "receiver", b"receiver", "replica_address", b"replica_address", "seen", b"seen", "self", b"self", "sends_reports", b"sends_reports", "stage", b"stage", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "addresses", b"addresses", "asked_level", b"asked_level", "asked_without", b"asked_without", "client_address", b"client_address", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "directory", b"directory", "feature_level", b"feature_level", "format", b"format", "free_bytes", b"free_bytes", "http_address", b"http_address", "joins", b"joins", "members", b"members", "problem", b"problem", "receiver", b"receiver", "replica_address", b"replica_address", "seen", b"seen", "self", b"self", "sends_reports", b"sends_reports", "stage", b"stage", "zone", b"zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__free_bytes: _TypeAlias = _typing.Literal["free_bytes"]  # noqa: Y015
+    _WhichOneofArgType__free_bytes: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__free_bytes) -> _WhichOneofReturnType__free_bytes | None: ...
+
+Global___Hello: _TypeAlias = Hello  # noqa: Y015
+
+@_typing.final
+class PeerAddress(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    REPLICA_ADDRESS_FIELD_NUMBER: _builtins.int
+    node: _builtins.str
+    replica_address: _builtins.str
+    def __init__(
+        self,
+        *,
+        node: _builtins.str = ...,
+        replica_address: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node", b"node", "replica_address", b"replica_address"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Hello: _TypeAlias = Hello  # noqa: Y015
+Global___PeerAddress: _TypeAlias = PeerAddress  # noqa: Y015
