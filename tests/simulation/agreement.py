@@ -1,16 +1,23 @@
-"""P1 to P5, judged by someone who sees every disk and every proposal, and believes nobody.
+"""Checks agreement (P1 to P5, P13) and the rules of epochs (P15, P16) from every durable vote and every proposal.
 
-Ballots are anything ordered; replicas and slots are numbers; a payload that is not empty is unique to its command.
+The checker derives each epoch's voters from the chosen log itself, and shares no logic with the server. A payload that
+is not empty must be unique to its command.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Collection
+from contextlib import suppress
 from typing import NamedTuple
 
+from google.protobuf.message import DecodeError
+
+from ostraka_server.wire.entry_pb2 import Entry
 from tests.simulation.violation import Violation
 
 Ballot = tuple[int, int, int]
+"""Epoch, round and replica."""
 
 
 class Choice(NamedTuple):
@@ -20,28 +27,50 @@ class Choice(NamedTuple):
     payload: bytes
 
 
-class Agreement:
-    """Counts durable votes, so that a wrong choice is seen when it is made, not when someone notices it."""
+class Epoch(NamedTuple):
+    """A section of the log. It begins after the slot `began`, and ends with its first seal."""
 
-    def __init__(self, quorum: int, began: int = 0) -> None:
-        """`quorum` replicas that accept the same (slot, ballot) choose it. The first slot is that after `began`."""
+    number: int
+    voters: Collection[int]
+    began: int
+
+
+class Agreement:
+    """Counts durable votes, so that a wrong choice is detected when it is made and not when it is first observed."""
+
+    def __init__(self, voters: Collection[int], began: int = 0, epoch: int = 1) -> None:
+        """Check a group whose first epoch begins after slot `began`. `voters` may be filled until the first vote."""
+        self.epochs = [Epoch(epoch, voters, began)]
+        """All epochs that the chosen prefix has begun, oldest first."""
         self.chosen: dict[int, Choice] = {}
+        """The chosen slots. Those above `chosen_through` are discarded if a seal is chosen below them."""
         self.chosen_through = self.began = began
-        """Every slot from the first one through it is chosen."""
-        self._quorum = quorum
+        """Every slot from the first one through this one is chosen."""
         self._promised: dict[int, Ballot] = {}
         self._proposals: defaultdict[int, dict[Ballot, bytes]] = defaultdict(dict)
         self._voters: defaultdict[tuple[int, Ballot], set[int]] = defaultdict(set)
         self._slot_of: dict[bytes, int] = {}
+        self._ballots: set[Ballot] = set()
+
+    @property
+    def epoch(self) -> Epoch:
+        """The latest epoch."""
+        return self.epochs[-1]
+
+    def epoch_of(self, slot: int) -> Epoch:
+        """Return the epoch that contains a slot, as far as the chosen prefix shows."""
+        return next(epoch for epoch in reversed(self.epochs) if epoch.began < slot)
 
     def promised(self, replica: int, ballot: Ballot) -> None:
         """A promise became durable."""
         if not self.has_promised(replica, ballot, at_least=False):
             raise Violation("P1", f"replica {replica} promised {ballot} after {self._promised[replica]}")
+        if ballot[0] > self.epoch.number:
+            raise Violation("P15", f"replica {replica} promised {ballot} before that epoch began")
         self._promised[replica] = ballot
 
     def told(self, replica: int, ballot: Ballot) -> None:
-        """The replica tells others that it promised: from now on it is bound, whatever its disk says later."""
+        """The replica reports a promise to others, which binds it whatever its disk holds later."""
         self._promised[replica] = max(ballot, self._promised.get(replica, ballot))
 
     def voted(self, replica: int, slot: int, ballot: Ballot, payload: bytes) -> None:
@@ -52,13 +81,19 @@ class Agreement:
             )
         self._promised[replica] = ballot
         self.proposed(slot, ballot, payload)
+        epoch = self._epoch_for(slot, ballot)
+        if replica not in epoch.voters:
+            raise Violation("P15", f"replica {replica} accepted slot {slot} at {ballot}, but is no voter of {epoch}")
         voters = self._voters[slot, ballot]
         voters.add(replica)
-        if len(voters) == self._quorum:
+        if len(voters) == len(epoch.voters) // 2 + 1 and epoch is self.epoch_of(slot):
             self._choose(slot, ballot, payload)
 
     def proposed(self, slot: int, ballot: Ballot, payload: bytes) -> None:
-        """Somebody proposes `payload`, or acts on such a proposal."""
+        """A replica proposes `payload`, or acts on such a proposal."""
+        self._epoch_for(slot, ballot)
+        if ballot not in self._ballots:
+            self._check_round(ballot)
         proposals = self._proposals[slot]
         if proposals.setdefault(ballot, payload) != payload:
             raise Violation("P3", f"slot {slot} at {ballot}: both {proposals[ballot]!r} and {payload!r}")
@@ -93,6 +128,19 @@ class Agreement:
             not payload and ballot not in proposals and any(proposals[lower] for lower in proposals if lower < ballot)
         )
 
+    def _epoch_for(self, slot: int, ballot: Ballot) -> Epoch:
+        """Return the epoch of a proposal, which must have begun below the proposal's slot."""
+        epoch = next((epoch for epoch in reversed(self.epochs) if epoch.number == ballot[0]), None)
+        if epoch is None or slot <= epoch.began:
+            raise Violation("P15", f"slot {slot} proposed at {ballot}, but the epochs are {self.epochs}")
+        return epoch
+
+    def _check_round(self, ballot: Ballot) -> None:
+        for other in self._ballots:
+            if (other < ballot) != (other[1:] < ballot[1:]) or other[1:] == ballot[1:]:
+                raise Violation("P16", f"round and replica do not order the ballots {other} and {ballot}")
+        self._ballots.add(ballot)
+
     def _choose(self, slot: int, ballot: Ballot, payload: bytes) -> None:
         known = self.chosen.get(slot)
         if known is not None and known.payload != payload:
@@ -106,3 +154,20 @@ class Agreement:
             raise Violation("P13", f"{payload!r} chosen for both slot {self._slot_of[payload]} and slot {slot}")
         while self.chosen_through + 1 in self.chosen:
             self.chosen_through += 1
+            if voters := _sealed_voters(self.chosen[self.chosen_through].payload, self.epoch.number):
+                self._begin_epoch(voters)
+
+    def _begin_epoch(self, voters: Collection[int]) -> None:
+        self.epochs.append(Epoch(self.epoch.number + 1, voters, self.chosen_through))
+        for slot in [slot for slot in self.chosen if slot > self.chosen_through]:
+            self._slot_of.pop(self.chosen.pop(slot).payload, None)
+
+
+def _sealed_voters(payload: bytes, epoch: int) -> frozenset[int]:
+    """Return the next voters if the payload is a valid seal of `epoch`, or else the empty set."""
+    if payload[:1] == b"\x52":  # The seal must be the first field.
+        with suppress(DecodeError):
+            seal = Entry.FromString(payload).seal
+            if seal.epoch == epoch and all(voter.replica for voter in seal.voters):
+                return frozenset(voter.replica for voter in seal.voters)
+    return frozenset()

@@ -48,6 +48,8 @@ class Fault(StrEnum):
     DRIFT = "clock-drift", "F25"
     STROBE = "clock-strobe", "F26"
     SUSPEND = "suspend", "F27"
+    MEMBERSHIP = "membership-change", "F28"
+    LEARNER = "learner", "F29"
     TRANSFER = "transfer", "F30"
     LOST_STORE = "lost-store", "F31"
     SHORT_LOG = "short-log", "F32"

@@ -6,7 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.simulation.agreement import Agreement
+from ostraka_server.epochs import encode_seal
+from tests.simulation.agreement import Agreement, Epoch
 from tests.simulation.execution import EMPTY_DIGEST, Execution, next_digest
 from tests.simulation.history import History
 from tests.simulation.violation import Violation
@@ -22,7 +23,7 @@ def broken(invariant: str, act: Callable[[], object]) -> None:
 
 def chosen(*payloads: bytes) -> Agreement:
     """These payloads chosen at LOW from slot 1 on."""
-    agreement = Agreement(quorum=2)
+    agreement = Agreement((1, 2, 3))
     for slot, payload in enumerate(payloads, 1):
         agreement.voted(1, slot, LOW, payload)
         agreement.voted(2, slot, LOW, payload)
@@ -30,14 +31,14 @@ def chosen(*payloads: bytes) -> Agreement:
 
 
 def test_two_votes_of_three_choose_and_one_cast_twice_does_not() -> None:
-    agreement = Agreement(quorum=2)
+    agreement = Agreement((1, 2, 3))
     for replica, expected in ((1, False), (1, False), (2, True), (3, True)):
         agreement.voted(replica, 1, LOW, b"a")
         assert agreement.is_chosen(1, b"a") is expected
 
 
 def test_votes_of_different_ballots_do_not_add_up() -> None:
-    agreement = Agreement(quorum=2)
+    agreement = Agreement((1, 2, 3))
     agreement.voted(1, 1, LOW, b"a")
     agreement.voted(2, 1, HIGH, b"a")
     assert not agreement.chosen
@@ -54,14 +55,14 @@ def test_the_chosen_prefix_ends_before_the_first_hole() -> None:
 
 
 def test_p1_a_promise_that_falls() -> None:
-    agreement = Agreement(quorum=2)
+    agreement = Agreement((1, 2, 3))
     agreement.promised(1, HIGH)
     agreement.promised(2, LOW)
     broken("P1", lambda: agreement.promised(1, LOW))
 
 
 def test_p2_a_vote_below_the_promise_also_one_that_a_vote_implied() -> None:
-    agreement = Agreement(quorum=2)
+    agreement = Agreement((1, 2, 3))
     agreement.promised(1, HIGH)
     broken("P2", lambda: agreement.voted(1, 1, LOW, b"a"))
     agreement.voted(2, 1, HIGH, b"a")
@@ -69,7 +70,7 @@ def test_p2_a_vote_below_the_promise_also_one_that_a_vote_implied() -> None:
 
 
 def test_a_promise_that_was_told_binds_though_the_disk_forgot_it() -> None:
-    agreement = Agreement(quorum=2)
+    agreement = Agreement((1, 2, 3))
     agreement.told(1, HIGH)
     agreement.told(1, LOW)  # one made earlier may be told later
     broken("P1", lambda: agreement.promised(1, LOW))
@@ -77,18 +78,19 @@ def test_a_promise_that_was_told_binds_though_the_disk_forgot_it() -> None:
 
 
 def test_p3_two_payloads_for_a_slot_and_ballot() -> None:
-    agreement = Agreement(quorum=2)
+    agreement = Agreement((1, 2, 3))
     agreement.proposed(1, LOW, b"a")
     agreement.proposed(1, HIGH, b"b")
     broken("P3", lambda: agreement.voted(3, 1, LOW, b"b"))
 
 
 def test_p4_a_second_choice_below_the_first() -> None:
-    agreement = Agreement(quorum=2)
+    agreement = Agreement((1, 2, 3))
     for replica in (1, 2):
         agreement.voted(replica, 1, HIGH, b"b")
     agreement.voted(3, 1, LOW, b"a")
-    broken("P4", lambda: agreement.voted(4, 1, LOW, b"a"))
+    agreement._promised.clear()  # Two majorities intersect, so a replica must have forgotten its promise.
+    broken("P4", lambda: agreement.voted(2, 1, LOW, b"a"))
 
 
 def test_p5_a_proposal_against_what_a_lower_ballot_chose() -> None:
@@ -98,14 +100,14 @@ def test_p5_a_proposal_against_what_a_lower_ballot_chose() -> None:
 
 
 def test_p5_a_choice_against_what_a_higher_ballot_had_proposed() -> None:
-    agreement = Agreement(quorum=2)
+    agreement = Agreement((1, 2, 3))
     agreement.proposed(1, HIGH, b"b")
     agreement.voted(1, 1, LOW, b"a")
     broken("P5", lambda: agreement.voted(2, 1, LOW, b"a"))
 
 
 def test_a_proposal_below_the_ballot_that_chose_may_differ() -> None:
-    agreement = Agreement(quorum=2)
+    agreement = Agreement((1, 2, 3))
     for replica in (1, 2):
         agreement.voted(replica, 1, HIGH, b"b")
     agreement.proposed(1, LOW, b"a")
@@ -119,13 +121,56 @@ def test_p13_a_command_chosen_twice_but_no_ops_as_often_as_they_come() -> None:
 
 
 def test_a_no_op_where_a_command_was_proposed_is_told_from_other_no_ops() -> None:
-    agreement = Agreement(quorum=2)
+    agreement = Agreement((1, 2, 3))
     agreement.proposed(1, LOW, b"a")
     assert agreement.replaces_command(1, HIGH, b"")
     assert not agreement.replaces_command(1, HIGH, b"a")
     assert not agreement.replaces_command(2, HIGH, b"")
     agreement.proposed(1, HIGH, b"")
     assert not agreement.replaces_command(1, HIGH, b"")
+
+
+SEAL = encode_seal(1, {3: "n3", 4: "n4", 5: "n5", 6: "n6", 7: "n7"})
+NEXT = (2, 10, 3)
+
+
+def test_a_chosen_seal_begins_an_epoch_with_its_own_quorum() -> None:
+    agreement = chosen(b"a", SEAL)
+    assert agreement.epoch == Epoch(2, {3, 4, 5, 6, 7}, began=2)
+    assert [agreement.epoch_of(slot).number for slot in (1, 2, 3)] == [1, 1, 2]
+    for replica, through in ((3, 2), (4, 2), (5, 3)):
+        agreement.voted(replica, 3, NEXT, b"b")
+        assert agreement.chosen_through == through
+
+
+@pytest.mark.parametrize("payload", [encode_seal(2, {4: "n4"}), encode_seal(1, {}), encode_seal(1, {0: ""}), SEAL[:-1]])
+def test_a_stale_or_invalid_seal_ends_nothing(payload: bytes) -> None:
+    assert chosen(payload, b"a").epoch.number == 1
+
+
+@pytest.mark.parametrize("slots", [(1, 2), (2, 1)])
+def test_votes_of_the_old_epoch_choose_nothing_above_the_seal(slots: tuple[int, int]) -> None:
+    agreement = Agreement((1, 2, 3))
+    for slot in slots:
+        for replica in (1, 2):
+            agreement.voted(replica, slot, LOW, SEAL if slot == 1 else b"old")
+    assert agreement.chosen.keys() == {1}
+    for replica in (3, 4, 5):
+        agreement.voted(replica, 2, NEXT, b"new")
+    assert agreement.is_chosen(2, b"new")
+
+
+def test_p15_an_epoch_is_used_before_it_began_below_its_first_slot_or_by_a_learner() -> None:
+    broken("P15", lambda: chosen(b"a").promised(1, NEXT))
+    broken("P15", lambda: chosen(b"a").proposed(2, NEXT, b"b"))
+    broken("P15", lambda: chosen(SEAL).proposed(1, NEXT, SEAL))
+    broken("P15", lambda: chosen(SEAL).voted(1, 2, NEXT, b"b"))
+
+
+def test_p16_a_later_epoch_uses_a_lower_round() -> None:
+    agreement = chosen(SEAL)
+    agreement.proposed(2, (2, 2, 3), b"")
+    broken("P16", lambda: agreement.proposed(1, HIGHER, SEAL))
 
 
 A = next_digest(EMPTY_DIGEST, b"a")

@@ -20,7 +20,7 @@ class Watch:
 
     def __init__(self, trace: Trace, members: int) -> None:
         self.trace = trace
-        self.agreement = Agreement(quorum=members // 2 + 1)
+        self.agreement = Agreement(range(1, members + 1))
         self.execution = Execution(self.agreement)
         self.history = History(self.agreement)
 

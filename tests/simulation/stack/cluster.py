@@ -143,7 +143,7 @@ class Cluster:
         self.host_listeners: list[Callable[[Host], object]] = []
         """Called with each host that is added after the founders, before it starts."""
         of = tuple(of)
-        self.watch = Watch(trace, len(of))
+        self.watch = Watch(trace)
         self._timeline = timeline
         self._seed = seed
         self._observer = self._process("observer")

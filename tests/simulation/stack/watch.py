@@ -52,9 +52,9 @@ class GroupWatch:
 class Watch:
     """One per run."""
 
-    def __init__(self, trace: Trace, members: int) -> None:
-        self._quorum = members // 2 + 1
-        self.groups = {group: GroupWatch(Agreement(self._quorum)) for group in SHARDS}
+    def __init__(self, trace: Trace) -> None:
+        self._founders: set[ReplicaId] = set()
+        self.groups = {group: GroupWatch(Agreement(self._founders)) for group in SHARDS}
         self.births: dict[int, tuple[int, ChildShard]] = {}
         """Of each shard that was split off, its parent and what the parent says of it."""
         self.distrusted: dict[str, None] = {}
@@ -81,6 +81,8 @@ class Watch:
             return
         self._may_forget.pop(node, None)
         self._writing[node] = deque()
+        if not self._founders:  # The first node to open its groups is a founder.
+            self._founders.update(replicas.groups[0].replica.configuration.voters)
         replicas.driver.for_each_group(partial(self._begins, node, replicas))
         driver: Any = replicas.driver
         driver._post_to = partial(self._posted, driver._post_to)
@@ -174,7 +176,8 @@ class Watch:
 
     def _check_birth(self, parent: int, birth: ChildShard) -> None:
         """No two shards have one number."""
-        self.groups.setdefault(birth.group, GroupWatch(Agreement(self._quorum, birth.slot)))
+        epoch = self.groups[parent].agreement.epoch_of(birth.slot)
+        self.groups.setdefault(birth.group, GroupWatch(Agreement(epoch.voters, birth.slot, epoch.number)))
         if self.births.setdefault(birth.group, (parent, birth)) != (parent, birth):
             raise Violation("C1", f"shard {birth.group} was split off twice: {self.births[birth.group]}, {birth}")
 
