@@ -1,0 +1,67 @@
+"""The invariants of placement hold under seeded random sequences of requests, failures and partly completed changes."""
+
+from __future__ import annotations
+
+from collections import Counter
+from random import Random
+
+import pytest
+
+from ostraka_server.membership.directory import State
+from ostraka_server.placement.changes import Rejection
+from ostraka_server.placement.moves import is_settled, plan
+from tests.placement.model import Model
+
+NAMES = [f"n{number}" for number in range(1, 9)]
+CLUSTERS_PER_SEED, STEPS = 10, 60
+
+
+def request(model: Model, random: Random, seen: Counter[str]) -> None:
+    kind, new = random.choice(["add", "replace", "remove", "cancel"]), random.choice(NAMES)
+    admitted = sorted({node.name for node in model.directory.admitted})
+    old = random.sample(admitted, min(len(admitted), random.choice([1, 1, 2])))
+    model.applicants.clear()
+    model.start(new, random.choice("abc"))
+    arguments = {"add": [new], "replace": [old[0], new], "remove": [old], "cancel": [old]}[kind]
+    before = model.directory
+    try:
+        model.store(getattr(model.changes, kind)(*arguments))
+    except Rejection:
+        return
+    seen[kind] += model.directory != before
+    assert getattr(model.changes, kind)(*arguments).directory == model.directory, "a repeated request changed something"
+
+
+def take_step(model: Model, random: Random, seen: Counter[str]) -> None:
+    view = model.view()
+    for move in model.due():
+        if random.random() < 0.5:
+            continue
+        before = model.voters[move.group]
+        model.seal(move)
+        after = model.voters[move.group]
+        assert all(view.nodes[voter].state is State.ACTIVE for voter in after)
+        assert view.count_live(after) >= min(view.count_live(before), len(after))
+        assert len(after) >= min(len(before), model.directory.replication_factor)
+        assert after - before <= view.live.keys()
+        seen["seal"] += 1
+    seen["removal"] += model.remove_released()
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_random_changes_keep_the_invariants_and_complete_once_the_failures_end(seed: int) -> None:
+    random, seen = Random(seed), Counter[str]()
+    for _ in range(CLUSTERS_PER_SEED):
+        model = Model(random.choice([1, 2, 3, 3, 4, 5]), random.randint(1, 3), "".join(random.choices("abc", k=5)))
+        for _ in range(STEPS):
+            if random.random() < 0.1:
+                model.down ^= {random.choice(model.directory.admitted).id}
+            random.choice([request, take_step])(model, random, seen)
+            active = [node.name for node in model.directory.in_state(State.ACTIVE)]
+            assert len(active) == len(set(active))
+            removed = {node.id for node in model.directory.in_state(State.REMOVED)}
+            assert all(voters.isdisjoint(removed) for voters in model.voters.values())
+        model.down.clear()
+        model.settle()
+        assert is_settled(model.view(), plan(model.view())), [move.obstacle for move in plan(model.view())]
+    assert all(seen[kind] for kind in ("add", "replace", "remove", "cancel", "seal", "removal")), seen
