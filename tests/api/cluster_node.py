@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import replace
 from types import SimpleNamespace as Fake
 from typing import Any
@@ -11,7 +12,7 @@ from ostraka_server.api.v1.cluster_service import ClusterService
 from ostraka_server.cluster.admin import Admin
 from ostraka_server.config import Address, Member
 from ostraka_server.membership.notices import NoticeBoard
-from ostraka_server.paxos.formation import Identity
+from ostraka_server.paxos.formation import Announcement, Identity, Stage
 from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group
 from ostraka_server.status.node_status import NodeStatus
@@ -32,7 +33,10 @@ class FakeUpgrade:
     def waits_for(self, group: Group) -> list[str]:
         return [f"somebody, for group {group.id}"]
 
-    async def finish(self, deadline: float) -> bool:
+    def missing_without(self, without: Collection[str]) -> list[str]:
+        return [each for each in self.missing if each.split()[0] not in without]
+
+    async def finish(self, deadline: float, without: Collection[str]) -> bool:
         self.deadlines.append(deadline)
         return self.finishes
 
@@ -69,7 +73,12 @@ class ClusterNode:
         peers: Any = Fake(is_reachable=lambda node: not {node, name} & cluster.cut_off)
         links: Any = Fake(problems=list)
         handshake: Any = Fake(known={}, announcement=Fake(members=[Identity(name, ((0, 1),))]))
-        serving = self._serving(members) if is_formed else None
+        founders = {
+            node: Identity(node, tuple((number, group.replica.id) for number, group in groups.items()))
+            for node, groups in cluster.nodes.items()
+        }
+        self.roster = roster_of(config, Announcement(founders[name], Stage.STARTED, tuple(founders.values())))
+        serving = self._serving() if is_formed else None
         self.status = NodeStatus(
             config,
             peers,
@@ -78,17 +87,27 @@ class ClusterNode:
             (),
             self.clock,
             lambda: serving,
-            roster=roster_of(config),
+            roster=self.roster,
             board=NoticeBoard(self.clock),
         )
         self.service = ClusterService(self.status, self.gateway)
 
-    def _serving(self, members: tuple[Member, ...]) -> Any:
+    def _serving(self) -> Any:
         assert self.gateway.backend is not None
         local = self.local = self.gateway.backend.shards.local
         balancer: Any = Fake(declines_shards=False, drain=lambda: None)
-        addresses = {member.node: str(member.client_address) for member in members}
-        admin = Admin(local, self.splitter, balancer, self.upgrade, self.wire, addresses, self.clock)
+        unused: Any = None
+        admin = Admin(
+            local,
+            self.splitter,
+            balancer,
+            self.upgrade,
+            unused,
+            roster=self.roster,
+            view=unused,
+            clients=self.wire,
+            clock=self.clock,
+        )
         hosted = Fake(flusher=Fake(store=Fake(rows=0)), store_bytes=0, load=Fake(writes_per_s=0, reads_per_s=0))
         checks = {number: DigestCheck(group) for number, group in self.groups.items()}
         return Fake(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -12,8 +11,8 @@ import pytest
 from ostraka.v1 import kv_pb2, lock_pb2
 from ostraka.v1.cluster_pb2 import CallSample, StatusResponse
 from ostraka.v1.exchange_pb2 import Command, Error
-from ostraka_server.config import Address, Member
 from ostraka_server.levels import HIGHEST
+from ostraka_server.membership.directory import Contact, NodeRecord
 from ostraka_server.status.overview import POLL_SHARED_S, Overview, printable
 from tests.api.cluster import Wire
 from tests.metered_node import MeteredNode
@@ -42,8 +41,7 @@ def test_a_cluster_that_serves_has_no_problems() -> None:
 
 def with_a_second_node(node: MeteredNode, wire: Wire) -> Overview:
     """Return an overview of a cluster that also has the node n2, whose responses come from `wire`."""
-    config = node.status._config
-    node.status._config = replace(config, members=(*config.members, Member("n2", Address("h", 5), Address("h", 6))))
+    node.roster.adopt(node.roster.directory.with_nodes(NodeRecord(21, 20, "n2", Contact("h:5", "h:6"))))
     node.peers.is_reachable = lambda node: True
     return Overview(node.status, wire, node.clock)
 

@@ -68,6 +68,8 @@ class Condition(Enum):
     TRANSFER_FAILED = Status.FAILED_PRECONDITION, Reason.DEADLINE
     NO_SHARD_NUMBER = Status.UNAVAILABLE, Reason.NO_LEADER, 100
     SPLIT_INTERRUPTED = Status.UNAVAILABLE, Reason.NO_LEADER, 100
+    CHANGE_REJECTED = Status.FAILED_PRECONDITION, Reason.CHANGE_REJECTED
+    CHANGE_NOT_RECORDED = Status.UNAVAILABLE, Reason.NO_LEADER, 100
 
     def __new__(cls, *wire_values: int) -> Condition:
         member = object.__new__(cls)

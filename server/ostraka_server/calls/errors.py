@@ -74,6 +74,14 @@ def no_such_node(node: str) -> Reply:
     )
 
 
+def not_a_voter(node: str, shard: int, voters: Sequence[str]) -> Reply:
+    """Build the error for a leadership transfer to a node that is a learner of the shard, or is leaving the cluster."""
+    return Condition.NO_SUCH_NODE.reply(
+        f"node {node} cannot lead shard {shard}, because it does not vote in that shard or is leaving the cluster: "
+        f"choose one of {', '.join(voters)}"
+    )
+
+
 def fenced(message: str, token: int) -> Reply:
     """Build the error for a write with a stale fencing token. `token` is the lock's current one, or 0 if it is free."""
     return Condition.FENCED.reply(message, token=token)
@@ -292,3 +300,32 @@ def split_interrupted(shard: int) -> Reply:
     """Build the error for a shard split whose outcome is unknown because the leader changed after proposing it."""
     message = f"the leader of shard {shard} changed; whether the shard was split is unknown: see `ostraka shards`"
     return Condition.SPLIT_INTERRUPTED.reply(message, surely_not_done=False)
+
+
+def unknown_node(message: str) -> Reply:
+    """Build the error for a request to replace or remove a node that is not part of the cluster."""
+    return Condition.NO_SUCH_NODE.reply(message)
+
+
+def change_rejected(message: str) -> Reply:
+    """Build the error for a change of nodes that is not possible in the cluster's current state."""
+    return Condition.CHANGE_REJECTED.reply(message)
+
+
+def no_system_quorum(unreachable: Sequence[str]) -> Reply:
+    """Build the error for a change of nodes while the system group has no known leader."""
+    cause = f"cannot reach {', '.join(unreachable)}" if unreachable else "reaches all nodes, so an election may be due"
+    return Condition.NO_LEADER.reply(
+        f"nodes can be changed only while the system group has a quorum, but this node knows of no leader and {cause}: "
+        "make sure that a majority of the voters is running, and try again"
+    )
+
+
+def change_not_recorded(*, surely_not_done: bool) -> Reply:
+    """Build the error for a change of nodes during which the system group's leader lost its quorum or was deposed."""
+    outcome = "nothing was changed" if surely_not_done else "whether the change was recorded is unknown"
+    return Condition.CHANGE_NOT_RECORDED.reply(
+        f"the leader of the system group could not reach a quorum, and {outcome}: make sure that a majority of the "
+        "voters is running, and repeat the request, which is safe",
+        surely_not_done=surely_not_done,
+    )

@@ -1,12 +1,12 @@
-"""Executes an operator's requests to transfer leadership, split a shard or finish an upgrade.
+"""Executes an operator's requests to transfer leadership, split a shard, change the nodes or finish an upgrade.
 
-Any node accepts these requests. A node that does not lead the shard forwards the request once, as the same RPC, to the
+Any node accepts these requests. A node that does not lead the group forwards the request once, as the same RPC, to the
 leader's client port, where every release accepts it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Collection
 from typing import TypeVar
 
 from google.protobuf.message import DecodeError, Message
@@ -20,10 +20,15 @@ from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Error, Reply
 from ostraka_server.calls import errors
 from ostraka_server.cluster.leader_balancer import LeaderBalancer
+from ostraka_server.cluster.node_changes import ChangeRequest, NodeChanges
 from ostraka_server.cluster.splitter import Splitter
 from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.gateway.local import LocalReplicas
-from ostraka_server.gateway.routing import SYSTEM_GROUP, Shard
+from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.levels import Level
+from ostraka_server.membership.directory import State
+from ostraka_server.membership.roster import Roster
+from ostraka_server.placement.view import View
 from ostraka_server.shard.transfer import TransferFailure, transfer
 
 Response = TypeVar("Response", bound=Message)
@@ -44,13 +49,16 @@ class Admin:
         splitter: Splitter,
         balancer: LeaderBalancer,
         upgrade: Upgrade,
+        changes: NodeChanges,
+        *,
+        roster: Roster,
+        view: Callable[[], View],
         clients: Transport,
-        addresses: Mapping[str, str],
         clock: Clock,
     ) -> None:
         """Create the handler of the administrative RPCs.
 
-        `addresses` has the client address of each node, and `clients` connects to them.
+        `clients` connects to the client ports of the other nodes.
         """
         self._local = local
         self._table = local.table
@@ -58,7 +66,9 @@ class Admin:
         self._balancer = balancer
         self._upgrade = upgrade
         self._clients = clients
-        self._addresses = addresses
+        self._changes = changes
+        self._roster = roster
+        self._view = view
         self._clock = clock
 
     async def transfer_leader(
@@ -68,14 +78,18 @@ class Admin:
         descriptor = self._table.descriptor(request.shard)  # A shard has the same number as its group.
         if descriptor is None:
             return errors.no_such_shard(request.shard)
-        if descriptor.replicas and request.node not in descriptor.replicas:
+        if (node := self._roster.directory.named(request.node)) is None:
             return errors.no_such_node(request.node)
         if descriptor.leader == request.node:
             return pb.TransferLeaderResponse()
         group = self._local.groups.get(descriptor.shard.group)
         if group is None or not group.leads:
-            return await self._forward(TRANSFER_LEADER, descriptor.shard, request, timeout_s)
-        target = next(id_ for id_, node in group.members.items() if node == request.node)
+            return await self._forward(TRANSFER_LEADER, descriptor.shard.group, request, timeout_s)
+        target = node.replica_in(group.id)
+        active = self._roster.directory.in_state(State.ACTIVE)
+        eligible = [each for each in active if each.replica_in(group.id) in group.voters]
+        if node not in eligible:
+            return errors.not_a_voter(request.node, request.shard, sorted(each.name for each in eligible))
         is_balanced = group.id != SYSTEM_GROUP and not self._table.has_one_shard and target != group.replica.id
         failure = await transfer(group, target, self._clock, self._clock.now() + TIMEOUT_FRACTION * timeout_s)
         if failure is TransferFailure.BUSY:
@@ -99,7 +113,7 @@ class Admin:
         if request.key != (shard.start or b"\0"):
             group = self._local.groups.get(shard.group)
             if group is None or not group.leads:
-                return await self._forward(SPLIT, shard, request, timeout_s)
+                return await self._forward(SPLIT, shard.group, request, timeout_s)
             deadline = self._clock.now() + TIMEOUT_FRACTION * timeout_s
             result = await self._splitter.split(shard.group, request.key or None, deadline)
             if isinstance(result, Reply):
@@ -107,28 +121,47 @@ class Admin:
             shard = self._table.layout.shard_of(result)
         return pb.SplitResponse(shard=shard.shard, key=shard.start)
 
-    async def finish_upgrade(self, timeout_s: float) -> pb.FinishUpgradeResponse | Reply:
-        """Raise every group to the highest feature level that a node supports, if all nodes support it."""
+    async def change_nodes(
+        self, method: Method[pb.ChangeResponse], request: ChangeRequest, timeout_s: float
+    ) -> pb.ChangeResponse | Reply:
+        """Record a request to add, replace or remove nodes. `method` is the RPC that has delivered it."""
+        system = self._local.groups[SYSTEM_GROUP]
+        if system.leads:
+            return await self._changes.execute(request, self._clock.now() + TIMEOUT_FRACTION * timeout_s)
+        view = self._view()
+        if self._table.leader_of(SYSTEM_GROUP) is None:
+            return errors.no_system_quorum(view.names(n.id for n in view.directory.admitted if n.id not in view.live))
+        known = view.groups.get(SYSTEM_GROUP)
+        if not view.directory.version and (known is None or known.feature_level < Level.MEMBERSHIP):
+            # The leader may run a release that does not have this RPC.
+            return errors.needs_upgrade("changing the nodes of a cluster", Level.MEMBERSHIP)
+        return await self._forward(method, SYSTEM_GROUP, request, timeout_s)
+
+    async def finish_upgrade(self, without: Collection[str], timeout_s: float) -> pb.FinishUpgradeResponse | Reply:
+        """Raise every group to the highest feature level that a node supports, if all nodes support it.
+
+        `without` names nodes that are permanently down, and that the upgrade must not wait for.
+        """
         goal = self._upgrade.goal
-        if missing := self._upgrade.missing:
+        if missing := self._upgrade.missing_without(without):
             return errors.upgrade_blocked(goal, missing)
-        if not await self._upgrade.finish(self._clock.now() + timeout_s):
+        if not await self._upgrade.finish(self._clock.now() + timeout_s, without):
             return errors.deadline(surely_not_done=False)
         return pb.FinishUpgradeResponse(feature_level=goal)
 
     async def _forward(
         self,
         method: Method[Response],
-        shard: Shard,
-        request: pb.TransferLeaderRequest | pb.SplitRequest,
+        group: int,
+        request: pb.TransferLeaderRequest | pb.SplitRequest | ChangeRequest,
         timeout_s: float,
     ) -> Response | Reply:
-        leader = self._table.leader_of(shard.group)
-        if leader is None:
-            return errors.no_leader(shard.shard)
-        address = self._addresses[leader]
+        leader = self._table.leader_of(group)
+        address = self._roster.client_addresses.get(leader or "")
+        if leader is None or not address:
+            return errors.no_leader(group)  # A shard has the same number as its group.
         if request.forwarded:
-            return errors.not_leader(shard.shard, leader, address)
+            return errors.not_leader(group, leader, address)
         request.forwarded = True
         deadline = self._clock.now() + timeout_s
         try:  # A harmless request first finds out whether the node is frozen, down or in another cluster.

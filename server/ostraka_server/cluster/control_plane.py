@@ -8,10 +8,14 @@ from ostraka.clock import Clock
 from ostraka.transport import Transport
 from ostraka.transport.identity import OneCluster
 from ostraka_server.cluster.admin import Admin
+from ostraka_server.cluster.directory_store import DirectoryStore
 from ostraka_server.cluster.layout_publisher import LayoutPublisher
 from ostraka_server.cluster.leader_balancer import LeaderBalancer
 from ostraka_server.cluster.leader_tasks import Task, run_while_leading
+from ostraka_server.cluster.node_changes import NodeChanges
+from ostraka_server.cluster.placer import Placer
 from ostraka_server.cluster.splitter import Splitter
+from ostraka_server.cluster.survey import survey
 from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.config import Config
 from ostraka_server.gateway.routing import SYSTEM_GROUP
@@ -23,7 +27,7 @@ from ostraka_server.peers.member_levels import MemberLevels
 
 
 class ControlPlane:
-    """The components that change the shard layout, the leaders and the feature level of the cluster."""
+    """The components that change the nodes, the shard layout, the leaders and the feature level of the cluster."""
 
     def __init__(
         self,
@@ -37,23 +41,40 @@ class ControlPlane:
         roster: Roster,
         board: NoticeBoard,
     ) -> None:
-        """Create the components that change the shard layout, the leaders and the feature level.
+        """Create the components.
 
         `clients` connects to the client ports of the other nodes.
         """
         system = replicas.groups[SYSTEM_GROUP]
-        addresses = roster.client_addresses
+        self.view = partial(survey, roster, board, replicas.notices, peers.is_reachable)
+        """Returns this node's current view of all nodes and groups."""
+        store = DirectoryStore(system, roster, clock)
+        changes = NodeChanges(store, roster, self.view, clock)
         publisher = LayoutPublisher(system, replicas.local.table, clock)
         self.splitter = Splitter(config, replicas.hosted, replicas.local.table, publisher.next_number, clock)
         self.balancer = LeaderBalancer(
-            replicas, OneCluster(clients, replicas.cluster), addresses, clock, config.paxos.election_timeout_ms / 1000
+            replicas, OneCluster(clients, replicas.cluster), roster, clock, config.paxos.election_timeout_ms / 1000
         )
         self.upgrade = Upgrade(config, replicas.groups, levels, peers, clock, roster=roster, board=board)
         replicas.driver.for_each_group(self.upgrade.follow)
-        self.admin = Admin(replicas.local, self.splitter, self.balancer, self.upgrade, clients, addresses, clock)
+        self.admin = Admin(
+            replicas.local,
+            self.splitter,
+            self.balancer,
+            self.upgrade,
+            changes,
+            roster=roster,
+            view=self.view,
+            clients=clients,
+            clock=clock,
+        )
 
-        leader_tasks: list[Task] = [publisher.run]  # These run only while this node leads the system group.
+        # These run only while this node leads the system group.
+        leader_tasks: list[Task] = [publisher.run, Placer(store, roster, board, self.view, clock).run]
+        if config.placement.admit == "auto":
+            leader_tasks.append(changes.admit_automatically)
         self.tasks: list[Task] = [
+            store.run,
             self.upgrade.run,
             self.splitter.run,
             self.balancer.run,

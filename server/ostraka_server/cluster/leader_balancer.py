@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Mapping
 from math import inf
 
 from ostraka.clock import Clock
@@ -16,6 +15,8 @@ from ostraka.v1.cluster_pb2 import StatusRequest
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.logging_setup import fields
+from ostraka_server.membership.directory import State
+from ostraka_server.membership.roster import Roster
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.transfer import transfer
 
@@ -45,18 +46,18 @@ class LeaderBalancer:
         self,
         replicas: Replicas,
         transport: Transport,
-        addresses: Mapping[str, str],
+        roster: Roster,
         clock: Clock,
         election_timeout_s: float,
     ) -> None:
         """Create the balancer that transfers shard leaderships from this node to others.
 
-        `addresses` has the client address of each node, and `transport` connects to them.
+        `transport` connects to the client ports of the other nodes.
         """
         self._replicas = replicas
         self._table = replicas.local.table
         self._transport = transport
-        self._addresses = addresses
+        self._roster = roster
         self._clock = clock
         self._election_timeout_s = election_timeout_s
         self._late_checks = 0
@@ -94,7 +95,7 @@ class LeaderBalancer:
                 await self._offer(*move)
 
     async def _offer(self, group: Group, target: int) -> None:
-        node = group.members[target]
+        node = group.voters[target]
         why = await self._reason_to_decline(node)
         if why is None:
             self._transferred_at[group.id] = now = self._clock.now()
@@ -109,10 +110,11 @@ class LeaderBalancer:
 
     async def _reason_to_decline(self, node: str) -> str | None:
         """Request the node's status, and return why it must not lead another shard now, or None."""
+        address = self._roster.client_addresses[node]
         try:
-            status = await STATUS.call(self._transport, self._addresses[node], StatusRequest(), CHECK_INTERVAL_S)
+            status = await STATUS.call(self._transport, address, StatusRequest(), CHECK_INTERVAL_S)
         except TransportError as failed:
-            return f"the status request to its client address {self._addresses[node]} failed: {failed}"
+            return f"the status request to its client address {address} failed: {failed}"
         if status.declines_shards:
             return "its disk is full, or an operator recently transferred leadership away from it"
         return None
@@ -134,15 +136,17 @@ class LeaderBalancer:
         led = Counter(self._table.leader_of(shard.group) for shard in self._table.layout.shards)
         now = self._clock.now()
         declined = {node for node, at in self._declined_at.items() if now < at + DECLINED_S}
+        active = self._roster.directory.in_state(State.ACTIVE)
         is_full, own = self._replicas.lacks_space(), sorted(self._led_since, key=self._led_since.__getitem__)
         for group in [*own, system] if is_full else own:
             lead = group.replica.leadership
             is_cooling_down = now < self._transferred_at.get(group.id, -inf) + COOLDOWN_S
             if lead is None or not lead.serving or (is_cooling_down and not is_full):
                 continue
-            willing = [other for other in group.replica.others if group.members[other] not in declined]
+            eligible = {node.replica_in(group.id) for node in active if node.name not in declined}
+            willing = [other for other in group.replica.others if other in eligible]
             responsive = [other for other in willing if lead.is_responsive(other, now)]
-            target = min(responsive, key=lambda other: led[group.members[other]], default=None)
-            if target is not None and (is_full or led[group.members[target]] + 2 <= led[group.leader_node]):
+            target = min(responsive, key=lambda other: led[group.voters[other]], default=None)
+            if target is not None and (is_full or led[group.voters[target]] + 2 <= led[group.leader_node]):
                 return group, target
         return None

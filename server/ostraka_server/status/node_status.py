@@ -8,15 +8,18 @@ from importlib.metadata import version
 from ostraka.clock import Clock
 from ostraka.v1 import cluster_pb2 as pb
 from ostraka.v1.common_pb2 import ResponseHeader
-from ostraka_server.config import Config
+from ostraka_server.config import Config, Member
 from ostraka_server.disk.directory.data_directory import cluster_id
+from ostraka_server.gateway.routing import SHARDS
 from ostraka_server.levels import HIGHEST
+from ostraka_server.membership.directory import Contact
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.handshake import Handshake
 from ostraka_server.peers.links import Links
 from ostraka_server.shard.group import Group
+from ostraka_server.status.nodes import report_nodes
 from ostraka_server.status.readiness import shard_problems
 from ostraka_server.status.serving import Serving
 
@@ -108,27 +111,46 @@ class NodeStatus:
 
     @property
     def members(self) -> list[pb.Member]:
-        """All configured members, including this node, with the addresses and zones that they advertise."""
-        replicas = {m.node: dict(m.replicas) for m in self._handshake.announcement.members}
-        for number, group in self.groups.items():  # The announcement lacks the shards that splits have created.
-            for replica, node in group.members.items():
-                replicas.setdefault(node, {})[number] = replica
+        """The admitted nodes with their current addresses, each name once.
+
+        Until the cluster is formed or joined, these are the configured members.
+        """
+        directory = self.roster.directory
+        if not directory.nodes:
+            return [self._configured_member(each) for each in self._config.members]
+        groups = sorted({*SHARDS, *self.groups})
         members = []
-        for each in self._config.members:
-            member = pb.Member(
-                node=each.node,
-                client_address=str(each.client_address),
-                replica_address=str(each.replica_address),
-                reachable=each.node == self.name or self._peers.is_reachable(each.node),
-            )
-            if each.node == self.name:
-                member.http_address, member.zone = str(self._config.advertise_http), self._config.zone
-            elif hello := self._handshake.known.get(each.node):
-                member.http_address, member.zone = hello.http_address, hello.zone
-            for number, replica in sorted(replicas.get(each.node, {}).items()):
-                member.replicas.add(group=number, replica=replica)
+        for node in {node.name: node for node in directory.admitted}.values():
+            member = self._member(node.name, self.roster.contact(node))
+            member.replicas.extend(pb.MemberReplica(group=group, replica=node.replica_in(group)) for group in groups)
             members.append(member)
         return members
+
+    def _configured_member(self, member: Member) -> pb.Member:
+        configured = Contact(str(member.replica_address), str(member.client_address))
+        return self._member(member.node, self.roster.own.contact if member.node == self.name else configured)
+
+    def _member(self, name: str, contact: Contact) -> pb.Member:
+        return pb.Member(
+            node=name,
+            client_address=contact.client_address,
+            replica_address=contact.replica_address,
+            http_address=contact.http_address,
+            zone=contact.zone,
+            reachable=self._is_reachable(name),
+        )
+
+    def _is_reachable(self, name: str) -> bool:
+        return name == self.name or self._peers.is_reachable(name)
+
+    def nodes(self) -> pb.NodesResponse:
+        """Return the states of all nodes and the progress of any change. There are no nodes before this one serves."""
+        response = pb.NodesResponse(header=self.header)
+        if (serving := self.serving()) is not None:
+            response.MergeFrom(
+                report_nodes(serving.control.view(), self.roster.applicants.values(), self._is_reachable)
+            )
+        return response
 
     def shards(self) -> pb.ShardsResponse:
         """Return the shard layout and the leaders that this node knows. There are no shards before it serves."""
@@ -136,7 +158,7 @@ class NodeStatus:
         if (serving := self.serving()) is None:
             return response
         table = serving.replicas.local.table
-        addresses = {member.node: str(member.client_address) for member in self._config.members}
+        addresses = self.roster.client_addresses
         response.layout = table.layout.number
         for each in table.layout.shards:
             shard = response.shards.add(shard=each.shard, group=each.group, start=each.start, end=each.end)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from importlib.metadata import version
 from typing import TYPE_CHECKING
 
@@ -21,6 +22,8 @@ from ostraka_server.api.v1.cluster_service import FINISH_TIMEOUT_S, TRANSFER_TIM
 from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.gateway.routing import Shard, ShardDescriptor
 from ostraka_server.levels import HIGHEST
+from ostraka_server.membership.directory import Contact, NodeRecord, State
+from ostraka_server.membership.roster import Applicant
 from ostraka_server.paxos.formation import Identity
 from tests.api.cluster import CLUSTER, Cluster
 from tests.api.cluster_node import ClusterNode
@@ -103,6 +106,44 @@ def test_an_upgrade_is_finished_or_refused_with_what_is_missing() -> None:
         assert (code, detail.reason) == (grpc.StatusCode.FAILED_PRECONDITION, Reason.NOT_UPGRADED)
         assert message == "the cluster cannot be raised to feature level 5 yet: n1 is old; n3 is down"
         assert node.upgrade.deadlines == [node.clock.now() + FINISH_TIMEOUT_S] * 2
+
+    asyncio.run(main())
+
+
+def test_an_upgrade_does_not_wait_for_the_nodes_that_the_request_excludes() -> None:
+    async def main() -> None:
+        node = Node(elected("n1"), "n2")
+        node.upgrade.missing = ["n3 is down"]
+        async with node.client() as stub:
+            assert (await stub.FinishUpgrade(pb.FinishUpgradeRequest(without=["n3"]))).feature_level == 5
+
+    asyncio.run(main())
+
+
+def test_members_lists_each_admitted_name_once_with_its_current_address() -> None:
+    node = Node(elected(), "n1")
+    _, second, third = node.roster.directory.nodes
+    new = NodeRecord(21, 20, "n2", Contact(client_address="new:7401"))
+    changed = new, replace(second, state=State.LEAVING), replace(third, state=State.REMOVED)
+    node.roster.adopt(node.roster.directory.with_nodes(*changed))
+    node.roster.locate(new.id, Contact(client_address="moved:7401", zone="b"))
+    node.roster.applicants["n9"] = Applicant(NodeRecord(91, 90, "n9"))
+    own, replacement = node.status.members
+    assert (own.node, replacement.node) == ("n1", "n2")
+    assert (replacement.client_address, replacement.zone) == ("moved:7401", "b")
+    assert [replica.replica for replica in replacement.replicas] == [20, 21]
+
+
+@pytest.mark.parametrize("target", ["learner", "n3"])
+def test_leadership_is_not_transferred_to_a_learner_or_a_leaving_node(target: str) -> None:
+    async def main() -> None:
+        node = Node(elected(), "n1")
+        leaving = replace(node.roster.directory.nodes[2], state=State.LEAVING)
+        node.roster.adopt(node.roster.directory.with_nodes(leaving, NodeRecord(21, 20, "learner")))
+        async with node.client() as stub:
+            _, message, detail = await refusal(stub.TransferLeader(pb.TransferLeaderRequest(shard=1, node=target)))
+        assert (detail.reason, detail.surely_not_done) == (Reason.NO_SUCH_NODE, True)
+        assert message.endswith("choose one of n1, n2")
 
     asyncio.run(main())
 

@@ -4,23 +4,25 @@ from __future__ import annotations
 
 from typing import Any, TypeVar
 
+from ostraka.transport import ADD_NODE, REMOVE_NODES, REPLACE_NODE, Method
 from ostraka.v1 import cluster_pb2 as pb
 from ostraka.v1.cluster_pb2_grpc import ClusterServicer
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.api.grpc.context import Context, abort, timeout_s
 from ostraka_server.calls import errors
+from ostraka_server.cluster.node_changes import ChangeRequest
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.status.serving import Serving
 
-Response = TypeVar("Response", pb.TransferLeaderResponse, pb.SplitResponse, pb.FinishUpgradeResponse)
+Response = TypeVar("Response", pb.TransferLeaderResponse, pb.SplitResponse, pb.FinishUpgradeResponse, pb.ChangeResponse)
 
 TRANSFER_TIMEOUT_S = 5.0
-FINISH_TIMEOUT_S = SPLIT_TIMEOUT_S = 10.0
+FINISH_TIMEOUT_S = SPLIT_TIMEOUT_S = CHANGE_TIMEOUT_S = 10.0
 
 
 class ClusterService(ClusterServicer):
-    """Implements `ostraka.v1.Cluster`, the gRPC service for status, leader transfers, splits and upgrades.
+    """Implements `ostraka.v1.Cluster`, the gRPC service for status, leader transfers, splits, upgrades and membership.
 
     Any node serves these RPCs. Only Status and Members work before the cluster is formed.
     """
@@ -33,7 +35,9 @@ class ClusterService(ClusterServicer):
         return self._status.report(with_samples=request.samples)
 
     async def Members(self, request: pb.MembersRequest, context: Any) -> pb.MembersResponse:
-        return pb.MembersResponse(header=self._status.header, members=self._status.members)
+        if not (members := self._status.members):  # A client would replace its list of nodes with an empty one.
+            await self._serving(context)
+        return pb.MembersResponse(header=self._status.header, members=members)
 
     async def Shards(self, request: pb.ShardsRequest, context: Any) -> pb.ShardsResponse:
         await self._serving(context)
@@ -50,7 +54,28 @@ class ClusterService(ClusterServicer):
 
     async def FinishUpgrade(self, request: pb.FinishUpgradeRequest, context: Any) -> pb.FinishUpgradeResponse:
         admin = (await self._serving(context)).control.admin
-        return await self._respond(context, await admin.finish_upgrade(timeout_s(context, FINISH_TIMEOUT_S)))
+        result = await admin.finish_upgrade(request.without, timeout_s(context, FINISH_TIMEOUT_S))
+        return await self._respond(context, result)
+
+    async def Nodes(self, request: pb.NodesRequest, context: Any) -> pb.NodesResponse:
+        await self._serving(context)
+        return self._status.nodes()
+
+    async def AddNode(self, request: pb.AddNodeRequest, context: Any) -> pb.ChangeResponse:
+        return await self._change_nodes(ADD_NODE, request, context)
+
+    async def ReplaceNode(self, request: pb.ReplaceNodeRequest, context: Any) -> pb.ChangeResponse:
+        return await self._change_nodes(REPLACE_NODE, request, context)
+
+    async def RemoveNodes(self, request: pb.RemoveNodesRequest, context: Any) -> pb.ChangeResponse:
+        return await self._change_nodes(REMOVE_NODES, request, context)
+
+    async def _change_nodes(
+        self, method: Method[pb.ChangeResponse], request: ChangeRequest, context: Context
+    ) -> pb.ChangeResponse:
+        admin = (await self._serving(context)).control.admin
+        result = await admin.change_nodes(method, request, timeout_s(context, CHANGE_TIMEOUT_S))
+        return await self._respond(context, result)
 
     async def _serving(self, context: Context) -> Serving:
         """Return the node's components that exist only after startup, or reject the RPC if it is still starting."""

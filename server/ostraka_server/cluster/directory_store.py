@@ -1,0 +1,71 @@
+"""Reads and writes the node directory in the system group, and passes every stored version to the roster."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from ostraka.clock import Clock
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.kv_pb2 import Compare
+from ostraka_server.calls.call import Call, await_reply
+from ostraka_server.disk.store import DamagedStore
+from ostraka_server.membership.directory import DIRECTORY_KEY, Directory
+from ostraka_server.membership.roster import Roster
+from ostraka_server.shard.group import Group
+
+CHECK_INTERVAL_S = 1.0
+"""How often a node looks for a newer directory in its own replica. A Hello usually delivers it sooner."""
+
+
+class DirectoryStore:
+    """The stored node directory. `refresh` and `write` work only on the leader of the system group."""
+
+    def __init__(self, system: Group, roster: Roster, clock: Clock) -> None:
+        self._system = system
+        self._roster = roster
+        self._clock = clock
+
+    async def run(self) -> None:
+        """Adopt the versions that the local replica applies, until cancelled. Every node runs this task."""
+        while True:
+            self._adopt_applied()
+            await self._clock.sleep(CHECK_INTERVAL_S)
+
+    async def refresh(self, deadline: float) -> Reply:
+        """Update the roster with a linearizable read, and return the reply to that read, which may hold an error."""
+        command = Command()
+        command.get.key = DIRECTORY_KEY
+        reply = await self._submit(command, deadline)
+        self._adopt_applied()
+        return reply
+
+    async def write(self, directory: Directory, deadline: float) -> Reply:
+        """Store a directory if its preceding version is still the stored one.
+
+        `txn.succeeded` in the reply says whether it was stored. An error says whether that is still possible.
+        """
+        command = Command()
+        # Every put increments the versions of both the key and the directory, so the two are always equal.
+        command.txn.compares.add(key=DIRECTORY_KEY, operator=Compare.EQUAL, version=directory.version - 1)
+        put = command.txn.then.add().put
+        put.key, put.value = DIRECTORY_KEY, directory.encode()
+        reply = await self._submit(command, deadline)
+        self._adopt_applied()
+        return reply
+
+    def _adopt_applied(self) -> None:
+        try:
+            row = None if self._system.lost else self._system.applier.get(DIRECTORY_KEY)
+        except DamagedStore:  # The group has noticed the damage, and requests a snapshot.
+            return
+        if row is not None and row.version > self._roster.directory.version:
+            self._roster.adopt(Directory.decode(row.value))
+
+    async def _submit(self, command: Command, deadline: float) -> Reply:
+        def start(on_reply: Callable[[Reply], None]) -> Call:
+            # The call is marked as forwarded so that it never leaves this node. Another node would route it to a shard.
+            call = Call(command.SerializeToString(), command, deadline, on_reply, forwarded=True)
+            self._system.submit(call)
+            return call
+
+        return await await_reply(start)

@@ -1,0 +1,128 @@
+"""Records requests to add, replace and remove nodes in the node directory. It runs on the system group's leader."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from ostraka.clock import Clock
+from ostraka.v1.cluster_pb2 import AddNodeRequest, ChangeResponse, RemoveNodesRequest, ReplaceNodeRequest
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.calls import errors
+from ostraka_server.cluster.directory_store import DirectoryStore
+from ostraka_server.cluster.survey import describe_moves
+from ostraka_server.levels import Level
+from ostraka_server.logging_setup import fields
+from ostraka_server.membership.roster import Roster
+from ostraka_server.placement.changes import Cause, Change, Changes, Rejection
+from ostraka_server.placement.view import View
+
+ChangeRequest = AddNodeRequest | ReplaceNodeRequest | RemoveNodesRequest
+
+GRACE_S = 2.0
+"""How long a request waits for a node or a group that is not ready, such as a node that has just been started."""
+
+POLL_S = 0.1
+
+ADMIT_INTERVAL_S = 1.0
+"""How often pending nodes are admitted if `placement.admit` is "auto"."""
+
+ADMIT_TIMEOUT_S = 1.0
+
+_ERRORS: dict[Cause, Callable[[str], Reply]] = {
+    Cause.INVALID: errors.invalid,
+    Cause.UNKNOWN_NODE: errors.unknown_node,
+    Cause.CONFLICT: errors.change_rejected,
+    Cause.NOT_READY: errors.change_rejected,
+}
+
+log = logging.getLogger("ostraka.node")
+
+
+class NodeChanges:
+    """Validates each request against the latest directory, and stores the result with a conditional write."""
+
+    def __init__(self, store: DirectoryStore, roster: Roster, view: Callable[[], View], clock: Clock) -> None:
+        self._store = store
+        self._roster = roster
+        self._view = view
+        self._clock = clock
+
+    async def execute(self, request: ChangeRequest, deadline: float) -> ChangeResponse | Reply:
+        """Record a request, and return the response or a `Reply` that holds the error.
+
+        If another request is recorded first, this one is validated again, as if it had arrived later.
+        """
+        now = self._clock.now()
+        grace_ends = min(now + GRACE_S, (now + deadline) / 2)
+        while True:
+            # A deposed leader must not reject a request, or report it as recorded, because of an outdated directory.
+            if (await self._store.refresh(deadline)).HasField("error"):
+                return errors.change_not_recorded(surely_not_done=True)
+            view = self._view()
+            decision, may_pass = self._decide(request, view)
+            if isinstance(decision, Reply):
+                if not may_pass or self._clock.now() >= grace_ends:
+                    return decision
+                await self._clock.sleep(POLL_S)
+            elif decision.directory.version == view.directory.version or request.dry_run:
+                return _response(decision, view.directory.version, changed=False)
+            elif (written := await self._store.write(decision.directory, deadline)).HasField("error"):
+                return errors.change_not_recorded(surely_not_done=written.error.detail.surely_not_done)
+            elif written.txn.succeeded:
+                _log_change(decision)
+                return _response(decision, decision.directory.version, changed=True)
+
+    async def admit_automatically(self) -> None:
+        """Admit every pending node until cancelled. A node that has the name of a stopped node replaces that node."""
+        logged: dict[str, str] = {}
+        while True:
+            await self._clock.sleep(ADMIT_INTERVAL_S)
+            logged = {name: why for name, why in logged.items() if name in self._roster.applicants}
+            for name, applicant in list(self._roster.applicants.items()):
+                if applicant.problem:
+                    continue
+                is_new = self._roster.directory.named(name) is None
+                request = AddNodeRequest(node=name) if is_new else ReplaceNodeRequest(old_node=name)
+                result = await self.execute(request, self._clock.now() + ADMIT_TIMEOUT_S)
+                if isinstance(result, Reply) and logged.get(name) != (why := result.error.message):
+                    logged[name] = why
+                    log.warning("cannot admit a pending node", extra=fields(node=name, why=why))
+
+    def _decide(self, request: ChangeRequest, view: View) -> tuple[Change | Reply, bool]:
+        """Return the change or the error, and whether that error may pass within moments."""
+        if not view.directory.version and not can_store_directory(view):
+            return errors.needs_upgrade("changing the nodes of a cluster", Level.MEMBERSHIP), True
+        changes = Changes(view, self._roster.applicants, self._roster.founders, self._roster.with_join)
+        try:
+            if isinstance(request, AddNodeRequest):
+                return changes.add(request.node), False
+            if isinstance(request, ReplaceNodeRequest):
+                return changes.replace(request.old_node, request.new_node), False
+            return (changes.cancel if request.cancel else changes.remove)(list(request.nodes)), False
+        except Rejection as rejection:
+            return _ERRORS[rejection.cause](str(rejection)), rejection.cause is Cause.NOT_READY
+
+
+def can_store_directory(view: View) -> bool:
+    """Return whether every group is known to have the feature level that the first node directory needs."""
+    return view.is_complete and view.feature_level >= Level.MEMBERSHIP
+
+
+def _response(change: Change, version: int, *, changed: bool) -> ChangeResponse:
+    return ChangeResponse(
+        changed=changed,
+        version=version,
+        joining=change.joining,
+        leaving=change.leaving,
+        moves=describe_moves(change.view, change.moves),
+        warnings=change.warnings,
+    )
+
+
+def _log_change(change: Change) -> None:
+    version = change.directory.version
+    for node in change.directory.nodes:
+        if node.changed_in == version:
+            what = fields(node=node.name, id=f"{node.id:016x}", state=node.state.name.lower(), version=version)
+            log.info("changed the node directory", extra=what)
