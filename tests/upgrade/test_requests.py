@@ -3,6 +3,7 @@
 The requests are generated from the `.proto` descriptors, and the releases' own state machines execute them.
 """
 
+from functools import cache
 from random import Random
 
 import pytest
@@ -111,10 +112,12 @@ def test_only_existing_fields_are_declared():
 # -- What a leader proposes
 
 
-def serve(level, monkeypatch):
+@cache
+def serve(level):
     """Send all generated commands to today's node, whose shard is at `level`.
 
     Returns the shard's log, and each command with its reply and whether it was proposed.
+    Tests share the result, so they must not modify it.
     """
     logs, served, apply = {}, [], Machine.apply
 
@@ -141,7 +144,7 @@ def serve(level, monkeypatch):
         group.proposer.split(2, b"c")
         served.insert(0, logs[group.machine])
 
-    with monkeypatch.context() as patch:
+    with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Machine, "apply", recorded)
         run()
     return served[0], served[1:]
@@ -151,9 +154,9 @@ def is_internal(command):
     return getattr(command, command.WhichOneof("request")).DESCRIPTOR.file.name.endswith("/transaction.proto")
 
 
-def test_a_request_is_rejected_before_it_is_proposed_or_a_release_executes_it_identically(release, monkeypatch):
+def test_a_request_is_rejected_before_it_is_proposed_or_a_release_executes_it_identically(release):
     for level in shard_levels(release):
-        log, served = serve(level, monkeypatch)
+        log, served = serve(level)
         assert sum(proposed for _, _, proposed in served) > 100
         for payload in filter(None, log):
             entry = Entry.FromString(payload)
@@ -164,9 +167,9 @@ def test_a_request_is_rejected_before_it_is_proposed_or_a_release_executes_it_id
 
 
 @pytest.mark.parametrize("level", sorted({*releases.RELEASED, HIGHEST}))
-def test_a_request_is_rejected_as_not_upgraded_exactly_below_its_level(level, monkeypatch):
+def test_a_request_is_rejected_as_not_upgraded_exactly_below_its_level(level):
     rejected = set()
-    for command, reply, proposed in serve(level, monkeypatch)[1]:
+    for command, reply, proposed in serve(level)[1]:
         is_read = Call(b"", command, 0.0, print).is_read
         used = {name: GUARDED[name] for name in names_in(command) & GUARDED.keys()}
         lacking = {name for name, each in used.items() if each.level > level and not (each.writes_only and is_read)}
@@ -217,10 +220,10 @@ def test_a_range_compare_in_a_log_of_level_4_is_executed():
     assert EXECUTED_AT_EVERY_LEVEL in generated_log(Level.FIRST, 0, lambda command: True)[1]
 
 
-def test_every_field_occurs_in_a_generated_request_that_is_executed(monkeypatch):
+def test_every_field_occurs_in_a_generated_request_that_is_executed():
     """Otherwise the tests above would compare only how malformed requests are rejected."""
     executed = generated_log(HIGHEST, 0, lambda command: True)[1]
-    for command, reply, _ in serve(HIGHEST, monkeypatch)[1]:
+    for command, reply, _ in serve(HIGHEST)[1]:
         if reply is None or reply.error.detail.reason not in (INVALID, CLAIMED):
             executed |= names_in(command)
     assert {path[-1].full_name for path in COMMAND_PATHS} - executed == set()
