@@ -10,7 +10,7 @@ from tests.simulation.report import describe
 from tests.simulation.subject import Subject
 from tests.simulation.swarm import Size, Summary, Unit, campaign
 
-pytestmark = pytest.mark.simulation
+pytestmark = [pytest.mark.simulation, pytest.mark.long]
 
 SUBJECT = Subject("protocol")
 CPU_MINUTES = 3.0
