@@ -152,7 +152,7 @@ class Cluster:
             group=group,
             shard=SHARDS[group],
             replica=replica,
-            members=members,
+            names=members,
             machine=Machine(DictBase(), EMPTY_STATE),
             replies=ReplyBuilder(cluster=CLUSTER, shard=SHARDS[group], node=f"n{node}", range_bytes_max=1 << 20),
             host=host,
@@ -191,7 +191,7 @@ class Cluster:
         """Turn a node's group once; whether it had anything to do."""
         ready = group.step(self.clock.now())
         for send in (*ready.before_sync, *ready.after_sync):
-            to = group.members[send.to]
+            to = group.names[send.to]
             if to == node or not {to, node} & self.cut_off:
                 self.nodes[to][group.id].receive(group.replica.id, send.message)
         group.finish(ready)

@@ -20,7 +20,7 @@ from ostraka_server.values import EMPTY_STATE, Entry
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.machine.bases import DictBase
 from tests.shard.asking import Asked, get, put
-from tests.shard.script import new_group
+from tests.shard.script import new_group, peer
 from tests.shard.turner import LEADER, Turner
 
 
@@ -103,8 +103,8 @@ async def test_what_a_snapshot_decided_otherwise_than_the_log_has_it_is_not_hand
 @virtual_time
 async def test_messages_of_a_transfer_do_not_go_to_consensus(clock: VirtualClock) -> None:
     turner = Turner(clock)
-    turner.driver.receive("n2", [codec.encode(1, 2, 1, WantSnapshot(LEADER, 5))])
-    turner.driver.receive("n3", [codec.encode(1, 2, 1, WantSnapshot(LEADER, 5))])
+    turner.driver.receive(peer(2), [codec.encode(1, 2, 1, WantSnapshot(LEADER, 5))])
+    turner.driver.receive(peer(3), [codec.encode(1, 2, 1, WantSnapshot(LEADER, 5))])
     assert turner.done == ["take WantSnapshot of 2"]
     assert turner.driver.rejected_messages == 1, "of 2, but from n3"
     await turner.stop()
@@ -270,7 +270,7 @@ async def test_deadlines_pass_during_a_slow_sync_and_a_hopeless_one(clock: Virtu
 async def test_one_sync_covers_all_groups(clock: VirtualClock) -> None:
     turner = Turner(clock, new_group(number=1), new_group(number=2))
     accept = m.Accept(LEADER, (Entry(1, LEADER, b""),), 0)
-    turner.driver.receive("n2", [codec.encode(group, 2, 1, accept) for group in (1, 2)])
+    turner.driver.receive(peer(2), [codec.encode(group, 2, 1, accept) for group in (1, 2)])
     await turns()
     assert turner.done.count("flush") == 1
     assert [node for node, _ in turner.transport.sent] == ["n2", "n2"]
@@ -329,11 +329,11 @@ async def test_news_are_told_in_the_turn_that_brought_them(clock: VirtualClock) 
 async def test_messages_that_are_not_what_they_claim_are_dropped(clock: VirtualClock) -> None:
     turner = Turner(clock)
     heartbeat = m.Heartbeat(LEADER, 1, 0)
-    turner.driver.receive("n2", [b"\xff"])
-    turner.driver.receive("n2", [codec.encode(9, 2, 1, heartbeat)])  # no such group
-    turner.driver.receive("n2", [codec.encode(1, 2, 8, heartbeat)])  # another's replica
-    turner.driver.receive("n3", [codec.encode(1, 2, 1, heartbeat)])  # n3 speaks for n2
-    turner.driver.receive("n2", [codec.encode(1, 88, 1, heartbeat)])  # an unknown replica
+    turner.driver.receive(peer(2), [b"\xff"])
+    turner.driver.receive(peer(2), [codec.encode(9, 2, 1, heartbeat)])  # no such group
+    turner.driver.receive(peer(2), [codec.encode(1, 2, 8, heartbeat)])  # another's replica
+    turner.driver.receive(peer(3), [codec.encode(1, 2, 1, heartbeat)])  # n3 speaks for n2
+    turner.driver.receive(peer(2), [codec.encode(1, 88, 1, heartbeat)])  # an unknown replica
     await turns()
     assert turner.driver.rejected_messages == 5
     assert turner.group.leader_node is None

@@ -12,7 +12,7 @@ from tests.client.virtual_time import VirtualClock, turns, virtual_time
 from tests.machine import commands
 from tests.machine.commands import entry
 from tests.shard.asking import Asked, put
-from tests.shard.script import new_group
+from tests.shard.script import new_group, peer
 from tests.shard.turner import LEADER, Turner
 
 
@@ -70,7 +70,7 @@ async def applied_in_turns(clock, *payloads):
     for group, payload in zip(turner.groups, payloads, strict=True):
         group.applier._on_applied = lambda *_, number=group.id: applied.append((turner.turns, number))
         accept = m.Accept(LEADER, (Entry(1, LEADER, payload), Entry(2, LEADER, payload)), 2)
-        turner.driver.receive("n2", [codec.encode(group.id, 2, 1, accept)])
+        turner.driver.receive(peer(2), [codec.encode(group.id, 2, 1, accept)])
     await clock.sleep(0.001)
     await turner.stop()
     return [[number for _, number in each] for _, each in groupby(applied, key=itemgetter(0))]

@@ -9,7 +9,7 @@ from ostraka_server.paxos import messages as m
 from ostraka_server.values import Ballot
 from tests.client.virtual_time import turns, virtual_time
 from tests.shard.asking import Asked, put
-from tests.shard.script import new_group
+from tests.shard.script import new_group, peer
 from tests.shard.turner import Turner
 
 GROUPS = (1, 2, 3)
@@ -43,7 +43,7 @@ class AtRest:
 
     def hear(self, sender, *messages):
         """One message each."""
-        self.driver.receive(f"n{sender}", messages)
+        self.driver.receive(peer(sender), messages)
 
     def clear(self):
         self.sent.clear()

@@ -8,7 +8,7 @@ from ostraka_server.shard.reads.read_index import ReadIndexRequest, ReadIndexRes
 from ostraka_server.wire import replica_pb2 as wire
 from tests.client.virtual_time import turns, virtual_time
 from tests.shard.asking import Asked, get
-from tests.shard.script import FIRST_NONCE, new_group
+from tests.shard.script import FIRST_NONCE, new_group, peer
 from tests.shard.turner import LEADER, Turner
 
 GROUPS = (1, 2, 3, 4)
@@ -33,7 +33,7 @@ async def test_reads_of_several_shards_send_one_frame_to_their_leader_and_need_n
     await turns()
     assert frames == [("n2", [codec.encode(number, 1, 2, ReadIndexRequest(LEADER, FIRST_NONCE)) for number in GROUPS])]
     response = ReadIndexResponse(LEADER, FIRST_NONCE, 0, decided=True)
-    turner.driver.receive("n2", [codec.encode(number, 2, 1, response) for number in GROUPS])
+    turner.driver.receive(peer(2), [codec.encode(number, 2, 1, response) for number in GROUPS])
     await turns()
     assert all(call.reply.HasField("get") for call in calls) and turner.turns == before
     await turner.stop()
@@ -54,7 +54,7 @@ async def test_a_quorum_read_of_an_older_node_immediately_gets_a_response_withou
     turner, frames = await following(clock)
     ballot, question = wire.Ballot(epoch=1, round=5, replica=2), wire.AskHighest(nonce=42, groups=GROUPS)
     request = wire.Message(group=1, sender=3, receiver=1, ballot=ballot, ask_highest=question)
-    turner.driver.receive("n3", [request.SerializeToString()])
+    turner.driver.receive(peer(3), [request.SerializeToString()])
     ((node, (data,)),) = frames
     response = wire.Message(group=1, sender=1, receiver=3, ballot=ballot, highest=wire.Highest(nonce=42))
     assert (node, wire.Message.FromString(data)) == ("n3", response)

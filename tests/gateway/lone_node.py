@@ -125,7 +125,7 @@ class LoneNode:
             group=number,
             shard=shard,
             replica=replica,
-            members={1: "n1"},
+            names={1: "n1"},
             machine=Machine(base, base.state, group=number),
             replies=ReplyBuilder(
                 cluster=77, shard=shard, node="n1", range_bytes_max=self._limits.range_response_bytes_max

@@ -13,6 +13,7 @@ from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.epochs import Configuration
 from ostraka_server.machine import Machine
 from ostraka_server.machine.mvcc.rows import Base
+from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.paxos import Durable, PaxosConfig, Ready, Replica
 from ostraka_server.paxos.messages import (
     Accept,
@@ -100,6 +101,11 @@ class ScriptClock:
         self._forced = None
 
 
+def peer(number: int) -> NodeRecord:
+    """Return the node whose replica has this ID in every group."""
+    return NodeRecord(number, number, f"n{number}")
+
+
 def new_group(
     *,
     members: int = 3,
@@ -129,7 +135,7 @@ def new_group(
         group=number,
         shard=number,
         replica=replica,
-        members=nodes,
+        names=nodes,
         machine=Machine(base or DictBase(), EMPTY_STATE, group=number),
         replies=ANSWERS,
         host=host or RecordingHost(),

@@ -17,7 +17,7 @@ from ostraka_server.values import Ballot, Entry
 from tests.client.virtual_time import VirtualClock, turns
 from tests.machine.bases import DictBase
 from tests.shard.asking import Asked
-from tests.shard.script import new_group
+from tests.shard.script import new_group, peer
 
 T = TypeVar("T")
 
@@ -148,7 +148,7 @@ class Turner:
         await self.hear(sender, m.Accepted(self.ballot, (slot,)))
 
     async def hear(self, sender: int, *messages: m.Message, group: int = 1) -> None:
-        self.driver.receive(f"n{sender}", [codec.encode(group, sender, 1, message) for message in messages])
+        self.driver.receive(peer(sender), [codec.encode(group, sender, 1, message) for message in messages])
         await turns()
 
     async def follow(self, *payloads: bytes) -> None:

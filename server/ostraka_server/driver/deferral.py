@@ -78,7 +78,8 @@ class Deferral:
         self._set_timer(min((_needed_at(group) for group, _ in self._deferred), default=inf))
 
     def _pass_on(self, group: Group, to: ReplicaId, message: ReplicaMessage) -> None:
-        self._outbox.put(group.members[to], group.id, group.replica.id, to, message)
+        if (node := group.names.get(to)) is not None:  # A voter's node may have been replaced under its name.
+            self._outbox.put(node, group.id, group.replica.id, to, message)
 
 
 def _needed_at(group: Group) -> float:

@@ -18,6 +18,7 @@ from ostraka_server.driver.deferral import Deferral
 from ostraka_server.driver.outbox import Outbox, Transport
 from ostraka_server.driver.schedule import Schedule
 from ostraka_server.epochs import FIRST_EPOCH
+from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.metrics.histogram import quadrupling, seconds
 from ostraka_server.paxos import Ready, ServeDecided
 from ostraka_server.paxos.messages import Accepted, Decided, Heartbeat, HeartbeatAck, Send
@@ -305,8 +306,11 @@ class Driver:
 
     # Messages
 
-    def receive(self, node: str, messages: Iterable[bytes]) -> None:
-        """Handle replica messages from `node`. Malformed messages and those with a false address are dropped."""
+    def receive(self, node: NodeRecord, messages: Iterable[bytes]) -> None:
+        """Handle the replica messages on a connection from `node`.
+
+        Malformed messages are dropped, and so are those whose sender or receiver has another ID.
+        """
         for data in messages:
             try:
                 for number, sender, receiver, message in codec.decode_all(data):
@@ -316,10 +320,16 @@ class Driver:
         self._outbox.send()
 
     def _deliver(
-        self, node: str, number: int, sender: ReplicaId, receiver: ReplicaId, message: codec.ReplicaMessage, size: int
+        self,
+        node: NodeRecord,
+        number: int,
+        sender: ReplicaId,
+        receiver: ReplicaId,
+        message: codec.ReplicaMessage,
+        size: int,
     ) -> None:
         group = self._groups.get(number)
-        if group is None or receiver != group.replica.id or group.members.get(sender) != node:
+        if group is None or receiver != group.replica.id or sender != node.replica_in(number):
             self.rejected_messages += 1
         elif isinstance(message, Accepted):
             self._count_vote(group, sender, message)

@@ -146,7 +146,7 @@ class Gateway:
 
     def waits_for(self, nodes: list[str]) -> None:
         """Reject new calls with an error that names the nodes without which the cluster cannot be formed."""
-        self.reject_all(errors.not_ready(", ".join(nodes) or "the first epoch"))
+        self.reject_all(errors.not_ready(", ".join(nodes) or "all initial nodes to confirm the membership"))
 
     async def close(self) -> None:
         """Reject new calls, and return when all admitted calls have their replies."""

@@ -34,28 +34,51 @@ class LocalReplicas:
         self.groups = groups
         self._write_rejection = write_rejection
         self._watched: set[int] = set()
+        self._reported: Mapping[int, ShardDescriptor] = {}
         self.refresh()
 
     def refresh(self) -> None:
         """Update the routing table. Call this whenever a replica has been opened or its key range may have changed."""
         shards = shards_of({number: group.machine.key_range for number, group in self.groups.items()})
-        self.table.update(*map(self._describe, (Shard(0, SYSTEM_GROUP, b"", b""), *shards)))
+        by_group = {shard.group: shard for shard in (*self.table.layout.shards, *shards)}
+        self.table.update(*map(self._describe, (Shard(0, SYSTEM_GROUP, b"", b""), *by_group.values())))
         for number in sorted(self.groups.keys() - self._watched):
             self._watched.add(number)
             self.groups[number].listeners.append(partial(self._leader_changed, number))
 
+    def is_behind(self, number: int, epoch: int) -> bool:
+        """Return whether another node knows more about a group than this one, given that it is in this epoch."""
+        group = self.groups.get(number)
+        if group is None or self.table.descriptor(number) is None:
+            return True
+        return group.replica.configuration.epoch < epoch
+
+    @property
+    def uses_reports(self) -> bool:
+        """Whether any descriptor currently comes from another node."""
+        return bool(self._reported)
+
+    def use_reports(self, reported: Mapping[int, ShardDescriptor]) -> None:
+        """Replace what other nodes report about the groups for which `is_behind` is true."""
+        before, self._reported = self._reported, reported
+        for number in sorted(before.keys() | reported.keys()):
+            known = self.table.descriptor(number)
+            if (descriptor := self._describe((known or reported[number]).shard)) != known:
+                self.table.update(descriptor)
+
     def try_execute(self, number: int, call: Call, submit: Submit, *, reaches_leader: bool) -> bool:
         """Execute a call at the local replica of a group. Return False if there is none or it cannot serve the call.
 
-        A follower can serve some reads, but needs a read index for most of them, and therefore `reaches_leader`.
+        A follower can serve some reads, but needs a read index for most of them, and therefore `reaches_leader`. A
+        learner serves nothing.
         """
         group = self.groups.get(number)
         if group is None:
             return False
-        is_replica_read = call.spec.any_replica and not group.lost
+        is_replica_read = call.spec.any_replica and group.serves_reads
         if is_replica_read and call.is_local_read and group.can_read_locally(call):
             group.read_locally(call)
-        elif not (group.leads or (is_replica_read and reaches_leader)):
+        elif not (group.leads or (is_replica_read and reaches_leader and group.replica.leader is not None)):
             return False
         elif (rejection := self._check(group, call)) is not None:
             call.respond(rejection)
@@ -80,10 +103,14 @@ class LocalReplicas:
         return None
 
     def _describe(self, shard: Shard) -> ShardDescriptor:
-        group = self.groups.get(shard.group)
+        group, reported = self.groups.get(shard.group), self._reported.get(shard.group)
         if group is None:
-            return self.table.descriptor(shard.group) or ShardDescriptor(shard)
-        return ShardDescriptor(shard, group.replica.epoch, tuple(sorted(group.members.values())), group.leader_node)
+            return reported or self.table.descriptor(shard.group) or ShardDescriptor(shard)
+        epoch, voters, _ = group.replica.configuration
+        if reported is None or reported.epoch <= epoch:
+            return ShardDescriptor(shard, epoch, tuple(sorted(voters.values())), group.leader_node)
+        leader = group.leader_node if group.replica.epoch >= reported.epoch else reported.leader
+        return replace(reported, shard=shard, leader=leader)
 
     def _leader_changed(self, number: int) -> None:
         if (known := self.table.descriptor(number)) is not None:

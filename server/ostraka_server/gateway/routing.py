@@ -135,7 +135,7 @@ class ShardDescriptor:
     epoch: int = 0
     """The membership version (epoch) to which `replicas` applies, or 0 if only the key range is known."""
     replicas: tuple[str, ...] = ()
-    """The names of the nodes that have a replica."""
+    """The names of the nodes whose replicas vote. Learners serve no requests, so they are not listed."""
     leader: str | None = None
     """The name of the leader's node, or None if it is unknown."""
 

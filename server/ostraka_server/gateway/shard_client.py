@@ -140,7 +140,7 @@ class ShardClient:
             return self._forward(group, call, (leader,))
         if leader is None or leader == self._node:
             return False
-        call.respond(errors.not_leader(SHARDS.get(group, group), leader, self._addresses[leader]))
+        call.respond(errors.not_leader(SHARDS.get(group, group), leader, self._addresses.get(leader, "")))
         return True
 
     def has_route(self, group: int) -> bool:

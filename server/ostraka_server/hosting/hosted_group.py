@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 from typing import Protocol
 
@@ -25,7 +26,7 @@ from ostraka_server.disk.store import (
     records_in,
 )
 from ostraka_server.driver.driver import Driver
-from ostraka_server.epochs import Configuration
+from ostraka_server.epochs import FIRST_EPOCH, Configuration, Voters, ends_epoch
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import Caches, ChildShard, Machine, children_in
 from ostraka_server.paxos import Durable, PaxosConfig, Replica
@@ -36,9 +37,10 @@ from ostraka_server.shard.checkpoint.flusher import Flusher, Retention
 from ostraka_server.shard.checkpoint.reclaimer import Reclaimer
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.reads.read_index import ReadIndexMessage
+from ostraka_server.shard.snapshots.copy_queue import CopyQueue
 from ostraka_server.shard.snapshots.installer import Installer
 from ostraka_server.shard.snapshots.messages import Chunk, OfferSnapshot, SnapshotMessage
-from ostraka_server.shard.snapshots.sink import SnapshotSink
+from ostraka_server.shard.snapshots.sink import SnapshotSink, Sources
 from ostraka_server.shard.snapshots.source import SnapshotSource
 from ostraka_server.shard.snapshots.space import Space
 from ostraka_server.shard.status import RequestRate
@@ -49,15 +51,16 @@ log = logging.getLogger("ostraka.group")
 
 @dataclass(frozen=True, slots=True)
 class Descriptor:
-    """The identity and the membership of a group."""
+    """The identity of a group and of this node's replica in it."""
 
     group: int
     shard: int
-    epoch: int
     replica: ReplicaId
     """The ID of this node's replica."""
-    members: dict[ReplicaId, str]
-    """The node of each replica."""
+    founders: Voters
+    """The voters of the first epoch."""
+    names: Mapping[ReplicaId, str]
+    """The node of every replica that can be reached. The mapping is live."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +79,7 @@ class NodeParts:
     caches: Caches
     memory: MemoryBudget
     space: Space
+    copies: CopyQueue
     services: NodeServices
 
 
@@ -88,24 +92,23 @@ class NodeServices(Protocol):
     def on_split(self, parent: HostedGroup) -> None:
         """Start the child shard of a group that is paused at a split (`child_shards.py`)."""
 
+    async def host_all(self, children: Sequence[ChildShard]) -> None:
+        """Open the replicas of these child shards, and tell each one its first epoch."""
+
     async def await_stores(self, children: Sequence[ChildShard]) -> None:
         """Wait until each of these child shards has its own store on this node."""
 
+    def sources(self, group: int) -> Sources:
+        """Return the other replicas of a group that can send a snapshot."""
+
     def refresh(self) -> None:
-        """Update the routing, because the key range of a group may have changed."""
+        """Update the routing and the notices, because a replica has a new store or key range."""
 
 
 class HostedGroup:
     """Assembles a `Group` with its store, flusher and snapshot transfer, and connects them to the driver."""
 
-    def __init__(
-        self,
-        descriptor: Descriptor,
-        factory: ConnectionFactory,
-        node: NodeParts,
-        *,
-        compacts: bool,
-    ) -> None:
+    def __init__(self, descriptor: Descriptor, factory: ConnectionFactory, node: NodeParts) -> None:
         """Assemble a replica with its store, flusher and snapshot transfer.
 
         Callers use `open` instead, which verifies the store first.
@@ -147,40 +150,39 @@ class HostedGroup:
             clock,
         )
         self.sink = SnapshotSink(
-            self.group, factory, self._owner, node.snapshot_runner, clock, self.send, self._install, node.space
+            self.group,
+            factory,
+            self._owner,
+            node.snapshot_runner,
+            clock,
+            self.send,
+            self._install,
+            node.space,
+            copies=node.copies,
+            sources=partial(node.services.sources, descriptor.group),
         )
         self.reclaimer = Reclaimer(self.group.applier, self.flusher, node.store_runner, clock)
-        self._compactor = Compactor(self.group, config.history, clock, node.wall) if compacts else None
+        self._compactor = Compactor(self.group, config.history, clock, node.wall)
         self.load, self._measured = RequestRate(clock.now()), (self.group.machine, self.group.machine.key_range.range)
         driver.add(self)
 
     @classmethod
-    async def open(
-        cls,
-        descriptor: Descriptor,
-        factory: ConnectionFactory,
-        node: NodeParts,
-        *,
-        compacts: bool,
-    ) -> HostedGroup:
+    async def open(cls, descriptor: Descriptor, factory: ConnectionFactory, node: NodeParts) -> HostedGroup:
         """Open a group and add it to the driver. Raises StoreError.
 
-        The whole store is verified first, in a thread, because that takes seconds for a large store. `compacts` enables
-        automatic compaction.
+        The whole store is verified first, in a thread, because that takes seconds for a large store.
         """
         owner, damaged = _owner(descriptor, node), False
         if factory.size:
             damaged = await node.snapshot_runner.run(lambda: _set_aside_if_damaged(factory, owner))
-        hosted = cls(descriptor, factory, node, compacts=compacts)
+        hosted = cls(descriptor, factory, node)
         hosted.group.stats.damaged_stores += damaged
         return hosted
 
     async def run(self) -> None:
         """Run the background tasks until cancelled. Any exception is fatal for the node."""
         async with asyncio.TaskGroup() as tasks:
-            if self._compactor is not None:
-                tasks.create_task(self._compactor.run())
-            for each in (self.flusher, self.reclaimer, self.source, self.sink):
+            for each in (self._compactor, self.flusher, self.reclaimer, self.source, self.sink):
                 tasks.create_task(each.run())
 
     def measure(self) -> None:
@@ -224,16 +226,19 @@ class HostedGroup:
             await self._node.snapshot_runner.run(lambda: copy_for_child(parent._factory, number, image, self._owner))
         await self._installer.adopt_copy(image)
         self.group.applier.borrows_store = False
+        self.group.enter_applied_epoch()
+        self._node.services.refresh()
 
     @property
     def has_own_store(self) -> bool:
         """Whether the group has state and keeps it in its own store."""
-        return not (self.group.applier.borrows_store or self.group.lost)
+        return self.group.has_own_store
 
     async def _install(self, image: Image, slot: int) -> bool:
         """Install a snapshot once all child shards that it names have their own stores.
 
-        The snapshot replaces the state from which those children can be created (rule 4 in `DESIGN.md`).
+        The snapshot replaces the state from which those children can be created (rule 4 in `DESIGN.md`). A replica
+        with an empty store and a truncated log has nothing to lose, and does not wait.
         """
         try:
             records = await self._node.snapshot_runner.run(lambda: records_in(image))
@@ -242,7 +247,10 @@ class HostedGroup:
                 "snapshot not received: check this node's disk", extra=fields(group=self.group.id, why=str(error))
             )
             return False
-        await self._node.services.await_stores(children_in(records, self._descriptor.group))
+        children = children_in(records, self._descriptor.group)
+        await self._node.services.host_all(children)
+        if self.group.machine.applied_slot or not self.group.applier.base:
+            await self._node.services.await_stores(children)
         installed = await self._installer.install(image, slot)
         self._node.services.refresh()
         return installed
@@ -300,18 +308,21 @@ class HostedGroup:
     def _open_group(self, machine: Machine) -> Group:
         descriptor, node = self._descriptor, self._node
         config, durable = node.config, self._recover(machine.applied_slot)
+        configuration = machine.configuration or Configuration(
+            FIRST_EPOCH, descriptor.founders, machine.key_range.began
+        )
         return Group(
             group=descriptor.group,
             shard=descriptor.shard,
             replica=Replica(
                 replica=descriptor.replica,
-                configuration=Configuration(descriptor.epoch, descriptor.members),
+                configuration=configuration,
                 config=_paxos_config(config),
                 random=node.random,
                 durable=durable,
                 now=node.clock.now(),
             ),
-            members=descriptor.members,
+            names=descriptor.names,
             machine=machine,
             replies=ReplyBuilder(
                 cluster=node.cluster,
@@ -350,7 +361,10 @@ class HostedGroup:
         while (lacking := acceptor_log.last_missing_slot(number, decided_through)) > covered:
             decided_through = lacking - 1
         entries = tuple(acceptor_log.above(number, decided_through))
-        return Durable(recovered.promised, decided_through, entries, faulty)
+        # A seal that the store includes needs no mark, because the replica then starts in the next epoch.
+        last = acceptor_log.read(number, decided_through, decided_through, 0) if decided_through > covered else ()
+        is_sealed = any(entry.ballot.epoch >= recovered.promised.epoch and ends_epoch(entry) for entry in last)
+        return Durable(recovered.promised, decided_through, entries, faulty, is_sealed)
 
 
 def _owner(descriptor: Descriptor, node: NodeParts) -> Owner:

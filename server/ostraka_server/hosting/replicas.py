@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from random import Random
 
 from ostraka.background import Background
@@ -22,21 +23,23 @@ from ostraka_server.gateway.local import LocalReplicas
 from ostraka_server.gateway.routing import FIRST_GROUP, SHARDS, SYSTEM_GROUP, RoutingTable
 from ostraka_server.hosting.child_shards import ChildShards
 from ostraka_server.hosting.hosted_group import Descriptor, HostedGroup, NodeParts
-from ostraka_server.hosting.notices import notice_of
+from ostraka_server.hosting.mover import Mover
+from ostraka_server.hosting.notices import describes_group, notice_of, reported_shards
 from ostraka_server.levels import UnknownLevel
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import Caches, ChildShard
-from ostraka_server.membership.directory import NodeRecord
+from ostraka_server.membership.directory import NodeId, NodeRecord
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
 from ostraka_server.paxos.formation import Announcement, members_of
 from ostraka_server.shard.budgets import MemoryBudget
 from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group
+from ostraka_server.shard.snapshots.copy_queue import CopyQueue
+from ostraka_server.shard.snapshots.sink import Sources
 from ostraka_server.shard.transfer import hand_over, within
-from ostraka_server.wire.membership_pb2 import Notices
-
-EPOCH = 1
+from ostraka_server.values import ReplicaId
+from ostraka_server.wire.membership_pb2 import Notice, Notices
 
 STOP_GRACE_S = 5.0
 """How long a stopping node waits for requests in flight and for the transfer of its leaderships."""
@@ -95,6 +98,7 @@ class Replicas:
                 lambda: len(self.groups), lambda: [each.machine.unflushed_bytes for each in self.groups.values()]
             ),
             space=self.reserve,
+            copies=CopyQueue(config.placement.copy_bytes_per_s, clock),
             services=self,
         )
         self.hosted: dict[int, HostedGroup] = {}
@@ -104,7 +108,13 @@ class Replicas:
         self._children = ChildShards(self._host, clock)
         self._hosting = asyncio.Lock()
         self._tasks: asyncio.TaskGroup | None = None
-        self.driver.for_each_group(_log_leader_changes)
+        self._mover = Mover(self.groups, roster, board, clock)
+        self._names: dict[int, dict[ReplicaId, str]] = {SYSTEM_GROUP: {}, FIRST_GROUP: {}}
+        """The node of each reachable replica of the system group, and of the shards, which share their replica IDs."""
+        self._update_peers()
+        roster.listeners.append(self._update_peers)
+        self.driver.for_each_group(_log_changes)
+        self.driver.for_each_group(lambda group: group.listeners.append(self._send_news))
 
     @property
     def groups(self) -> Mapping[int, Group]:
@@ -119,35 +129,41 @@ class Replicas:
         """Return the current state of all replicas on this node, to be sent to the other nodes."""
         revisions = {shard.group: shard.revision for shard in self.local.table.layout.shards}
         return Notices(
-            replicas=[notice_of(hosted, revisions.get(number, 0)) for number, hosted in self.hosted.items()],
+            replicas=[
+                notice_of(hosted, revisions.get(number, 0), self._mover.waits_for.get(number, ""))
+                for number, hosted in self.hosted.items()
+            ],
             directory_version=self._roster.directory.version,
             free_bytes=max(0, self.reserve.free_bytes - self.reserve.needed_bytes),
         )
 
     def receive(self, sender: NodeRecord, messages: Iterable[bytes]) -> None:
         """Handle replica messages from the node that has identified itself as `sender` on its connection."""
-        self.driver.receive(sender.name, messages)
+        self.driver.receive(sender, messages)
 
     async def open(self) -> None:
         """Open the initial groups and every group in the log. Raises StoreError if a store cannot be opened."""
         self._gateway.reject_all(errors.loading())
+        if self._members.identity not in self._members.members:
+            for number in SHARDS:  # A replica whose log lacks a slot requests a snapshot instead of replaying the log.
+                await self._log_runner.run(partial(self.log.truncate, number, 1))
         for number in sorted({*SHARDS, *self.log.groups}):
             await self._open(number)
         self.local.refresh()
         await self.reserve.check()
 
     async def _open(self, number: int) -> HostedGroup:
-        """Open one group. A child shard has the same members and replica IDs as the first shard."""
+        """Open one group. A child shard has the same founders and replica IDs as the first shard."""
         formed_as = number if number in SHARDS else FIRST_GROUP
         descriptor = Descriptor(
             group=number,
             shard=SHARDS.get(number, number),
-            epoch=EPOCH,
             replica=dict(self._members.identity.replicas)[formed_as],
-            members=dict(members_of(self._members.members, formed_as)),
+            founders=members_of(self._members.members, formed_as),
+            names=self._names[formed_as],
         )
-        compacts = number != SYSTEM_GROUP  # The system group changes too rarely to need compaction.
-        hosted = await HostedGroup.open(descriptor, self._storage.store(number), self._parts, compacts=compacts)
+        hosted = await HostedGroup.open(descriptor, self._storage.store(number), self._parts)
+        hosted.group.set_peers(self._roster.replicas_in(number))
         self.hosted[number] = hosted
         self.digest_checks[number] = DigestCheck(hosted.group)
         return hosted
@@ -162,15 +178,18 @@ class Replicas:
         try:
             async with asyncio.TaskGroup() as tasks:
                 self._tasks = tasks
+                self._board.listeners.append(self._on_notices)
                 tasks.create_task(self.driver.run())
+                tasks.create_task(self._mover.run())
                 for hosted in list(self.hosted.values()):
                     tasks.create_task(hosted.run())
-                    tasks.create_task(self._host_all(hosted.group.machine.key_range.children))
+                    tasks.create_task(self.host_all(hosted.group.machine.key_range.children))
                     if hosted.group.applier.is_paused_at_split:
                         self.on_split(hosted)
                 try:
                     await asyncio.Future()  # The first task that fails cancels this wait.
                 finally:
+                    self._board.listeners.remove(self._on_notices)
                     # Cancelling the tasks may take long if the disk hangs. New requests are rejected meanwhile.
                     self._gateway.reject_all(errors.shutting_down(self._members.identity.node))
         except BaseExceptionGroup as failures:
@@ -181,6 +200,41 @@ class Replicas:
         finally:
             await background.cancel()
             self.reserve.close()
+
+    # Changes of the cluster's nodes and of their replicas
+
+    def _update_peers(self) -> None:
+        """Follow the node directory. A name reaches only the newest node that has it."""
+        occupants = {node.name: node for node in self._roster.directory.admitted}.values()
+        for number, names in self._names.items():
+            names.clear()
+            names.update((node.replica_in(number), node.name) for node in (*occupants, self._roster.own))
+        for number, group in self.groups.items():
+            group.set_peers(self._roster.replicas_in(number))
+
+    def _send_news(self) -> None:
+        self._board.on_news()
+
+    def _on_notices(self, node: NodeId, notices: Notices) -> None:
+        """Use another node's notices for the groups of which the local replicas know too little."""
+        ahead = [notice for notice in notices.replicas if self._is_ahead(notice) and describes_group(notice)]
+        if ahead or self.local.uses_reports:
+            self.local.use_reports(reported_shards(self._board, self._roster.directory, self._is_ahead))
+        unknown = [
+            ChildShard(each.split_slot, each.group, each.start, each.end, each.split_revision)
+            for each in ahead
+            if each.group not in self.hosted and not self._has_state_for(each.start)
+        ]
+        if unknown and self._tasks is not None and not self._hosting.locked():
+            self._tasks.create_task(self.host_all(unknown))
+
+    def _is_ahead(self, notice: Notice) -> bool:
+        return self.local.is_behind(notice.group, notice.epoch)
+
+    def _has_state_for(self, key: bytes) -> bool:
+        """Return whether a local shard still holds `key`. It will then learn of any split of that key by itself."""
+        shards = (group for number, group in self.groups.items() if number != SYSTEM_GROUP)
+        return any(not group.lost and group.machine.key_range.has(key) for group in shards)
 
     # The groups call these methods. See `hosted_group.NodeServices`.
 
@@ -196,8 +250,20 @@ class Replicas:
     async def await_stores(self, children: Sequence[ChildShard]) -> None:
         await self._children.await_stores(children)
 
+    async def host_all(self, children: Sequence[ChildShard]) -> None:
+        for child in children:
+            await self._host(child)
+
+    def sources(self, group: int) -> Sources:
+        others = (node for node in self._roster.directory.admitted if node.id != self._roster.own.id)
+        notices = {node.replica_in(group): self._board.of_replica(node.id, group) or Notice() for node in others}
+        with_store = [replica for replica, notice in notices.items() if notice.has_store]
+        leaders = (replica for replica in with_store if notices[replica].serving)
+        return Sources(max(leaders, key=lambda replica: notices[replica].round, default=None), with_store)
+
     def refresh(self) -> None:
         self.local.refresh()
+        self._send_news()
 
     async def _host(self, child: ChildShard) -> HostedGroup:
         """Return the replica of a child shard, opening it if necessary."""
@@ -208,15 +274,15 @@ class Replicas:
                 hosted = await self._open(child.group)
                 self._tasks.create_task(hosted.run())
                 self.local.refresh()
-        return self.hosted[child.group]
-
-    async def _host_all(self, children: Sequence[ChildShard]) -> None:
-        for child in children:
-            await self._host(child)
+        hosted = self.hosted[child.group]
+        if child.configuration is not None:
+            hosted.group.configure(child.configuration)
+        return hosted
 
     async def retire(self) -> None:
         """Reject new requests, finish those in flight, and transfer all leaderships. `run` must still be running."""
         log.info("stopping")
+        self._mover.stop()
         deadline = self._clock.now() + STOP_GRACE_S
         await within(self._clock, deadline, self._gateway.close())
         for group in list(self.groups.values()):
@@ -235,12 +301,16 @@ class Replicas:
             hosted.store.close()
 
 
-def _log_leader_changes(group: Group) -> None:
-    """From now on, log each change of the group's leader that this node observes."""
+def _log_changes(group: Group) -> None:
+    """From now on, log each change of the group's leader or voters that this node observes."""
     logged: str | None = None
+    logged_epoch = group.replica.configuration.epoch
 
     def changed() -> None:
-        nonlocal logged
+        nonlocal logged, logged_epoch
+        if group.replica.configuration.epoch != logged_epoch:
+            logged_epoch, voters = group.replica.configuration.epoch, ", ".join(sorted(group.voters.values()))
+            log.info("voters", extra=fields(group=group.id, epoch=logged_epoch, nodes=voters))
         if group.leader_node != logged:
             logged = group.leader_node
             log.info("leader", extra=fields(group=group.id, node=logged, round=group.replica.ballot.round))

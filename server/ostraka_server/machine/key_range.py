@@ -17,7 +17,10 @@ from typing import Any, NamedTuple
 from ostraka.v1 import common_pb2
 from ostraka_server.commands.results import Rejected
 from ostraka_server.commands.spec import CommandSpec
+from ostraka_server.epochs import Configuration, encode_voters
+from ostraka_server.machine.configuration import recorded_configuration
 from ostraka_server.machine.records import MalformedRecord, decoded
+from ostraka_server.wire.record_pb2 import Birth
 from ostraka_server.wire.record_pb2 import Domain as Record
 
 _NAME = b"domain"
@@ -35,6 +38,8 @@ class ChildShard(NamedTuple):
     end: bytes
     revision: int
     """The revision of the parent and the child shard at their split. They share all history up to it."""
+    configuration: Configuration | None = None
+    """The epoch and the voters with which the child starts, or None if that is the first epoch."""
 
 
 def children_in(records: Mapping[bytes, bytes], group: int) -> tuple[ChildShard, ...]:
@@ -44,7 +49,20 @@ def children_in(records: Mapping[bytes, bytes], group: int) -> tuple[ChildShard,
 
 
 def _children(record: Any) -> tuple[ChildShard, ...]:
-    return tuple(ChildShard(each.slot, each.group, each.start, each.end, each.revision) for each in record.births)
+    return tuple(map(_child, record.births))
+
+
+def _child(record: Birth) -> ChildShard:
+    configuration = recorded_configuration(record.epoch, record.voters, record.slot) if record.epoch else None
+    return ChildShard(record.slot, record.group, record.start, record.end, record.revision, configuration)
+
+
+def _record_of(child: ChildShard) -> Birth:
+    record = Birth(slot=child.slot, group=child.group, start=child.start, end=child.end, revision=child.revision)
+    if child.configuration is not None:
+        record.epoch = child.configuration.epoch
+        record.voters.extend(encode_voters(child.configuration.voters))
+    return record
 
 
 class KeyRange:
@@ -84,8 +102,7 @@ class KeyRange:
             return {}
         self._changed = False
         record = Record(group=self.group, start=self.start, end=self.end, began=self.began, parent=self.parent)
-        for child in self.children:
-            record.births.add(**child._asdict())
+        record.births.extend(map(_record_of, self.children))
         return {_NAME: record.SerializeToString()}
 
     @property
@@ -111,12 +128,15 @@ class KeyRange:
         """Return whether the key belongs to this shard."""
         return self.start <= key and (not self.end or key < self.end)
 
-    def split(self, slot: int, group: int, at: bytes, revision: int) -> bool:
-        """Move the keys from `at` on to a new shard. Return False if the split is invalid."""
+    def split(
+        self, slot: int, group: int, at: bytes, revision: int, configuration: Configuration | None = None
+    ) -> bool:
+        """Move the keys from `at` on to a new shard with the same voters. Return False if the split is invalid."""
         taken = {self.group, self.parent, *(child.group for child in self.children)}
         if group in taken or at <= self.start or not self.has(at):
             return False
-        self.children = (*self.children, ChildShard(slot, group, at, self.end, revision))
+        inherited = None if configuration is None else configuration._replace(began=slot)
+        self.children = (*self.children, ChildShard(slot, group, at, self.end, revision, inherited))
         self.end, self.has_all_keys, self._changed = at, False, True
         return True
 

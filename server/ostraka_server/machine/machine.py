@@ -28,8 +28,10 @@ from ostraka_server.commands.results import (
 )
 from ostraka_server.commands.spec import CommandSpec, CrossShard
 from ostraka_server.commands.txn_validation import needs_leases
+from ostraka_server.epochs import SEAL_TAG, Configuration, next_configuration
 from ostraka_server.levels import Level
 from ostraka_server.machine.claims import Claim, claims_in
+from ostraka_server.machine.configuration import StoredConfiguration
 from ostraka_server.machine.entry import decode_entry
 from ostraka_server.machine.key_range import KeyRange
 from ostraka_server.machine.lease.leases import LEASES_MAX
@@ -73,9 +75,10 @@ class Machine:
         """The leases and locks. Callers must not modify them."""
         self._participant = Participant(group, self._layers, self.lessor, self.staging, self.rows_at)
         leases, locks = self.lessor.leases, self.lessor.locks
-        self._records = Records(
-            base.records(), (self.key_range, self._history, self._times, self._sessions, leases, locks, self.staging)
-        )
+        self._configuration = StoredConfiguration()
+        parts = self.key_range, self._history, self._times, self._sessions, leases, locks, self.staging
+        self._records = Records(base.records(), (*parts, self._configuration))
+        self._configuration.begin_after(self.key_range.began)
         self._applied_slot, self._revision, self._digest, self._level = state
         self._flushed_slot = self._flushing_slot = state.applied_slot
         self._flushed_compact_revision = self._flushing_compact_revision = self._history.compact_revision
@@ -144,6 +147,11 @@ class Machine:
         """The shard's feature level: the version number that determines which commands it accepts during an upgrade."""
         return self._level
 
+    @property
+    def configuration(self) -> Configuration | None:
+        """The group's epoch and voters after the last applied entry, or None in the first epoch."""
+        return self._configuration.current
+
     def rebase(self, base: Base) -> None:
         """Read rows from `base` from now on. It must have the same contents as the checkpoint that it replaces."""
         self._layers.rebase(base)
@@ -176,14 +184,21 @@ class Machine:
         results = [self._execute(data, digest) for data in commands]
         if split is not None and self._level >= Level.SHARDS:
             self._split(slot, split, digest)
+        if payload.startswith(SEAL_TAG):
+            self._seal(slot, payload, digest)
         if self._revision != before:
             digest.revision_time(self._times.note(wall_ms, self._revision))
         self._applied_slot, self._digest = slot, digest.value()
         return results
 
     def _split(self, slot: int, split: Split, digest: StateDigest) -> None:
-        if self.key_range.split(slot, split.group, split.at, self._revision):
+        if self.key_range.split(slot, split.group, split.at, self._revision, self.configuration):
             digest.split(split.group, split.at)
+
+    def _seal(self, slot: int, payload: bytes, digest: StateDigest) -> None:
+        if (configuration := next_configuration(self._configuration.epoch, slot, payload)) is not None:
+            self._configuration.enter(configuration)
+            digest.seal(configuration)
 
     def _execute(self, data: bytes, digest: StateDigest) -> Result:
         result: Result

@@ -8,6 +8,7 @@ from itertools import chain
 from struct import Struct, pack
 
 from ostraka.v1 import common_pb2
+from ostraka_server.epochs import Configuration
 from ostraka_server.values import Row
 
 DIGEST_BYTES = 16
@@ -30,6 +31,8 @@ _LEASE = Struct("<cQQ")
 _LOCK = Struct("<cI8pQQ")
 _TOKEN_BASE = Struct("<cQ")
 _SPLIT = Struct("<cII")
+_SEAL = Struct("<cII")
+_VOTER = Struct("<QI")
 _STAGE = Struct("<c8pI")
 
 
@@ -103,6 +106,12 @@ class StateDigest:
     def split(self, group: int, at: bytes) -> None:
         """Hash a split that moves the keys from `at` on to another shard."""
         self._hash.update(_SPLIT.pack(b"/", group, len(at)) + at)
+
+    def seal(self, configuration: Configuration) -> None:
+        """Hash a seal, by the epoch and the voters that follow it."""
+        self._hash.update(_SEAL.pack(b"V", configuration.epoch, len(configuration.voters)))
+        for replica, node in sorted(configuration.voters.items()):
+            self._hash.update(_VOTER.pack(replica, len(name := node.encode())) + name)
 
     def stage(self, change: bytes, name: bytes) -> None:
         """Hash a step of a cross-shard transaction's two-phase commit."""

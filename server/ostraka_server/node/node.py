@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Mapping, Sequence
 from functools import partial
 from typing import Protocol
 
@@ -168,7 +168,12 @@ class Node:
             random=self.surroundings.random,
         )
         await replicas.open()
-        deliver = partial(self.remote.receive, replicas.driver.receive)
+
+        def receive(node: str, messages: Sequence[bytes]) -> None:
+            if (sender := self.roster.directory.named(node)) is not None:
+                replicas.receive(sender, messages)
+
+        deliver = partial(self.remote.receive, receive)
         self.handshake.serve(replicas.log, replicas.groups.values(), deliver)
         return replicas
 

@@ -5,7 +5,8 @@ and sends it to all nodes. Every node compares the digests, so the result does n
 
 Rule 1: only digests of the same group at the same slot are compared.
 Rule 2: a replica is judged by its most recent digest. The result stands until it sends another, even if it is down.
-Rule 3: if a majority of the replicas has the same digest, exactly the replicas with another digest have diverged.
+Rule 3: if a majority of the voters has the same digest, exactly the replicas with another digest have diverged. A
+learner is judged but not counted, because it may have copied the state of a replica that has diverged.
 Rule 4: if digests differ and none has a majority, the mismatch is reported for all of them, except if the replicas that
 differ are already known to have diverged.
 """
@@ -51,7 +52,7 @@ class DigestCheck:
 
     def __init__(self, group: Group) -> None:
         self._group = group
-        self._node = group.members[group.replica.id]
+        self._node = group.names[group.replica.id]
         self._rounds: dict[int, _Round] = {}
         self._unjudged: dict[str, int] = {}
         """The slot of each node's most recent digest, until that digest has been compared with a majority."""
@@ -63,7 +64,7 @@ class DigestCheck:
     @property
     def nodes(self) -> list[str]:
         """The nodes that have a replica of the group."""
-        return sorted(self._group.members.values())
+        return sorted(set(self._group.names.values()))
 
     def start_round(self) -> int | None:
         """If this replica leads, request its own state digest at the last proposed slot and return that slot."""
@@ -105,6 +106,9 @@ class DigestCheck:
 
     def compare(self, now: float) -> None:
         """Update `mismatches`. Call this periodically too, because a mismatch without a majority is reported late."""
+        for removed in (self.mismatches.keys() | self._unjudged.keys()).difference(self._group.names.values()):
+            self.mismatches.pop(removed, None)
+            self._unjudged.pop(removed, None)
         for node, slot in tuple(self._unjudged.items()):
             round_ = self._rounds.get(slot)
             if round_ is None or self._judge(node, slot, round_, now):
@@ -115,9 +119,11 @@ class DigestCheck:
 
         Return whether there was a majority to compare it with.
         """
-        digests = round_.digests
-        ((commonest, votes),) = Counter(digests.values()).most_common(1)
-        if votes >= self._group.replica.quorum:
+        digests, group = round_.digests, self._group
+        voters = {group.names.get(replica) for replica in group.voters}
+        counts = Counter(digest for each, digest in digests.items() if each in voters)
+        commonest, votes = counts.most_common(1)[0] if counts else (b"", 0)
+        if votes >= group.replica.quorum:
             if digests[node] == commonest:
                 self._clear(node, slot)
             else:

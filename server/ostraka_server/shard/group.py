@@ -6,7 +6,7 @@ done.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Protocol
 
 from ostraka.clock import Clock, WallClock
@@ -15,10 +15,10 @@ from ostraka_server.calls.call import Call
 from ostraka_server.calls.responses import ReplyBuilder, needs_other_shards
 from ostraka_server.commands.results import Result
 from ostraka_server.disk.store import DamagedStore
-from ostraka_server.epochs import Voters
+from ostraka_server.epochs import SEAL_TAG, Configuration, Voters
 from ostraka_server.machine import Machine
 from ostraka_server.paxos import Ready, Replica
-from ostraka_server.paxos.messages import Message, Send
+from ostraka_server.paxos.messages import Fetch, Message, Send
 from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.budgets import ApplyBudget, MemoryBudget
 from ostraka_server.shard.proposals import Proposer
@@ -69,7 +69,7 @@ class Group:
         group: int,
         shard: int,
         replica: Replica,
-        members: dict[ReplicaId, str],
+        names: Mapping[ReplicaId, str],
         machine: Machine,
         replies: ReplyBuilder,
         host: GroupHost,
@@ -89,10 +89,11 @@ class Group:
         self.id = group
         self.shard = shard
         self.replica = replica
-        self.members = members
+        self.names = names
+        """The node of every replica that can be reached, including this one. The mapping is live."""
         self.stats = GroupStats()
         self.listeners: list[Callable[[], None]] = []
-        """Called when the known leader changes, or when this replica starts or stops serving as the leader."""
+        """Called when the known leader or the voters change, or this replica starts or stops serving as the leader."""
         self._host = host
         self._replies = replies
         self._clock = clock
@@ -120,7 +121,7 @@ class Group:
         replica.may_lead = not self.lost
         self._inbox: list[tuple[ReplicaId, Message]] = []
         self._inbox_bytes = 0
-        self._announced = (replica.leader, replica.serving)
+        self._announced = (replica.leader, replica.serving, replica.configuration.epoch)
 
     @property
     def machine(self) -> Machine:
@@ -131,6 +132,16 @@ class Group:
     def lost(self) -> bool:
         """Whether the store is damaged, or older than the first entry of the log."""
         return self.applier.lost
+
+    @property
+    def has_own_store(self) -> bool:
+        """Whether the replica has state and keeps it in its own store, instead of that of its parent shard."""
+        return not (self.applier.lost or self.applier.borrows_store)
+
+    @property
+    def serves_reads(self) -> bool:
+        """Whether the replica may serve clients' reads. A learner does not, because it may lag without a bound."""
+        return not self.applier.lost and self.replica.is_voter
 
     @property
     def cluster(self) -> int:
@@ -145,13 +156,20 @@ class Group:
     @property
     def voters(self) -> Voters:
         """The voters of the latest epoch that this replica knows."""
-        return self.members
+        return self.replica.configuration.voters
+
+    members = voters
+
+    @property
+    def is_sealing(self) -> bool:
+        """Whether this replica leads and has proposed a seal, which is not decided yet."""
+        return self.replica.leadership is not None and self.replica.leadership.is_sealing
 
     @property
     def leader_node(self) -> str | None:
         """The node of the known leader."""
         leader = self.replica.leader
-        return None if leader is None else self.members[leader]
+        return None if leader is None else self.names.get(leader) or self.voters.get(leader)
 
     @property
     def queued_writes(self) -> int:
@@ -205,6 +223,26 @@ class Group:
         self.replica.campaign_now(self._clock.now())
         self._host.wake()
 
+    # Epochs
+
+    def set_peers(self, replicas: Iterable[ReplicaId]) -> None:
+        """Name the replicas of all admitted nodes. Those that are not voters are learners."""
+        self.replica.set_peers(replicas)
+        self._host.wake()
+
+    def configure(self, configuration: Configuration) -> None:
+        """Enter an epoch, unless the replica already knows a later one.
+
+        Only the first epoch of a child shard may be entered without its state (invariant 8 in `DESIGN.md`).
+        """
+        self.replica.configure(configuration, self._clock.now())
+        self._host.wake()
+
+    def enter_applied_epoch(self) -> None:
+        """Enter the epoch that the state machine has reached, if that state is in the replica's own store."""
+        if self.has_own_store and (configuration := self.machine.configuration) is not None:
+            self.configure(configuration)
+
     # The driver's side
 
     def receive(self, sender: ReplicaId, message: Message, size: int = 0) -> None:
@@ -250,17 +288,19 @@ class Group:
             self._resume_unblocked()
             self._waits.lead(now)
             self.proposer.propose_writes(now, self._waits.stamp)
-        self._reroute(self.read_index.step(now, lost=self.lost))
+        self._reroute(self.read_index.step(now, can_serve=self.serves_reads))
         if self._local:
             self._host.wake()  # The driver advances the scans only of groups that are awake.
         ready = self.replica.ready()
         self.applier.decided_through = self.replica.decided_through
+        if self.applier.lost:
+            ready.before_sync = self._without_useless_fetches(ready.before_sync)
         return ready
 
     def step_consensus(self, now: float) -> Sequence[Send]:
         """Process messages and timers while the disk is busy, and return the messages that need no sync."""
         self._process_inbox(now)
-        return self.replica.take_before_sync()
+        return self._without_useless_fetches(self.replica.take_before_sync())
 
     def step_scans(self) -> bool:
         """Advance the range reads that take several steps. Return whether any of them is unfinished."""
@@ -278,7 +318,8 @@ class Group:
     @property
     def has_changed(self) -> bool:
         """Whether `finish` must notify the listeners."""
-        return (self.replica.leader, self.replica.serving) != self._announced
+        replica = self.replica
+        return (replica.leader, replica.serving, replica.configuration.epoch) != self._announced
 
     def apply_durable(self, ready: Ready) -> None:
         """While `ready` is being synced, apply those of its decided entries that were already durable."""
@@ -293,7 +334,7 @@ class Group:
             self._reroute(self.read_index.pending.fail(number))
         if self.has_changed:
             self.stats.leaders += self.replica.leader not in (None, self._announced[0])
-            self._announced = (self.replica.leader, self.replica.serving)
+            self._announced = (self.replica.leader, self.replica.serving, self.replica.configuration.epoch)
             for listener in tuple(self.listeners):
                 listener()
 
@@ -307,8 +348,11 @@ class Group:
     def install(self, machine: Machine, now: float) -> None:
         """Continue with a machine that was created from a snapshot."""
         self.replica.may_lead = True
+        configuration = machine.configuration or self.replica.configuration
         if machine.applied_slot > self.replica.decided_through:
-            self.replica.install(machine.applied_slot, self.replica.configuration, now)
+            self.replica.install(machine.applied_slot, configuration, now)
+        else:
+            self.replica.configure(configuration, now)
         self.applier.replace_machine(machine)
         for call in self.proposer.writes.forget(machine.applied_slot):
             call.respond(errors.outcome_unknown(self.shard))
@@ -319,6 +363,12 @@ class Group:
     def _reroute(self, calls: Iterable[Call]) -> None:
         for call in calls:
             self._host.reroute(call)
+
+    def _without_useless_fetches(self, sends: list[Send]) -> list[Send]:
+        """Drop the fetches of a learner without state, which waits for its turn to copy a snapshot instead."""
+        if not self.lost or self.replica.is_voter or self.replica.configuration.epoch < self.replica.epoch:
+            return sends
+        return [send for send in sends if not isinstance(send.message, Fetch)]
 
     def _process_inbox(self, now: float) -> None:
         inbox, self._inbox, self._inbox_bytes = self._inbox, [], 0
@@ -342,6 +392,8 @@ class Group:
             if self.read_index.readers(self._clock.now()) and self._waits.unblocks_reads(carried):
                 self._announce_decided()
         self._waits.on_applied(carried)
+        if entry.payload.startswith(SEAL_TAG):
+            self.enter_applied_epoch()
 
     def _reply_to_writes(self, calls: Sequence[Call], results: Sequence[Result]) -> None:
         ballot_round = self.replica.ballot.round

@@ -21,6 +21,7 @@ from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.disk.store import DamagedStore
+from ostraka_server.epochs import Voters, encode_seal
 from ostraka_server.levels import Level
 from ostraka_server.machine import Machine
 from ostraka_server.paxos import Replica
@@ -227,6 +228,26 @@ class Proposer:
         self.propose_empty()
         return True
 
+    def pause(self) -> None:
+        """Propose nothing except a seal until `resume` is called or the leadership ends. Writes stay queued."""
+        self._replica.pause_proposals(True)
+        self._replica.announce_decided(self._clock.now())  # Learners then fetch the last entries before the seal.
+        self._wake()
+
+    def resume(self) -> None:
+        """End a pause."""
+        self._replica.pause_proposals(False)
+        self._wake()
+
+    def seal(self, voters: Voters) -> bool:
+        """Propose to end the epoch and to continue with these voters. Return whether it was proposed."""
+        leadership = self._replica.leadership
+        if leadership is None or not leadership.may_seal or self._applier.machine.level < Level.MEMBERSHIP:
+            return False
+        self._propose(self._clock.now(), seal=encode_seal(self._replica.epoch, voters))
+        self._wake()
+        return True
+
     def propose_empty(self) -> None:
         """Propose an empty entry. With the first entry after a split, each shard drops the other shard's state."""
         if self._replica.has_room:
@@ -242,9 +263,10 @@ class Proposer:
         calls: Sequence[Call] = (),
         level: int = 0,
         split: Split | None = None,
+        seal: bytes = b"",
     ) -> int:
         self._sequence += 1
-        payload = EntryPayload(
+        entry = EntryPayload(
             format=level or self._applier.machine.level,
             proposer=self._replica.id,
             round=self._replica.ballot.round,
@@ -253,7 +275,8 @@ class Proposer:
             group_ms=group_ms,
             commands=commands,
             split=split,
-        ).SerializeToString()
+        )
+        payload = seal + entry.SerializeToString()
         slot = self._replica.propose(payload, now)
         assert slot is not None, "the caller must check that the proposal window has room"
         self.writes.proposed(slot, payload, calls)

@@ -62,7 +62,7 @@ async def _until_leader(group: Group, target: ReplicaId, clock: Clock, deadline:
 
 
 async def hand_over(group: Group, clock: Clock) -> None:
-    """Try to transfer leadership to each other replica in order, until this replica no longer leads."""
+    """Try to transfer leadership to each other voter in order, until this replica no longer leads."""
     while group.leads and group.replica.others:
         for target in group.replica.others:
             await transfer(group, target, clock, clock.now() + 2 * group.replica.config.election_timeout_s)

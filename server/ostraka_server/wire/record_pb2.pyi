@@ -10,6 +10,7 @@ from google.protobuf.internal import containers as _containers
 from ostraka.v1 import common_pb2 as _common_pb2
 from ostraka.v1 import kv_pb2 as _kv_pb2
 from ostraka.v1 import transaction_pb2 as _transaction_pb2
+from ostraka_server.wire import entry_pb2 as _entry_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -99,12 +100,18 @@ class Birth(_message.Message):
     START_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    VOTERS_FIELD_NUMBER: _builtins.int
     slot: _builtins.int
     group: _builtins.int
     start: _builtins.bytes
     end: _builtins.bytes
     revision: _builtins.int
     """The revision of both shards at the time of the split."""
+    epoch: _builtins.int
+    """The epoch and the voters with which the child starts. Both are absent in the first epoch."""
+    @_builtins.property
+    def voters(self) -> _containers.RepeatedCompositeFieldContainer[_entry_pb2.Voter]: ...
     def __init__(
         self,
         *,
@@ -113,14 +120,47 @@ class Birth(_message.Message):
         start: _builtins.bytes = ...,
         end: _builtins.bytes = ...,
         revision: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        voters: _abc.Iterable[_entry_pb2.Voter] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "group", b"group", "revision", b"revision", "slot", b"slot", "start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "epoch", b"epoch", "group", b"group", "revision", b"revision", "slot", b"slot", "start", b"start", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Birth: _TypeAlias = Birth  # noqa: Y015
+
+@_typing.final
+class Configuration(_message.Message):
+    """The record `configuration`, from feature level 10 on. A group without it is in the first epoch, whose voters are the
+    founders.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EPOCH_FIELD_NUMBER: _builtins.int
+    VOTERS_FIELD_NUMBER: _builtins.int
+    BEGAN_FIELD_NUMBER: _builtins.int
+    epoch: _builtins.int
+    began: _builtins.int
+    """The slot of the seal that began the epoch. A child shard may have the record of its parent."""
+    @_builtins.property
+    def voters(self) -> _containers.RepeatedCompositeFieldContainer[_entry_pb2.Voter]: ...
+    def __init__(
+        self,
+        *,
+        epoch: _builtins.int = ...,
+        voters: _abc.Iterable[_entry_pb2.Voter] | None = ...,
+        began: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["began", b"began", "epoch", b"epoch", "voters", b"voters"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Configuration: _TypeAlias = Configuration  # noqa: Y015
 
 @_typing.final
 class Moments(_message.Message):

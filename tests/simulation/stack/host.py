@@ -231,7 +231,8 @@ class Host:
 
     def overtake(self, source: Host, frame: Frame) -> None:
         if self.serves:
-            self.up.replicas.driver.receive(source.name, frame.messages)
+            if (sender := self.up.node.roster.directory.named(source.name)) is not None:
+                self.up.replicas.receive(sender, frame.messages)
             for request in frame.requests:
                 if request.internal:
                     self.up.gateway.serve(request, lambda reply: None)

@@ -7,22 +7,27 @@ offer has the same digest, the transfer continues where it stopped.
 Rule 3. An offer with another digest is accepted only if the current transfer has not progressed.
 Rule 4. A stalled transfer is discarded once the replica no longer needs it, because other groups may need its disk
 space.
+Rule 5. A replica without state asks the leader if it knows one, because only the sender keeps the entries that follow
+its snapshot, and the receiver fetches them from the leader.
+Rule 6. A learner waits for its turn, and limits its rate (`copy_queue.py`). A voter does neither.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
-from itertools import cycle
+from math import inf
+from typing import NamedTuple
 
 from ostraka.clock import Clock
 from ostraka_server.disk.store import ConnectionFactory, Image, Owner, StoreError, complete
 from ostraka_server.logging_setup import fields
 from ostraka_server.runner import Runner
 from ostraka_server.shard.group import Group
+from ostraka_server.shard.snapshots.copy_queue import CopyQueue
 from ostraka_server.shard.snapshots.messages import (
     Chunk,
     OfferSnapshot,
@@ -35,6 +40,9 @@ from ostraka_server.values import ReplicaId
 
 REQUEST_INTERVAL_S = 1.0
 """How often a replica that has no usable store requests a snapshot."""
+
+REQUESTS_PER_SOURCE = 30
+"""The number of requests without an offer after which a replica asks another node than the leader."""
 
 STALLED_S = 2.0
 """A snapshot transfer is stalled if no message has arrived for this long."""
@@ -58,6 +66,13 @@ class _Transfer:
     has_progressed: bool = False
 
 
+class Sources(NamedTuple):
+    """The replicas that can send a snapshot, according to their notices."""
+
+    leader: ReplicaId | None = None
+    with_store: Sequence[ReplicaId] = ()
+
+
 class SnapshotSink:
     """Receives the snapshots of one group."""
 
@@ -71,10 +86,14 @@ class SnapshotSink:
         send: Callable[[ReplicaId, SnapshotMessage], None],
         install: Callable[[Image, int], Awaitable[bool]],
         space: Space,
+        *,
+        copies: CopyQueue | None = None,
+        sources: Callable[[], Sources] = Sources,
     ) -> None:
         """Create the receiver of one group's snapshots.
 
         `install` installs a received snapshot, and returns False if the replica now leads or needs a later state.
+        By default, the receiver shares no limits with other groups and knows no notices.
         """
         self._group = group
         self._store = store
@@ -87,7 +106,9 @@ class SnapshotSink:
         self._set_aside = ExitStack()  # The disk space that is reserved for the transfer.
         self._too_large: bytes | None = None  # The digest of the last offer that did not fit on the disk.
         self._inbox: asyncio.Queue[tuple[ReplicaId, Delivery] | None] = asyncio.Queue(MESSAGES_MAX)
-        self._others = cycle(group.replica.others)
+        self._copies = copies or CopyQueue(inf, clock)
+        self._sources = sources
+        self._requests = self._unanswered = 0
         self._transfer: _Transfer | None = None
         self.installed = 0
         self.refused = 0
@@ -133,12 +154,30 @@ class SnapshotSink:
             self._inbox.put_nowait(None)
 
     def request_snapshot(self) -> None:
-        """While the store is unusable, keep requesting a snapshot from the leader, or else from each replica."""
-        if self._group.lost and self._group.replica.others:
-            leader = self._group.replica.leader
-            to = next(self._others) if leader is None else leader
-            self._send(to, WantSnapshot(self._group.replica.ballot, self._group.needs_through))
+        """Keep requesting a snapshot for as long as the store is unusable."""
+        self._request()
+        if self._group.lost:
             self._clock.call_at(self._clock.now() + REQUEST_INTERVAL_S, self.request_snapshot)
+
+    def _request(self) -> None:
+        """Request a snapshot once, if the replica needs one and has its turn."""
+        replica = self._group.replica
+        source = self._choose_source() if self._group.lost else None
+        if source is None or replica.is_voter:
+            self._copies.remove(self._request)
+        if source is not None and (replica.is_voter or self._copies.has_turn(self._request)):
+            self._requests += 1
+            self._unanswered += 1
+            self._send(source, WantSnapshot(replica.ballot, self._group.needs_through))
+
+    def _choose_source(self) -> ReplicaId | None:
+        """Return the leader unless it has long failed to respond. Without a leader, return each candidate in turn."""
+        replica, reported = self._group.replica, self._sources()
+        if (leader := replica.leader or reported.leader) is not None:
+            ranked = [leader, *(each for each in reported.with_store if each != leader)]
+            return ranked[self._unanswered // REQUESTS_PER_SOURCE % len(ranked)]
+        candidates = replica.peers if replica.is_voter else reported.with_store  # Older releases send no notices.
+        return candidates[self._requests % len(candidates)] if candidates else None
 
     def _needs(self, offer: OfferSnapshot) -> bool:
         return not self._group.replica.leads and offer.slot >= self._group.needs_through and offer.size > 0
@@ -147,6 +186,7 @@ class SnapshotSink:
         transfer = self._transfer
         if not self._needs(offer):
             return
+        self._unanswered -= self._unanswered % REQUESTS_PER_SOURCE
         if transfer is not None and transfer.has_progressed:
             transfer.has_progressed = False
             return
@@ -176,6 +216,8 @@ class SnapshotSink:
         transfer.received += len(chunk.data)
         self.received_bytes += len(chunk.data)
         transfer.has_progressed = True
+        if not self._group.replica.is_voter:
+            await self._copies.throttle(self._request, len(chunk.data))
         if transfer.offer.ballot == self._group.replica.ballot:
             await self._continue(transfer)
 
@@ -189,6 +231,8 @@ class SnapshotSink:
         if await self._complete(transfer) and await self._install(transfer.image, offer.slot):
             self.installed += 1
             log.info("snapshot installed", extra=fields(group=self._group.id, slot=offer.slot))
+            self._unanswered = 0
+            self._copies.remove(self._request)
         else:
             await self._runner.run(transfer.image.remove)
 

@@ -1,0 +1,203 @@
+"""Moves the groups that this node leads to other voters, by proposing a seal once that is safe.
+
+The leader of the system group repeats the moves that it wants with its notices, so nothing here is stored. The rules
+are numbered in `DESIGN.md`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Iterable, Mapping
+from math import inf
+
+from ostraka.clock import Clock
+from ostraka_server.epochs import Voters
+from ostraka_server.levels import Level
+from ostraka_server.logging_setup import fields
+from ostraka_server.membership.directory import NodeId, State
+from ostraka_server.membership.notices import NoticeBoard
+from ostraka_server.membership.roster import Roster
+from ostraka_server.paxos.quorum import majority
+from ostraka_server.shard.group import Group
+from ostraka_server.shard.transfer import transfer
+from ostraka_server.values import ReplicaId
+from ostraka_server.wire.membership_pb2 import Notice, Notices
+
+CHECK_INTERVAL_S = 0.05
+"""How often a leader checks whether a requested move can proceed."""
+
+DRAIN_INTERVAL_S = 0.002
+"""How often a leader that has paused its proposals checks whether it has applied all of them."""
+
+SILENCE_MAX_S = 1.2
+"""A node counts as unreachable if it has sent no notices for this long."""
+
+SEALING = "a quorum of the current voters to accept the change"
+
+log = logging.getLogger("ostraka.group")
+
+
+class DecidedSlots:
+    """Recent samples of a leader's last decided slot, from which the lag of other replicas is measured in seconds."""
+
+    def __init__(self, kept_s: float) -> None:
+        self._kept_s = kept_s
+        self._samples: deque[tuple[float, int]] = deque()
+
+    def add(self, now: float, slot: int) -> None:
+        """Record that `slot` is the last decided slot now."""
+        self._samples.append((now, slot))
+        while self._samples[0][0] < now - self._kept_s:
+            self._samples.popleft()
+
+    def at(self, when: float) -> int:
+        """Return the first sample from `when` on, which includes every slot that was decided by then."""
+        return next(slot for sampled_at, slot in self._samples if sampled_at >= when)
+
+
+class Mover:
+    """Performs the requested moves of the groups that this node leads."""
+
+    def __init__(self, groups: Mapping[int, Group], roster: Roster, board: NoticeBoard, clock: Clock) -> None:
+        """Create the mover of one node. `groups` is a live mapping by group number."""
+        self.waits_for: dict[int, str] = {}
+        """What each move in progress is waiting for, by group. The text completes the phrase "waiting for"."""
+        self._groups = groups
+        self._roster = roster
+        self._board = board
+        self._clock = clock
+        self._heard_at: dict[NodeId, float] = {}
+        self._has_requests = asyncio.Event()
+        self._is_stopped = False
+        board.listeners.append(self._on_notices)
+
+    async def run(self) -> None:
+        """Start each requested move, until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                await self._has_requests.wait()
+                self._has_requests.clear()
+                for number, group in self._groups.items():
+                    if number not in self.waits_for and self._requested_voters(group):
+                        self.waits_for[number] = ""
+                        tasks.create_task(self._move(group))
+
+    def stop(self) -> None:
+        """Propose no further seals, because the node is giving up its leaderships."""
+        self._is_stopped = True
+
+    def _on_notices(self, node: NodeId, notices: Notices) -> None:
+        self._heard_at[node] = self._clock.now()
+        if notices.moves:
+            self._has_requests.set()
+
+    def _requested_voters(self, group: Group) -> Voters:
+        """Return the next voters if this replica leads and is asked to end its epoch. Otherwise return none."""
+        if self._is_stopped or not group.replica.serving:
+            return {}
+        version = self._roster.directory.version
+        requests = [each for _, each in self._board.current() if each.moves and each.directory_version >= version]
+        for move in max(requests, key=lambda each: each.directory_version, default=Notices()).moves:
+            if (move.group, move.epoch) == (group.id, group.replica.epoch):
+                voters = {voter.replica: voter.node for voter in move.voters}
+                return {} if voters.keys() == group.voters.keys() else voters
+        return {}
+
+    async def _move(self, group: Group) -> None:
+        """Work on the group's move for as long as it is requested and this replica leads."""
+        config = group.replica.config
+        decided = DecidedSlots(SILENCE_MAX_S + config.election_timeout_s)
+        may_transfer = True
+        while voters := self._requested_voters(group):
+            self.waits_for[group.id] = self._obstacle(group, voters, decided)
+            if not self.waits_for[group.id]:
+                if may_transfer and (successor := self._successor(group, voters, decided)) is not None:
+                    may_transfer = False  # Each attempt pauses writes, and the seal does not depend on it.
+                    await transfer(group, successor, self._clock, self._clock.now() + config.election_timeout_s)
+                else:
+                    await self._seal(group, decided)
+            await self._clock.sleep(CHECK_INTERVAL_S)
+        del self.waits_for[group.id]
+
+    def _successor(self, group: Group, voters: Voters, decided: DecidedSlots) -> ReplicaId | None:
+        """If this replica is being removed, return a voter that stays and can take over."""
+        if group.replica.id in voters:
+            return None
+        staying = (each for each in group.replica.others if each in voters)
+        return next((each for each in staying if not self._why_behind(group, each, decided)), None)
+
+    async def _seal(self, group: Group, decided: DecidedSlots) -> None:
+        """Pause proposals, apply every earlier slot, and propose the seal if nothing prevents it even then."""
+        leadership = group.replica.leadership
+        assert leadership is not None
+        group.proposer.pause()
+        try:
+            while group.replica.leadership is leadership and group.machine.applied_slot + 1 < leadership.next_slot:
+                await self._clock.sleep(DRAIN_INTERVAL_S)
+            voters = self._requested_voters(group) if group.replica.leadership is leadership else {}
+            if voters and not self._obstacle(group, voters, decided) and group.proposer.seal(voters):
+                names = ", ".join(sorted(voters.values()))
+                log.info("changing voters", extra=fields(group=group.id, epoch=leadership.ballot.epoch, to=names))
+                self.waits_for[group.id] = SEALING
+                self._board.on_news()
+        finally:
+            group.proposer.resume()
+
+    def _obstacle(self, group: Group, voters: Voters, decided: DecidedSlots) -> str:
+        """Return what the move to `voters` must wait for, or "" if the seal may be proposed."""
+        decided.add(self._clock.now(), group.replica.decided_through)
+        if group.is_sealing:
+            return SEALING
+        if not group.has_own_store:
+            return "the leader to finish copying its store"
+        if group.machine.level < Level.MEMBERSHIP:
+            return f"the upgrade to feature level {Level.MEMBERSHIP.value}"
+        behind = {}
+        for replica, name in voters.items():
+            is_new = replica not in group.voters
+            if is_new and not self._is_active(group, replica):
+                return f"the leader's node directory to list node {name} as active"
+            if why := self._why_behind(group, replica, decided):
+                behind[replica] = f"node {name} to {why}"
+                if is_new:
+                    return behind[replica]
+        if len(voters) - len(behind) < majority(len(voters)):
+            return " or ".join(behind.values())
+        return self._uncopied_child(group)
+
+    def _is_active(self, group: Group, replica: ReplicaId) -> bool:
+        node = self._roster.directory.node(replica)
+        return node is not None and node.state is State.ACTIVE and node.replica_in(group.id) == replica
+
+    def _why_behind(self, group: Group, replica: ReplicaId, decided: DecidedSlots) -> str:
+        """Return what a replica must do before it could take part in the next epoch without delay, or ""."""
+        if replica == group.replica.id:
+            return ""
+        notice, heard_at = self._notice(replica, group.id)
+        if heard_at < self._clock.now() - SILENCE_MAX_S:
+            return "respond"
+        if not notice.has_store:
+            return "receive a snapshot"
+        needed = decided.at(heard_at - group.replica.config.election_timeout_s)
+        return "catch up" if notice.round != group.replica.ballot.round or notice.applied_slot < needed else ""
+
+    def _uncopied_child(self, group: Group) -> str:
+        """Describe a child shard of this epoch for which no quorum of the voters has a store, or return ""."""
+        for child in group.machine.key_range.children:
+            if child.slot > group.replica.configuration.began:
+                lacking = sorted(self._without_store(group.voters, child.group))
+                if len(group.voters) - len(lacking) < group.replica.quorum:
+                    return f"node {' or '.join(lacking)} to copy shard {child.group}, which was split from this shard"
+        return ""
+
+    def _without_store(self, voters: Voters, group: int) -> Iterable[str]:
+        return (name for replica, name in voters.items() if not self._notice(replica, group)[0].has_store)
+
+    def _notice(self, replica: ReplicaId, group: int) -> tuple[Notice, float]:
+        """Return the notice of a replica's node about a group, which may be empty, and when that node last reported."""
+        node = self._roster.directory.node(replica)
+        if node is None:
+            return Notice(), -inf
+        return self._board.of_replica(node.id, group) or Notice(), self._heard_at.get(node.id, -inf)

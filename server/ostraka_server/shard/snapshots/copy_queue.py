@@ -1,0 +1,58 @@
+"""Limits the snapshots that a node's learners receive, so that copying a whole cluster does not slow down requests."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import islice
+
+from ostraka.clock import Clock
+
+COPIES_MAX = 2
+"""The number of learners on one node that request a snapshot at the same time."""
+
+TURN_S = 15.0
+"""A copy that makes no progress for this long moves to the end of the queue."""
+
+Copy = Callable[[], object]
+"""Identifies a copy, and is called when its turn has come."""
+
+
+class CopyQueue:
+    """The learners of one node that need a snapshot, in order, and the bandwidth that they share."""
+
+    def __init__(self, bytes_per_s: float, clock: Clock) -> None:
+        self._bytes_per_s = bytes_per_s
+        self._clock = clock
+        self._progressed_at: dict[Copy, float] = {}
+        self._busy_until = clock.now()
+
+    def has_turn(self, copy: Copy) -> bool:
+        """Return whether a copy may request its snapshot now. It is added to the queue if necessary."""
+        now = self._clock.now()
+        progressed_at = self._progressed_at.setdefault(copy, now)
+        if copy in self._active and now >= progressed_at + TURN_S:
+            self.remove(copy)
+            self._progressed_at[copy] = now
+        return copy in self._active
+
+    def remove(self, copy: Copy) -> None:
+        """Remove a copy if it is in the queue, and start the next one."""
+        before = self._active
+        self._progressed_at.pop(copy, None)
+        for following in self._active:
+            if following not in before:
+                self._progressed_at[following] = self._clock.now()
+                following()
+
+    async def throttle(self, copy: Copy, received_bytes: int) -> None:
+        """Record that a copy has received a chunk, and wait until it may request the next one."""
+        now, duration_s = self._clock.now(), received_bytes / self._bytes_per_s
+        self._busy_until = max(self._busy_until + duration_s, now)  # The time that the chunk took to arrive counts.
+        if copy in self._progressed_at:
+            self._progressed_at[copy] = self._busy_until
+        if self._busy_until > now:
+            await self._clock.sleep(self._busy_until - now)
+
+    @property
+    def _active(self) -> list[Copy]:
+        return list(islice(self._progressed_at, COPIES_MAX))
