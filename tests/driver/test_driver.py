@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
@@ -334,8 +335,9 @@ async def test_messages_that_are_not_what_they_claim_are_dropped(clock: VirtualC
     turner.driver.receive(peer(2), [codec.encode(1, 2, 8, heartbeat)])  # another's replica
     turner.driver.receive(peer(3), [codec.encode(1, 2, 1, heartbeat)])  # n3 speaks for n2
     turner.driver.receive(peer(2), [codec.encode(1, 88, 1, heartbeat)])  # an unknown replica
+    turner.driver.receive(replace(peer(4), name="n2"), [codec.encode(1, 2, 1, heartbeat)])  # another node named n2
     await turns()
-    assert turner.driver.rejected_messages == 5
+    assert turner.driver.rejected_messages == 6
     assert turner.group.leader_node is None
     await turner.hear(2, heartbeat)
     assert turner.group.leader_node == "n2"

@@ -19,7 +19,14 @@ from ostraka_server.shard.snapshots.messages import (
     SnapshotMessage,
     WantSnapshot,
 )
-from ostraka_server.shard.snapshots.sink import MESSAGES_MAX, REQUEST_INTERVAL_S, STALLED_S, SnapshotSink
+from ostraka_server.shard.snapshots.sink import (
+    MESSAGES_MAX,
+    REQUEST_INTERVAL_S,
+    REQUESTS_PER_SOURCE,
+    STALLED_S,
+    SnapshotSink,
+    Sources,
+)
 from ostraka_server.values import NO_BALLOT, ReplicaId
 from tests.client.virtual_time import VirtualClock, virtual_time
 from tests.shard.receiving import FailingRunner, InlineRunner, answers, with_room
@@ -131,3 +138,23 @@ async def test_a_transfer_that_has_ceased_gives_its_room_back_once_it_is_not_nee
     await clock.sleep(2 * STALLED_S)
     assert space.has_room(1000)
     running.cancel()
+
+
+@virtual_time
+async def test_another_replica_with_a_store_is_asked_if_the_leader_never_offers(clock):
+    group, owner, asked = new_group(), Owner("c", "n1", 1), []
+    group.applier.lose()
+    sink = SnapshotSink(
+        group,
+        MemoryFactory(),
+        owner,
+        InlineRunner(),
+        clock,
+        lambda to, message: asked.append(to),
+        _never,
+        with_room(clock, 0),
+        sources=lambda: Sources(leader=3, with_store=(2, 3)),
+    )
+    sink.request_snapshot()
+    await clock.sleep((REQUESTS_PER_SOURCE + 0.5) * REQUEST_INTERVAL_S)
+    assert asked == [3] * REQUESTS_PER_SOURCE + [2]

@@ -1,0 +1,168 @@
+"""The replicas of several nodes on virtual time. The test plays the control plane, and the network has no delay."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from random import Random
+
+from ostraka_server.config import Limits
+from ostraka_server.disk.directory.data_directory import cluster_id
+from ostraka_server.disk.directory.storage import open_log
+from ostraka_server.driver import codec
+from ostraka_server.epochs import encode_voters
+from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.gateway.routing import FIRST_GROUP
+from ostraka_server.hosting.replicas import Replicas
+from ostraka_server.levels import Level
+from ostraka_server.membership.directory import Directory, NodeRecord
+from ostraka_server.membership.notices import NoticeBoard
+from ostraka_server.membership.roster import Roster
+from ostraka_server.paxos.formation import Announcement, Identity, Stage
+from ostraka_server.wire.membership_pb2 import Move
+from tests.gateway.wiring import OtherNodes, connect
+from tests.shard.one_node import CONFIG, Disk, run_all
+from tests.shard.script import StoppedWall
+
+NOTICE_INTERVAL_S = 0.1
+
+
+def identity_of(record):
+    return Identity(record.name, ((0, record.system_replica), (1, record.id)))
+
+
+class Node:
+    """One node, whose disk outlives its processes."""
+
+    def __init__(self, nodes, record):
+        self.record, self.disk, self.running = record, Disk(), None
+        self.sent = []
+        """The receiver and the message of everything that this node's replicas have sent."""
+        self._nodes = nodes
+        self._config = replace(CONFIG)
+        object.__setattr__(self._config, "node", record.name)  # Only the name matters here, not the addresses.
+        open_log(self._config, cluster_id(nodes.founders), self.disk, must_exist=False).close()
+
+    async def start(self):
+        clock = self._nodes.clock
+        self.roster, self.board = Roster(self.record, self._nodes.directory), NoticeBoard(clock)
+        self.gateway, self.remote = Gateway(node="n1", limits=Limits(), clock=clock), OtherNodes()
+        self.replicas = Replicas(
+            self._config,
+            Announcement(identity_of(self.record), Stage.STARTED, self._nodes.founders),
+            self.gateway,
+            self,
+            roster=self.roster,
+            board=self.board,
+            storage=self.disk,
+            clock=clock,
+            wall=StoppedWall(),
+            random=Random(self.record.id),
+        )
+        await self.replicas.open()
+        transactions = connect(self.gateway, self.replicas.local, clock, self.remote)
+        self.running = asyncio.create_task(run_all(self.replicas.run, transactions.run))
+
+    async def kill(self):
+        running, self.running = self.running, None
+        running.cancel()
+        (result,) = await asyncio.gather(running, return_exceptions=True)
+        assert isinstance(result, asyncio.CancelledError), result
+
+    def group(self, number=FIRST_GROUP):
+        return self.replicas.groups[number]
+
+    def notice(self, number=FIRST_GROUP):
+        return next(notice for notice in self.replicas.notices().replicas if notice.group == number)
+
+    def send(self, name, messages):
+        self.sent += [(to, message) for data in messages for _, _, to, message in codec.decode_all(data)]
+        receiver = self._nodes[self._nodes.directory.named(name).id]
+        if receiver.running and not self._nodes.drops(self, receiver):
+            asyncio.get_running_loop().call_soon(receiver.replicas.receive, self.record, messages)
+
+    async def call(self, command):
+        reply = asyncio.get_running_loop().create_future()
+        self.gateway.submit(command.SerializeToString(), 5000, reply.set_result)
+        return await reply
+
+
+class Nodes(dict):
+    """The nodes by ID. Node N has the replica ID N in the shards."""
+
+    def __init__(self, clock, founders):
+        records = [NodeRecord(number, 100 + number, f"n{number}") for number in range(1, founders + 1)]
+        self.clock, self.moves = clock, []
+        self.founders, self.directory = tuple(map(identity_of, records)), Directory.of_founders(records)
+        self.drops = lambda sender, receiver: False
+        """Returns whether replica messages between two nodes are lost. Notices are still delivered."""
+        super().__init__((record.id, Node(self, record)) for record in records)
+
+    @property
+    def running(self):
+        return [node for node in self.values() if node.running]
+
+    def leader(self, group=FIRST_GROUP):
+        hosts = (node for node in self.running if group in node.replicas.groups)
+        return next((node for node in hosts if node.group(group).replica.serving), None)
+
+    def change(self, record):
+        self.directory = self.directory.with_nodes(record)
+        for node in self.running:
+            node.roster.adopt(self.directory)
+
+    async def admit(self, number, name=None):
+        record = NodeRecord(number, 100 + number, name or f"n{number}")
+        node = self[number] = Node(self, record)
+        self.change(record)
+        await node.start()
+        return node
+
+    def request(self, voters, group=FIRST_GROUP, epoch=1):
+        """Request a move, in place of any earlier one."""
+        names = {self[each].record.replica_in(group): self[each].record.name for each in voters}
+        self.moves = [Move(group=group, epoch=epoch, voters=encode_voters(names))]
+
+    async def move(self, voters, group=FIRST_GROUP):
+        """Request a move, and wait until the next epoch has a serving leader."""
+        epoch = self.leader(group).group(group).replica.epoch
+        self.request(voters, group, epoch)
+        await self.until(lambda: (leader := self.leader(group)) and leader.group(group).replica.epoch > epoch)
+
+    async def until(self, condition, within_s=20.0):
+        deadline = self.clock.now() + within_s
+        while not condition():
+            for node in self.running:
+                assert not node.running.done(), node.running.exception()
+            assert self.clock.now() < deadline, "the condition was not met in time"
+            await self.clock.sleep(0.01)
+
+    async def exchange_notices(self):
+        while True:
+            for sender in self.running:
+                notices = sender.replicas.notices()
+                notices.moves.extend(self.moves if sender is self.running[0] else ())
+                for receiver in self.running:
+                    receiver.board.post(sender.record.id, notices)
+            await self.clock.sleep(NOTICE_INTERVAL_S)
+
+
+@asynccontextmanager
+async def started(clock, founders=3, level=Level.MEMBERSHIP):
+    """Run a cluster whose groups have leaders and this feature level."""
+    nodes = Nodes(clock, founders)
+    for node in nodes.values():
+        await node.start()
+    exchanging = asyncio.create_task(nodes.exchange_notices())
+    try:
+        await nodes.until(lambda: nodes.leader(0) and nodes.leader(1))
+        for number in (0, 1):
+            assert nodes.leader(number).group(number).proposer.raise_level(level)
+        groups = [group for node in nodes.values() for group in node.replicas.groups.values()]
+        await nodes.until(lambda: all(group.machine.level == level for group in groups))
+        yield nodes
+    finally:
+        exchanging.cancel()
+        for node in nodes.running:
+            await node.kill()

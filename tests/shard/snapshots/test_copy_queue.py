@@ -1,0 +1,55 @@
+"""Learners copy a few snapshots at a time, and share one limit on their rate."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+import pytest
+
+from ostraka_server.shard.snapshots.copy_queue import COPIES_MAX, TURN_S, CopyQueue
+from tests.client.virtual_time import virtual_time
+
+
+def full_queue(clock, started):
+    """Return a queue with one copy more than may run, and its copies."""
+    queue = CopyQueue(1000, clock)
+    copies = [partial(started.append, number) for number in range(COPIES_MAX + 1)]
+    assert [queue.has_turn(copy) for copy in copies] == [True] * COPIES_MAX + [False]
+    return queue, copies
+
+
+@virtual_time
+async def test_the_next_copy_starts_as_soon_as_one_ends(clock):
+    queue, copies = full_queue(clock, started := [])
+    queue.remove(copies[0])
+    queue.remove(copies[0])
+    assert started == [COPIES_MAX]
+    assert queue.has_turn(copies[-1])
+    assert not queue.has_turn(copies[0])
+
+
+@virtual_time
+async def test_only_a_copy_without_progress_gives_way(clock):
+    queue, copies = full_queue(clock, started := [])
+    await clock.sleep(TURN_S - 1)
+    await queue.throttle(copies[0], 1)
+    await clock.sleep(2)
+    assert queue.has_turn(copies[0])
+    assert not queue.has_turn(copies[1])
+    assert started == [COPIES_MAX]
+    assert queue.has_turn(copies[-1])
+
+
+@virtual_time
+async def test_copies_share_the_rate_and_save_nothing_up_while_idle(clock):
+    queue, copies = full_queue(clock, [])
+    await clock.sleep(100)
+    began = clock.now()
+
+    async def receive(copy):
+        for _ in range(20):
+            await queue.throttle(copy, 100)
+
+    await asyncio.gather(*map(receive, copies[:2]))
+    assert clock.now() - began == pytest.approx(3.9)
