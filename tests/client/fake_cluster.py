@@ -97,6 +97,7 @@ class FakeNode:
     name: str
     address: str
     up: bool = True
+    votes: bool = True
     opened: int = 0
     """How often somebody tried to reach it."""
     hangs: bool = False
@@ -241,6 +242,7 @@ class FakeCluster:
                 return cluster_pb2.MembersResponse(header=header, members=members).SerializeToString()
             case "Shards":
                 shard = cluster_pb2.Shard(shard=1, leader_node=self.leader or "")
+                shard.replica_nodes.extend(n.name for n in self.nodes if n.votes)
                 shard.leader_address = self.named(self.leader).address if self.leader else ""
                 return cluster_pb2.ShardsResponse(header=header, layout=1, shards=[shard]).SerializeToString()
             case "FinishUpgrade" if self.feature_level is not None:

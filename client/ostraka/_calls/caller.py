@@ -67,7 +67,9 @@ class Caller:
         self._any_cluster = transport
         self._transport = transport = OneCluster(transport)
         self._clock = clock
-        self._connections = ConnectionPool(transport, clock, self._nodes.reported, _log_connection_failure)
+        self._connections = ConnectionPool(
+            transport, clock, self._nodes.reported, _log_connection_failure, self._stream_ended
+        )
         self._discovery = Discovery(router, self._connections, transport, clock)
         self._hedged_reads = HedgedReads(
             self._nodes, self._connections, clock, early=hedge, probe=self._discovery.probe
@@ -377,6 +379,9 @@ class Caller:
         self.check_loop()
         if self._closed:
             raise ClientClosed("close() was called")
+
+    def _stream_ended(self) -> None:
+        self._discovery.refresh()  # The node may have been removed from the cluster.
 
     def _reached(self, address: str) -> None:
         """Record that the node at `address` has responded."""

@@ -1,20 +1,22 @@
 """Keeps the client's knowledge of the cluster's nodes and shards up to date in the background.
 
-It requests the members and the shard layout when a response has contradicted them, and probes ejected nodes to find out
-whether they have recovered. An idle client sends nothing.
+It requests the members and the shard layout when a response has contradicted them, when a stream has ended, and at a
+fixed interval. The last two let even an idle client learn of new nodes before all the nodes that it knows are removed.
+It also probes ejected nodes to find out whether they have recovered, but only while there are calls.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import weakref
 from collections import Counter
 from typing import Final
 
 from ostraka._codec import SMALLEST_KEY
 from ostraka._routing.router import Router
 from ostraka.background import Background
-from ostraka.clock import Clock
+from ostraka.clock import Clock, Timer
 from ostraka.transport import MEMBERS, SHARDS, TransportError
 from ostraka.transport.connection import ConnectionPool
 from ostraka.transport.identity import OneCluster, OtherCluster
@@ -26,6 +28,8 @@ from ostraka.v1.kv_pb2 import GetRequest
 REFRESH_TIMEOUT_S: Final = 1.0
 REFRESH_PAUSE_S: Final = 0.2
 """The minimum time between two refreshes of the shard layout, however many calls fail."""
+REFRESH_INTERVAL_S: Final = 10.0
+"""The longest time between two refreshes, from the client's first call on."""
 PROBE_TIMEOUT_S: Final = 1.0
 PROBED_SHARDS_MAX: Final = 8
 
@@ -43,6 +47,8 @@ class Discovery:
         self._clock = clock
         self._refresh: asyncio.Task[None] | None = None
         self._first_refresh: asyncio.Future[None] | None = None
+        self._timer: Timer | None = None
+        self._is_refresh_due = False
         self._background = Background()
         self._identifying: set[str] = set()
         self._probed: set[str] = set()
@@ -52,11 +58,17 @@ class Discovery:
         """Start a refresh of the client's list of nodes and shards, and health probes of nodes, if any are due."""
         if self._closed:
             return
-        if self._router.stale and (self._refresh is None or self._refresh.done()):
-            self._refresh = self._background.start(self._refresh_router())
+        if self._router.stale:
+            self._start_refresh()
         if not self._nodes.all_healthy:
             while (address := self._nodes.next_probe(self._clock.now())) is not None:
                 self._background.start(self._probe(address))
+
+    def refresh(self) -> None:
+        """Request the nodes and shards again. If a request is in progress, another one follows it."""
+        if not self._closed:
+            self._is_refresh_due = True
+            self._start_refresh()
 
     def first_refresh(self) -> asyncio.Future[None]:
         """Return a future that completes when the client's first request for the cluster's nodes and shards has ended.
@@ -65,23 +77,44 @@ class Discovery:
         """
         if self._first_refresh is None:
             self._first_refresh = asyncio.get_running_loop().create_future()
+            self._refresh_later()
             self.poll()
         return self._first_refresh
 
     async def close(self) -> None:
         """Cancel all health probes and requests for the list of nodes and shards, and start no new ones."""
         self._closed = True
+        if self._timer is not None:
+            self._timer.cancel()
         await self._background.cancel()
+
+    def _refresh_later(self) -> None:
+        reference = weakref.ref(self)  # The timer must not keep a client alive that was dropped without being closed.
+
+        def refresh() -> None:
+            if (discovery := reference()) is not None:
+                discovery.refresh()
+                discovery._refresh_later()
+
+        if not self._closed:
+            self._timer = self._clock.call_at(self._clock.now() + REFRESH_INTERVAL_S, refresh)
+
+    def _start_refresh(self) -> None:
+        if self._refresh is None or self._refresh.done():
+            self._is_refresh_due = True
+            self._refresh = self._background.start(self._refresh_router())
 
     async def _refresh_router(self) -> None:
         """Request the members and the shard layout from one node after another, until one responds."""
         first = self.first_refresh()
-        if (replacement := await self._ask_for_layout()) is not None:
-            await self._move_to(replacement)
-            await self._ask_for_layout()
-        if not first.done():
-            first.set_result(None)
-        await self._clock.sleep(REFRESH_PAUSE_S)
+        while self._is_refresh_due:
+            self._is_refresh_due = False
+            if (replacement := await self._ask_for_layout()) is not None:
+                await self._move_to(replacement)
+                await self._ask_for_layout()
+            if not first.done():
+                first.set_result(None)
+            await self._clock.sleep(REFRESH_PAUSE_S)
 
     async def _ask_for_layout(self) -> int | None:
         """Update the client's list of nodes and shards from the first node that responds.

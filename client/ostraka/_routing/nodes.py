@@ -10,6 +10,8 @@ This module does no I/O. `now` is always the time on the client's clock, in seco
 3. If every endpoint is ejected, those that still respond are used. If none responds, all are used.
 4. An endpoint is also ejected if it is silent for `SILENT_S` while others respond, but only as long as fewer than half
    of the members are then ejected.
+5. A node that is no longer a member is forgotten. If its address is a seed, it remains one, because another node may
+   take it over, but it is not probed while a member is usable.
 """
 
 from __future__ import annotations
@@ -79,9 +81,12 @@ class Nodes:
         self._all = {address: self._new_endpoint(address) for address in seeds}
         self._seeds = tuple(self._all)
         self._members: tuple[str, ...] = ()
+        self._learners: frozenset[str] = frozenset()
+        """The addresses of the members that vote in no shard."""
         self._ejections: dict[str, _Ejection] = {}
         self._ejection_counts: dict[str, int] = {}
         self._candidates: tuple[Endpoint, ...] = ()
+        self._candidates_among: dict[frozenset[str], tuple[Endpoint, ...]] = {}
         self._update_candidates()
 
     # -- membership
@@ -96,8 +101,11 @@ class Nodes:
         """The addresses that the cluster's nodes advertise, as far as the client knows."""
         return self._members
 
-    def learn(self, members: Iterable[Member]) -> None:
-        """Update the client's endpoints from the list of cluster members that a node has reported."""
+    def learn(self, members: Iterable[Member], voters: frozenset[str] = frozenset()) -> None:
+        """Update the client's endpoints from the list of cluster members that a node has reported.
+
+        `voters` has the addresses of those that vote in any shard. If it is empty, all are assumed to vote.
+        """
         present = [member for member in members if member.client_address]
         for member in present:
             endpoint = self._all.get(member.client_address)
@@ -108,7 +116,12 @@ class Nodes:
                 endpoint.weight = self._node_weights.get(member.node, DEFAULT_WEIGHT)
         self._members = tuple(dict.fromkeys(member.client_address for member in present))
         self._all = {address: self._all[address] for address in (*self._members, *self._seeds)}
-        self._ejections = {address: each for address, each in self._ejections.items() if address in self._all}
+        self._learners = frozenset(self._members) - voters if voters else frozenset()
+        for seed in self._all.keys() - self._members:
+            self._all[seed].node = self._all[seed].zone = ""
+        needed = self._all if self._ejections.keys() >= set(self._members) else self._members
+        self._ejections = {address: each for address, each in self._ejections.items() if address in needed}
+        self._ejection_counts = {address: n for address, n in self._ejection_counts.items() if address in self._all}
         self._update_candidates()
 
     @property
@@ -130,22 +143,25 @@ class Nodes:
 
     # -- selection
 
-    def pick(self, now: float) -> Endpoint:
-        """Return the endpoint that the balancing policy chooses.
+    def pick(self, now: float, among: frozenset[str] | None = None) -> Endpoint:
+        """Return the endpoint that the balancing policy chooses, from the addresses `among` if one of them is usable.
 
         Raises TypeError if a custom policy returns anything else.
         """
-        picked = self._policy.pick(self._candidates, now)
+        picked = self._policy.pick(self._candidates if among is None else self._restricted_to(among), now)
         if not isinstance(picked, Endpoint):
             raise TypeError(f"{self._policy!r}.pick returned {picked!r:.100}; it must return one of the endpoints")
         return picked
 
     def another(self, tried: Collection[Endpoint]) -> Endpoint | None:
-        """Return a usable endpoint that is not in `tried`, if there is one. The client's zone is preferred."""
+        """Return a usable endpoint that is not in `tried`, if there is one.
+
+        The client's zone is preferred, and then voters.
+        """
         for endpoints in (self._candidates, [self._all[address] for address in self._members]):
             usable = [each for each in endpoints if each not in tried and each.address not in self._ejections]
             if usable:
-                return self._rng.choice(usable)
+                return self._rng.choice([each for each in usable if each.address not in self._learners] or usable)
         return None
 
     def has_alternative(self, address: str) -> bool:
@@ -235,11 +251,18 @@ class Nodes:
     def _new_endpoint(self, address: str) -> Endpoint:
         return Endpoint(address, self._weights.get(address, DEFAULT_WEIGHT))
 
+    def _restricted_to(self, addresses: frozenset[str]) -> tuple[Endpoint, ...]:
+        if (found := self._candidates_among.get(addresses)) is None:
+            found = tuple(each for each in self._candidates if each.address in addresses) or self._candidates
+            self._candidates_among[addresses] = found
+        return found
+
     def _update_candidates(self) -> None:
         """Recompute the endpoints from which the balancing policy chooses.
 
         Members are preferred to the configured addresses. Ejected endpoints are used only if all are ejected.
         """
+        self._candidates_among.clear()
         members = [self._all[address] for address in self._members]
         near = [each for each in members if each.zone == self._zone] if self._zone else []
         seeds = [self._all[address] for address in self._seeds]
@@ -256,7 +279,7 @@ class Nodes:
 
     def _state(self, endpoint: Endpoint, now: float) -> EndpointState:
         ejection = self._ejections.get(endpoint.address)
-        is_spare = bool(self._members) and endpoint.address not in self._members
+        is_spare = endpoint.address in self._learners or (bool(self._members) and endpoint.address not in self._members)
         return EndpointState(
             address=endpoint.address,
             node=endpoint.node,

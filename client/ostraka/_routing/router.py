@@ -1,12 +1,15 @@
 """Chooses the node for each request, and decides how to react to a failure. This module does no I/O.
 
-The router learns from responses and never polls. It learns leaders from response headers and from redirects. When a
-response contradicts the shard layout or the members, it sets `stale`, which triggers a refresh. Any of this knowledge
-can be out of date, but a wrong guess only costs a forward or a retry, and never affects correctness.
+The router learns leaders from response headers and from redirects. When a response contradicts the shard layout or the
+members, it sets `stale`, which triggers a refresh. Any of this knowledge can be out of date, but a wrong guess only
+costs a forward or a retry, and never affects correctness.
 
 - A request that needs a leader goes to the known leader of its key's shard. If that node is ejected, it goes to another
   node, which may be able to forward it.
-- Reads, and requests that any node can serve, go to the node that the balancer picks (`nodes.py`).
+- Reads, and requests that any node can serve, go to the node that the balancer picks (`nodes.py`). For a read, it
+  picks among the voters of the shard, because a learner would only forward the read.
+- Only a node that knows a leader can make the client forget other nodes. A node without one may have been cut off
+  or removed, and may list only nodes that no longer exist.
 - A failure in one shard says nothing about the other shards on the same node.
 """
 
@@ -51,12 +54,14 @@ class Router:
         self.layout_changes = 0
         """The number of times that the list of shards has changed."""
         self._rng = rng
+        self._members: list[Member] = []
         self._addresses: dict[str, str] = {}  # The client address of each node, by name.
         self._layout = 0  # The layout's number, or 0 until it is known.
         self._starts: list[bytes] = [b""]  # Until the layout is known, one shard has all keys.
         self._shards: list[int] = [SYSTEM_SHARD]  # The number of the shard at each of `_starts`.
         self._leaders: dict[int, str] = {}  # The address of each shard's leader.
         self._last_leaders: dict[int, str] = {}  # The same, but failures do not remove entries.
+        self._voters: dict[int, frozenset[str]] = {}  # The voters' addresses, for each shard that has learners.
         self._avoided: dict[int, tuple[Endpoint, float]] = {}  # For each shard, a node to avoid and until when.
 
     def pick(self, key: bytes | None, now: float) -> str:
@@ -79,7 +84,7 @@ class Router:
 
     def pick_to_read(self, key: bytes, now: float) -> Endpoint:
         """Return the node for a read of `key` that any replica can serve."""
-        node = self.nodes.pick(now)
+        node = self.nodes.pick(now, self._voters.get(self.shard_of(key)) if self._voters else None)
         if self._avoided and (avoided := self._avoided.get(shard := self.shard_of(key))) is not None:
             if avoided[1] <= now:
                 del self._avoided[shard]
@@ -127,10 +132,16 @@ class Router:
 
         `layout` is the version of the shard layout. The shards are ignored if a later version is already known.
         """
-        members = list(members)
-        self._addresses = {m.node: m.client_address for m in members if m.client_address}
-        self.nodes.learn(members)
         present = sorted((s for s in shards if s.shard != SYSTEM_SHARD), key=lambda shard: shard.start)
+        members = [member for member in members if member.client_address]
+        if not members or not any(shard.leader_node or shard.leader_address for shard in present):
+            listed = {member.client_address for member in members}
+            members = [*(known for known in self._members if known.client_address not in listed), *members]
+        self._members = members
+        self._addresses = {member.node: member.client_address for member in members}
+        voters = {s.shard: frozenset(m.client_address for m in members if m.node in s.replica_nodes) for s in present}
+        self._voters = {shard: each for shard, each in voters.items() if 0 < len(each) < len(members)}
+        self.nodes.learn(members, frozenset[str]().union(*voters.values()))
         if present and layout >= self._layout:
             self._layout = layout
             self.layout_changes += self._shards != [shard.shard for shard in present]
@@ -147,6 +158,7 @@ class Router:
         """
         self._layout, self.stale = 0, True
         self._addresses, self._leaders, self._last_leaders, self._avoided = {}, {}, {}, {}
+        self._members, self._voters = [], {}
         self.nodes.learn(())
         for address in self.nodes.seeds:
             self.nodes.reached(address)

@@ -89,8 +89,10 @@ class Connection:
         clock: Clock,
         on_frame: OnFrame | None = None,
         on_failure: OnFailure | None = None,
+        on_stream_end: Callable[[], None] | None = None,
     ) -> None:
         self.address: Final = address
+        self._on_stream_end = on_stream_end
         self._on_frame = on_frame
         self._on_failure = on_failure
         self._connecting: Timer | None = None
@@ -240,6 +242,8 @@ class Connection:
                     tasks.create_task(self._read(stream))
             finally:
                 stream.close()
+                if self._on_stream_end is not None:
+                    self._on_stream_end()
         except TransportError as broken:
             self._end(broken.error)
         except asyncio.CancelledError:
@@ -344,13 +348,20 @@ class ConnectionPool:
     """
 
     def __init__(
-        self, transport: Transport, clock: Clock, on_load: OnLoad | None = None, on_failure: OnFailure | None = None
+        self,
+        transport: Transport,
+        clock: Clock,
+        on_load: OnLoad | None = None,
+        on_failure: OnFailure | None = None,
+        on_stream_end: Callable[[], None] | None = None,
     ) -> None:
         """Create an empty pool of connections to nodes.
 
         `on_load` receives the nodes' load reports. `on_failure` receives the cause of a failed connection attempt,
-        unless the previous attempt to that node failed in the same way.
+        unless the previous attempt to that node failed in the same way. `on_stream_end` is called whenever an open
+        stream has ended.
         """
+        self._on_stream_end = on_stream_end
         self._on_failure = on_failure
         self._failures: dict[str, str] = {}
         self._on_load = on_load
@@ -368,7 +379,9 @@ class ConnectionPool:
         self._retiring = [each for each in self._retiring if not each.ended]
         if connection is not None and not connection.ended:
             self._retiring.append(connection)
-        self._current[address] = Connection(self._transport, address, self._clock, self._frame_arrived, self._failed)
+        self._current[address] = Connection(
+            self._transport, address, self._clock, self._frame_arrived, self._failed, self._on_stream_end
+        )
         return self._current[address]
 
     def heard_at(self, address: str) -> float:

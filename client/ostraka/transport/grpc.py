@@ -57,6 +57,7 @@ OPTIONS: Final = (
 _BREAKS: Final = frozenset((Status.CANCELLED, Status.UNKNOWN, Status.INTERNAL))
 # The statuses with which gRPC reports a call that may never have reached its node.
 _UNREACHED: Final = frozenset((Status.UNAVAILABLE, Status.DEADLINE_EXCEEDED))
+_DISCONNECTED: Final = frozenset((grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.TRANSIENT_FAILURE))
 
 BUNDLED_CAS: Final = Path(grpc.__file__).parent / "_cython" / "_credentials" / "roots.pem"
 """The path of the CA file that gRPC bundles and trusts by default. gRPC has no API for adding other CAs to it."""
@@ -142,6 +143,7 @@ class GrpcTransport:
         return GrpcStream(call)
 
     async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
+        self._drop_unused_channels()
         channel = self._channel(address)
         function: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.channel.unary_unary(method)
         call = function(request, timeout=timeout)
@@ -188,6 +190,17 @@ class GrpcTransport:
             )
             channel = self._channels[address] = _Channel(made, credentials, self._clock.now())
         return channel
+
+    def _drop_unused_channels(self) -> None:
+        """Drop the old channels that have neither calls nor a connection, such as those of removed nodes.
+
+        gRPC would otherwise keep trying to connect to their addresses.
+        """
+        made_before = self._clock.now() - CONNECT_ATTEMPT_S
+        for address, each in list(self._channels.items()):
+            is_unused = each.made < made_before and all(call.done() for call in each.calls)
+            if is_unused and each.channel.get_state() in _DISCONNECTED:
+                del self._channels[address]
 
     def _explain(self, address: str, details: str) -> str:
         """Record a failure to reach a node, and return the message for it."""

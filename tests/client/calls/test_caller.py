@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from ostraka import errors
-from ostraka._calls.discovery import REFRESH_PAUSE_S
+from ostraka._calls.discovery import REFRESH_INTERVAL_S, REFRESH_PAUSE_S
 from ostraka.aio import Client
 from ostraka.errors import Status
 from ostraka.transport.connection import CONNECT_TIMEOUT_S
@@ -343,12 +343,13 @@ async def test_closing_ends_calls_that_wait_between_two_tries(clock: VirtualCloc
 
 
 @virtual_time
-async def test_the_cluster_is_not_polled(clock: VirtualClock) -> None:
+async def test_calls_that_succeed_add_nothing_to_the_periodic_refresh(clock: VirtualClock) -> None:
     cluster = FakeCluster()
     async with await informed(cluster, clock) as client:
-        await clock.sleep(60.0)
+        await clock.sleep(6.5 * REFRESH_INTERVAL_S)
         await client.put("k", "v")
-        assert cluster.refreshes == 1
+        assert cluster.refreshes == 7
+        cluster.refreshes = 1
         cluster.leader = None
         with pytest.raises(errors.NoLeader):
             await client.put("k", "v", timeout=2.0)

@@ -275,8 +275,8 @@ async def test_a_long_poll_is_checked_rarely_and_follows_the_leader(clock: Virtu
         command = Command()
         command.wait.name = b"lock"
         wait = asyncio.create_task(client._caller.call(command.SerializeToString(), b"lock", write=False, timeout=20))
-        await clock.sleep(10.1)
-        assert cluster.queries == {"a1:1": 5}
+        await clock.sleep(8.1)  # This ends before the periodic refresh.
+        assert cluster.queries == {"a1:1": 4}
         cluster.freeze("n1")
         cluster.leader = "n2"
         await clock.sleep(2.5)
