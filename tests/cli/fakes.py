@@ -11,7 +11,7 @@ import pytest
 from ostraka.aio import Client
 from ostraka.cli.app import run
 from ostraka.cli.session import Session
-from ostraka.errors import ConnectionLost, OstrakaError
+from ostraka.errors import ConnectionLost, NotUpgraded, OstrakaError
 from ostraka.position import Position
 from ostraka.txn import Compare, Operation, Txn, TxnResult
 from ostraka.v1 import cluster_pb2, lock_pb2
@@ -40,6 +40,7 @@ class FakeClient:
     calls: list[tuple[object, ...]] = field(default_factory=list)
     members_response: cluster_pb2.MembersResponse = field(default_factory=cluster_pb2.MembersResponse)
     shards_response: cluster_pb2.ShardsResponse = field(default_factory=cluster_pb2.ShardsResponse)
+    nodes_response: cluster_pb2.NodesResponse | None = None
     locks_response: list[lock_pb2.LockInfo] = field(default_factory=list)
     machine: Machine = field(default_factory=empty)
     """What transactions work on; nothing else does."""
@@ -174,8 +175,13 @@ class FakeClient:
     async def raise_token_floor(self, floor: int) -> None:
         self._called("raise_token_floor", floor)
 
-    async def finish_upgrade(self) -> int:
-        self._called("finish_upgrade")
+    async def nodes(self, *, timeout: float | None = None) -> cluster_pb2.NodesResponse:
+        if self.nodes_response is None:
+            raise NotUpgraded("the node runs an older release")
+        return self.nodes_response
+
+    async def finish_upgrade(self, *, without: Sequence[str]) -> int:
+        self._called("finish_upgrade", *without)
         return 5
 
 

@@ -55,6 +55,7 @@ TOPICS = {
         "dev": "dev:dev",
         "serve": "serve:serve",
         "certs": "certs:certs",
+        "node": "node:node",
         "split": "cluster:split",
         "transfer-leader": "cluster:transfer_leader",
         "upgrade": "upgrade:upgrade",
@@ -74,6 +75,8 @@ SYNONYMS = {
     "ls": "range",
     "list": "range",
     "scan": "range",
+    "nodes": "node list",
+    "member": "node",
 }
 """Maps names that users commonly try to the command to suggest instead."""
 

@@ -5,19 +5,23 @@ Rules:
    A replica forgets a silent leader within two election timeouts, so any replica's report counts. A leader that only
    this client cannot reach therefore does not make the cluster unavailable.
 2. Otherwise it is *degraded* if a node is down, unreachable or not ready, if a replica has diverged, or if the system
-   group has no leader. Reads and writes do not wait for the system group.
-3. Otherwise it is *healthy*. Every node is then ready, so any one node of three or more can be stopped.
+   group has no leader. Reads and writes do not wait for the system group. It is also degraded while a voter is missing:
+   a node that still votes has lost its name to its replacement, or a group has yet to grow to its number of voters.
+3. Otherwise it is *healthy*. Every node is then ready, so any one node of three or more can be stopped. A change that
+   keeps all voters running, such as the replacement of a running node, is not a problem.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import TYPE_CHECKING
 
+from ostraka.cli.output.nodes import admitted, by_name, groups_named, has_only_voters
 from ostraka.cli.output.phrases import counted, numbers
 from ostraka.errors import OstrakaError
+from ostraka.v1.cluster_pb2 import NodesResponse
 
 if TYPE_CHECKING:
     from ostraka.cli.node_status import NodeStatus
@@ -49,6 +53,8 @@ class Survey:
 
     members: MembersResponse
     nodes: Sequence[NodeStatus]
+    report: NodesResponse = field(default_factory=NodesResponse)
+    """The states and votes of the nodes. It is empty for an older release, in which every node votes."""
 
     def verdict(self) -> Verdict:
         """Return whether the cluster is healthy, degraded or unavailable, with a summary and a list of problems."""
@@ -56,7 +62,7 @@ class Survey:
         shards = sorted(leaders.keys() - {SYSTEM_GROUP})
         leaderless = [shard for shard in shards if not leaders[shard]]
         node_problems = list(self._node_problems())
-        problems = node_problems + list(self._divergence_problems())
+        problems = [*node_problems, *self._voter_problems(), *self._divergence_problems()]
         if leaderless:
             subject = f"Shard {leaderless[0]} has" if len(leaderless) == 1 else f"Shards {numbers(leaderless)} have"
             problems.append(f"{subject} no leader.")
@@ -67,7 +73,8 @@ class Survey:
             if shards
             else "no shard is being served"
         )
-        summary = f"{len(self.nodes) - len(node_problems)} of {counted(len(self.nodes), 'node')} ready, {shard_summary}"
+        node_summary = f"{len(self.nodes) - len(node_problems)} of {counted(len(self.nodes), 'node')} ready"
+        summary = f"{node_summary}{self._voter_summary()}, {shard_summary}"
         if leaderless or not shards:
             return Verdict(Health.UNAVAILABLE, summary, problems)
         return Verdict(Health.DEGRADED if problems else Health.HEALTHY, summary, problems)
@@ -91,7 +98,28 @@ class Survey:
         return {node: state for node, state, _ in self._findings()}
 
     def _node_problems(self) -> Iterator[str]:
-        return (f"{node} {finding}." for node, _, finding in self._findings() if finding)
+        learners = {name for name, node in by_name(self.report).items() if not node.votes}
+        for node, _, finding in self._findings():
+            if finding:
+                yield f"{node} {finding}." + (" It is a learner, so no quorum depends on it." * (node in learners))
+
+    def _voter_summary(self) -> str:
+        if has_only_voters(self.report):
+            return ""
+        states, named = self.states(), by_name(self.report)
+        voters = [node for node in admitted(self.report) if node.votes]
+        ready = sum(named[node.node].id == node.id and states.get(node.node) == "ready" for node in voters)
+        return f" ({ready} of {counted(len(voters), 'voter')})"
+
+    def _voter_problems(self) -> Iterator[str]:
+        """Describe the missing voters that the status of the members does not reveal."""
+        states, named = self.states(), by_name(self.report)
+        for node in admitted(self.report):
+            if node.votes and (named[node.node].id != node.id or node.node not in states):
+                subject = node.node if named[node.node].id == node.id else f"The former {node.node}"
+                yield f"{subject} still votes in {counted(node.votes, 'group')}, but does not serve requests."
+        if growing := [move.shard for move in self.report.moves if len(move.to_nodes) > len(move.from_nodes)]:
+            yield f"More voters have yet to join {groups_named(growing)}."
 
     def _findings(self) -> Iterator[tuple[str, str, str]]:
         """Yield each node's name and state, and a description of its problem, which is empty if it has none."""

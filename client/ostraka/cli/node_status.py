@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Awaitable, Iterable
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from ostraka.errors import OstrakaError
+from ostraka.v1.cluster_pb2 import NodesResponse
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
     from ostraka.v1.cluster_pb2 import Member, ShardsResponse, StatusResponse
+
+Result = TypeVar("Result")
 
 
 class NodeStatus(NamedTuple):
@@ -38,9 +41,25 @@ async def request_all(client: Client) -> list[NodeStatus]:
     return await request_each(client, (await client.members()).members)
 
 
+async def request_states(client: Client, timeout: float | None = None) -> NodesResponse:
+    """Return the states of the nodes. The result is empty if the request fails, as it does in older releases.
+
+    The states only add detail to other output. Callers request them concurrently, so that a frozen node adds no delay.
+    """
+    try:
+        return await client.nodes(timeout=timeout)
+    except OstrakaError:
+        return NodesResponse()
+
+
 async def request_with_shards(client: Client) -> tuple[ShardsResponse, list[StatusResponse]]:
     """Return the list of shards, and the status of every node that responds."""
     return await client.shards(), responses(await request_all(client))
+
+
+async def with_states(client: Client, request: Awaitable[Result]) -> tuple[Result, NodesResponse]:
+    """Return the result of another request, and the states of the nodes."""
+    return await asyncio.gather(request, request_states(client))
 
 
 def responses(statuses: Iterable[NodeStatus]) -> list[StatusResponse]:

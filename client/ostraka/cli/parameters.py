@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
@@ -94,6 +95,17 @@ class FileType(click.File):
 @as_bad_parameter()
 def _expanded(value: Any, *markers: str) -> Any:
     return str(paths.path(value, *markers)) if isinstance(value, str) and value.strip() else value
+
+
+@as_bad_parameter()
+def valid_name(text: str) -> str:
+    """Check the name of a node or a client, and return it without surrounding whitespace. Raises BadParameter."""
+    if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", name := text.strip()):
+        raise ValueError(
+            f"{text!r} is not a valid name: use 1 to 63 characters from A-Z a-z 0-9 . _ -, starting with a letter or "
+            "digit"
+        )
+    return name
 
 
 class _Revision(click.IntRange):

@@ -99,3 +99,13 @@ def test_only_the_authority_that_signs_is_needed(ostraka: Runner, tmp_path: Path
 def test_nothing_is_valid_for_longer_than_what_signs_it(ostraka: Runner, tmp_path: Path) -> None:
     ostraka("certs", str(tmp_path), "--node", "n1", "--days", "3650")
     assert certificate(tmp_path / "n1.crt").not_valid_after_utc <= certificate(tmp_path / "ca.crt").not_valid_after_utc
+
+
+def test_a_node_can_be_added_to_the_existing_ca(ostraka: Runner, tmp_path: Path) -> None:
+    first = ostraka("certs", str(tmp_path), "--node", "n1")
+    before = {file: file.read_bytes() for file in tmp_path.iterdir()}
+    added = ostraka("certs", str(tmp_path), "--node", "n4=db4")
+    assert b"Created a new CA" in first.err
+    assert (added.code, added.err) == (0, b"")
+    assert {file: file.read_bytes() for file in before} == before
+    certificate(tmp_path / "n4.crt").verify_directly_issued_by(certificate(tmp_path / "ca.crt"))

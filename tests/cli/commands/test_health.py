@@ -11,7 +11,7 @@ import pytest
 from ostraka.cli.commands.status import LAST_REQUEST_S, POLL_S, check
 from ostraka.cli.health import Health
 from ostraka.errors import ConnectionLost, InvalidRequest
-from ostraka.v1.cluster_pb2 import ReplicaStatus, StatusResponse
+from ostraka.v1.cluster_pb2 import Node, NodesResponse, ReplicaStatus, StatusResponse
 from ostraka.v1.common_pb2 import ResponseHeader
 from tests.cli.fakes import FakeClient, Runner
 
@@ -175,3 +175,59 @@ def test_waiting_reports_its_cause_without_a_terminal(
     outcome = ostraka("health", "--wait", "60")
     assert outcome.code == 0 and outcome.out.startswith(b"healthy")
     assert outcome.err.count(b"the node does not use TLS") == 1
+
+
+@pytest.fixture
+def report(client: FakeClient) -> NodesResponse:
+    """Make the cluster report that its three nodes vote in all three groups."""
+    client.nodes_response = NodesResponse(version=1, groups=3)
+    for number in (1, 2, 3):
+        client.nodes_response.nodes.add(
+            node=f"n{number}", id=number, state=Node.ACTIVE, votes=3, copies=3, reachable=True
+        )
+    return client.nodes_response
+
+
+def test_roles_are_not_mentioned_while_every_node_votes(ostraka: Runner, client: FakeClient, report) -> None:
+    client.shards_response.shards.add(shard=1, replica_nodes=["n1", "n2", "n3"])
+    outputs = [ostraka(command) for command in ("status", "members", "shards")]
+    client.nodes_response = None
+    assert outputs == [ostraka(command) for command in ("status", "members", "shards")]
+
+
+def test_the_replacement_of_a_running_node_is_shown_and_is_healthy(ostraka: Runner, client: FakeClient, report) -> None:
+    report.nodes[1].state, report.nodes[1].successor, report.nodes[2].votes = Node.LEAVING, 3, 0
+    report.moves.add(shard=1, from_nodes=["n2"], to_nodes=["n3"])
+    client.shards_response.shards.add(shard=1, replica_nodes=["n1", "n2"])
+    lines = ostraka("status").out.decode().splitlines()
+    assert lines[0] == "healthy: 3 of 3 nodes ready (2 of 2 voters), 2 of 2 shards with a leader"
+    assert [line.partition("min")[2].strip() for line in lines[3:6]] == ["voter", "voter, leaving", "learner"]
+    assert lines[-2:] == ["n2 is being replaced by n3.", "Voters have yet to move in shard 1: n2 -> n3."]
+    assert ostraka("shards").out.decode().split()[-5:] == ["n1,n2", "n3", "n2", "->", "n3"]
+    assert b"voter, leaving" in ostraka("members").out
+    members = json.loads(ostraka("members", "--json").out)["members"]
+    assert [(each["state"], each["role"]) for each in members[1:]] == [("leaving", "voter"), ("active", "learner")]
+
+
+def test_a_wiped_voter_is_missing_although_its_replacement_is_ready(ostraka: Runner, report) -> None:
+    report.nodes[2].state, report.nodes[2].successor = Node.LEAVING, 4
+    report.nodes.add(node="n3", id=4, state=Node.ACTIVE, copies=3, reachable=True)
+    outcome = ostraka("health")
+    assert outcome.code == 7
+    assert b"(2 of 3 voters)" in outcome.out
+    assert b"The former n3 still votes in 3 groups" in outcome.out
+
+
+def test_three_nodes_are_not_healthy_until_all_of_them_vote(ostraka: Runner, report) -> None:
+    report.moves.add(shard=2, to_nodes=["n2", "n3"])
+    outcome = ostraka("health")
+    assert (outcome.code, outcome.out.splitlines()[-1]) == (7, b"  - More voters have yet to join shard 2.")
+
+
+def test_a_learner_that_is_down_is_a_problem_that_costs_no_voter(ostraka: Runner, client: FakeClient, report) -> None:
+    report.nodes[2].votes = 0
+    del client.statuses["n3:1"]
+    outcome = ostraka("health")
+    assert outcome.code == 7
+    assert b"2 of 3 nodes ready (2 of 2 voters)" in outcome.out
+    assert b"It is a learner, so no quorum depends on it." in outcome.out

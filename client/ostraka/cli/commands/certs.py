@@ -14,6 +14,7 @@ import click
 from ostraka.cli.exits import Exit
 from ostraka.cli.extras import FOR_NODES, missing
 from ostraka.cli.output.console import write_json, write_table
+from ostraka.cli.parameters import valid_name
 from ostraka.cli.session import Failure
 from ostraka.parsing.addresses import several
 
@@ -21,8 +22,6 @@ LOOPBACK = ("localhost", "127.0.0.1", "::1")
 """Loopback names, which are included in every node certificate."""
 
 DAYS = 365
-
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 
 class Subject(NamedTuple):
@@ -47,15 +46,7 @@ class SubjectType(_ParamType):
         if isinstance(value, Subject):
             return value
         name, _, hosts = str(value).partition("=")
-        if not _NAME.fullmatch(name.strip()):
-            self.fail(
-                (
-                    f"{name!r} is not a valid name: use 1 to 63 characters from A-Z a-z 0-9 . _ -, starting with a "
-                    "letter or digit"
-                ),
-                param,
-                ctx,
-            )
+        name = valid_name(name)
         for host in several(hosts):
             if not _is_host(host):
                 self.fail(
@@ -64,7 +55,7 @@ class SubjectType(_ParamType):
                     param,
                     ctx,
                 )
-        return Subject(name.strip(), tuple(several(hosts)))
+        return Subject(name, tuple(several(hosts)))
 
 
 def _is_host(text: str) -> bool:
@@ -112,6 +103,9 @@ def certs(directory: Path, nodes: tuple[Subject, ...], clients: tuple[Subject, .
     certificates, and the CA in client-ca.crt signs client certificates. Each CA is created when it is first needed.
     Anyone who has ca.key or client-ca.key can issue certificates, so do not copy these files to the nodes.
 
+    To add a node to a cluster, run the command with only that node, in the directory that has the cluster's ca.key. The
+    other certificates do not change, and the running nodes accept the new one.
+
     To renew certificates, run the command again with the same arguments before they expire. Nodes and clients reload
     the certificates without a restart once the new files are in place.
 
@@ -119,6 +113,7 @@ def certs(directory: Path, nodes: tuple[Subject, ...], clients: tuple[Subject, .
     Examples:
       ostraka certs certs --node n1=db1 --node n2=db2 --node n3=db3
       ostraka certs certs --client shop
+      ostraka certs certs --node n4=db4
     \b
     Then add this to the configuration of node n1:
       [tls]
@@ -131,11 +126,15 @@ def certs(directory: Path, nodes: tuple[Subject, ...], clients: tuple[Subject, .
         raise Failure(problem, Exit.NOT_INSTALLED)
     if not nodes and not clients:
         raise click.UsageError("specify at least one --node or --client to create a certificate for")
+    has_ca = (directory / "ca.crt").exists()
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         created = create_certificates(directory, nodes, clients, days)
     except ValueError as error:
         raise Failure(str(error), Exit.REFUSED) from error
+    if nodes and not has_ca:
+        advice = "To add a node to an existing cluster, use the directory that has that cluster's ca.key instead."
+        click.echo(f"Created a new CA in {directory / 'ca.crt'}. {advice}", err=True)
     if json:
         write_json([{"cert": str(crt), "name": name, "expires": expires.isoformat()} for crt, name, expires in created])
     else:

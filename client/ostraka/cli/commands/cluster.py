@@ -9,14 +9,15 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ostraka.cli.node_status import request_with_shards
+from ostraka.cli.node_status import request_with_shards, with_states
 from ostraka.cli.output.console import printable, write_json, write_table
 from ostraka.cli.output.messages import as_json, hexadecimal
+from ostraka.cli.output.nodes import by_name, has_only_voters, notes, role_of, state_of, voter_change
 from ostraka.cli.output.phrases import numbers
 from ostraka.cli.session import Session, pass_session
 
 if TYPE_CHECKING:
-    from ostraka.v1.cluster_pb2 import Member, Shard, StatusResponse
+    from ostraka.v1.cluster_pb2 import Member, Node, NodesResponse, Shard, ShardMove, StatusResponse
 
 STATISTICS = ("keys", "bytes", "writes_per_s", "reads_per_s")
 
@@ -29,19 +30,33 @@ def members(session: Session) -> None:
     STATE says whether the responding node can reach each node. The last column lists the ID of the node's replica in
     each replication group. Group N holds shard N, and group 0 holds the cluster's metadata.
 
+    If a node does not vote in every group or is leaving, a ROLE column appears before the last one. `ostraka node list`
+    also shows the nodes that are pending or removed.
+
     \b
     Example:
       ostraka members
     """
-    response = session.run(lambda client: client.members())
+    response, report = session.run(lambda client: with_states(client, client.members()))
+    nodes = by_name(report)
     if session.json:
-        write_json({"asked": response.header.node, **as_json(response)})
+        listed = [as_json(member) | _role_json(nodes.get(member.node)) for member in response.members]
+        write_json({"asked": response.header.node, **as_json(response), "members": listed})
         return
-    write_table(
-        ("NODE", "CLIENTS", "REPLICAS", "HTTP", "STATE", "GROUP:REPLICA"),
-        [_member_row(member) for member in response.members],
-        breakable=(),
-    )
+    columns = ["NODE", "CLIENTS", "REPLICAS", "HTTP", "STATE", "GROUP:REPLICA"]
+    rows = [list(_member_row(member)) for member in response.members]
+    if not has_only_voters(report):
+        columns.insert(-1, "ROLE")
+        for row, member in zip(rows, response.members, strict=True):
+            row.insert(-1, role_of(nodes[member.node]) if member.node in nodes else "")
+    write_table(columns, rows, breakable=())
+    for note in notes(report):
+        click.echo(printable(note.encode()), err=True)
+
+
+def _role_json(node: Node | None) -> dict[str, object]:
+    """Return a member's state and role. A release that does not report them has only active voters."""
+    return {"state": state_of(node) if node else "active", "role": "learner" if node and not node.votes else "voter"}
 
 
 def _member_row(member: Member) -> tuple[object, ...]:
@@ -62,23 +77,44 @@ def shards(session: Session) -> None:
     Sizes include history. For a while after a split, each of the two shards also counts the keys of the other. Rates
     are averaged over a few seconds.
 
+    If the cluster has learners or its nodes are being changed, three more columns show each shard's voters, its
+    learners, and the change of its voters that remains to be done.
+
     \b
     Examples:
       ostraka shards
       ostraka shards --json
     """
-    response, statuses = session.run(request_with_shards)
-    statistics = _statistics(statuses)
+    (response, statuses), report = session.run(lambda client: with_states(client, request_with_shards(client)))
+    statistics, moves = _statistics(statuses), {move.shard: move for move in report.moves}
     if session.json:
         document = as_json(response)
-        document["shards"] = [as_json(shard) | statistics.get(shard.shard, {}) for shard in response.shards]
+        document["shards"] = [
+            as_json(shard)
+            | statistics.get(shard.shard, {})
+            | {
+                "learner_nodes": _learners(shard, report),
+                "move": as_json(move) if (move := moves.get(shard.shard)) else None,
+            }
+            for shard in response.shards
+        ]
         write_json(document)
         return
-    write_table(
-        ("SHARD", "FROM", "BEFORE", "LEADER", "ADDRESS", "KEYS", "SIZE", "WRITES/S", "READS/S"),
-        [_shard_row(shard, statistics.get(shard.shard, {})) for shard in response.shards],
-        breakable=("FROM", "BEFORE"),
-    )
+    columns = ["SHARD", "FROM", "BEFORE", "LEADER", "ADDRESS", "KEYS", "SIZE", "WRITES/S", "READS/S"]
+    rows = [list(_shard_row(shard, statistics.get(shard.shard, {}))) for shard in response.shards]
+    if not has_only_voters(report):
+        columns += ["VOTERS", "LEARNERS", "MOVE"]
+        for row, shard in zip(rows, response.shards, strict=True):
+            row += [",".join(shard.replica_nodes), ",".join(_learners(shard, report)), _move(moves.get(shard.shard))]
+    write_table(columns, rows, breakable=("FROM", "BEFORE"))
+
+
+def _learners(shard: Shard, report: NodesResponse) -> list[str]:
+    return [name for name in by_name(report) if name not in shard.replica_nodes]
+
+
+def _move(move: ShardMove | None) -> str:
+    return "" if move is None else voter_change(move)
 
 
 def _statistics(statuses: Iterable[StatusResponse]) -> dict[int, dict[str, int]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
@@ -9,9 +10,10 @@ import click
 
 from ostraka.cli.exits import Exit
 from ostraka.cli.health import SYSTEM_GROUP, Health, Survey, Verdict
-from ostraka.cli.node_status import request_each
+from ostraka.cli.node_status import request_each, request_states
 from ostraka.cli.output.console import printable, write_json, write_table, write_text
 from ostraka.cli.output.messages import as_json
+from ostraka.cli.output.nodes import by_name, has_only_voters, nodes_json, notes, role_of
 from ostraka.cli.output.phrases import numbers
 from ostraka.cli.parameters import Seconds
 from ostraka.cli.session import Session, pass_session
@@ -44,6 +46,9 @@ def status(session: Session, replicas: bool) -> None:
     The first line says whether the cluster is healthy, degraded or unavailable, as `ostraka health` does. Any problems
     follow, and then a table of the nodes. The exit code is 0 if any node responds, so use `ostraka health` in scripts.
 
+    If a node is a learner or is leaving, the table has a ROLE column. Pending nodes and the progress of a change are
+    listed below it.
+
     \b
     Examples:
       ostraka status
@@ -52,13 +57,21 @@ def status(session: Session, replicas: bool) -> None:
     """
     found = session.run(lambda client: survey(client, lambda: session.timeout))
     if session.json:
-        write_json(_verdict_json(found.verdict()) | {"nodes": [_node_json(*each) for each in found.nodes]})
+        nodes = [_node_json(*each) for each in found.nodes]
+        membership = nodes_json(found.report) if found.report.nodes else None
+        write_json(_verdict_json(found.verdict()) | {"nodes": nodes, "membership": membership})
         return
     write_text(_verdict_text(found.verdict()) + "\n")
     if replicas:
         write_table(REPLICA_COLUMNS, _replica_rows(found), breakable=())
-    else:
+    elif has_only_voters(found.report):
         write_table(NODE_COLUMNS, _node_rows(found), breakable=("LEADS SHARDS",))
+    else:
+        roles = {name: role_of(node) for name, node in by_name(found.report).items()}
+        rows = [(*row, roles.get(each.node, "")) for row, each in zip(_node_rows(found), found.nodes, strict=True)]
+        write_table((*NODE_COLUMNS, "ROLE"), rows, breakable=("LEADS SHARDS",))
+    if changes := [printable(note.encode()) for note in notes(found.report)]:
+        write_text("\n".join(["", *changes, ""]))
     for node, _, response in found.nodes:
         if not isinstance(response, OstrakaError) and response.declines_shards:
             click.echo(f"{node} takes no shards: its disk is full, or its shards were transferred manually", err=True)
@@ -78,6 +91,7 @@ def health(session: Session, wait: float) -> Exit:
 
     The cluster is healthy if every node responds and is ready, every shard has a leader, and no replica has diverged.
     It is then safe to stop one node of a cluster that has three or more. The command prints a verdict and any problems.
+    While nodes are being changed, the cluster is degraded until every voter is a running node.
 
     \b
     Exit codes:
@@ -114,7 +128,11 @@ async def survey(client: Client, timeout: Callable[[], float], known: MembersRes
         if known is None:
             raise
         members = known
-    return Survey(members, await request_each(client, members.members, timeout()))
+    seconds = timeout()
+    nodes, report = await asyncio.gather(
+        request_each(client, members.members, seconds), request_states(client, seconds)
+    )
+    return Survey(members, nodes, report)
 
 
 async def check(

@@ -9,6 +9,7 @@ import click
 
 from ostraka.cli.node_status import request_all, responses
 from ostraka.cli.output.console import write, write_json, write_table
+from ostraka.cli.parameters import valid_name
 from ostraka.cli.session import Session, pass_session
 from ostraka.errors import OstrakaError
 
@@ -25,8 +26,15 @@ FIRST_LEVEL = 4
     is_flag=True,
     help="Enable the features of the new release. This is irreversible: nodes can no longer be downgraded.",
 )
+@click.option(
+    "--without",
+    type=valid_name,
+    metavar="NODE",
+    multiple=True,
+    help="With --finish, do not wait for this node, which is permanently down. Replace it afterwards. May be repeated.",
+)
 @pass_session
-def upgrade(session: Session, finish: bool) -> None:
+def upgrade(session: Session, finish: bool, without: tuple[str, ...]) -> None:
     """Show the progress of an upgrade, or finish it.
 
     Each release supports features up to a certain feature level. A replication group keeps its old level until all
@@ -37,9 +45,12 @@ def upgrade(session: Session, finish: bool) -> None:
     Examples:
       ostraka upgrade
       ostraka upgrade --finish
+      ostraka upgrade --finish --without n3
     """
+    if without and not finish:
+        raise click.UsageError("--without requires --finish")
     if finish:
-        level = session.run(lambda client: client.finish_upgrade())
+        level = session.run(lambda client: client.finish_upgrade(without=without))
         session.print({"feature_level": level}, f"all groups have feature level {level}")
         return
     statuses = session.run(request_all)

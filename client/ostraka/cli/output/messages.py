@@ -29,7 +29,7 @@ def as_json(message: Message) -> dict[str, object]:
         elif isinstance(value, bytes):
             value = value.hex()
         elif field.type == FieldDescriptor.TYPE_FIXED64:
-            value = hexadecimal(value)
+            value = hexadecimal(value) if isinstance(value, int) else [hexadecimal(item) for item in value]
         elif field.type == FieldDescriptor.TYPE_BYTES:
             name, value = _text_list_field(name, value)
         elif not isinstance(value, (str, int, float)):

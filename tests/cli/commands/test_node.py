@@ -1,0 +1,127 @@
+"""The `node` commands, run with the real SDK against an in-memory cluster."""
+
+from __future__ import annotations
+
+import json
+import signal
+from collections.abc import Callable
+
+import pytest
+
+from ostraka.aio import Client
+from ostraka.cli.app import run
+from ostraka.cli.session import Session
+from ostraka.errors import Status, to_wire
+from ostraka.v1.cluster_pb2 import Node
+from ostraka.v1.common_pb2 import CHANGE_REJECTED
+from tests.cli.fakes import Outcome, Runner
+from tests.client.changing_cluster import ChangingCluster
+from tests.client.fake_cluster import FakeCluster
+
+NodeCommand = Callable[..., Outcome]
+
+
+@pytest.fixture
+def cluster() -> ChangingCluster:
+    return ChangingCluster(4)
+
+
+def session_of(cluster: FakeCluster) -> Session:
+    return Session(connect=lambda _, timeout: Client("a1:1", timeout=timeout, _transport=cluster))
+
+
+@pytest.fixture
+def node(
+    cluster: ChangingCluster, capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
+) -> NodeCommand:
+    monkeypatch.setattr("ostraka._calls.changes.POLL_INTERVAL_S", 0.001)
+    return lambda *arguments: Outcome(run(["node", *arguments], session_of(cluster)), *capfdbinary.readouterr())
+
+
+def test_replace_shows_its_plan_and_waits_for_the_removal(node: NodeCommand, cluster: ChangingCluster) -> None:
+    outcome = node("replace", "n2", "n5")
+    assert outcome.code == 0
+    assert outcome.err.startswith(b"Starting to replace n2 with n5.\n  voters of shard 1: n2 -> n5\n")
+    assert outcome.out.startswith(b"n5 has replaced n2, whose data directory can be deleted; the cluster has 4 nodes")
+    assert cluster.entry("n2").state == Node.REMOVED
+
+
+def test_json_has_the_ids_as_text_and_says_whether_the_change_is_complete(node: NodeCommand) -> None:
+    added = json.loads(node("add", "n5", "--json").out)
+    assert (added["joining"], added["changed"], added["complete"]) == (["0000000000000005"], True, True)
+    removed = json.loads(node("remove", "n4", "n5", "--no-wait", "--json").out)
+    assert (len(removed["leaving"]), len(removed["moves"]), removed["complete"]) == (2, 2, False)
+
+
+def test_a_dry_run_and_a_cancellation_are_passed_on(node: NodeCommand, cluster: ChangingCluster) -> None:
+    outcome = node("remove", "n4", "--cancel", "--dry-run")
+    assert outcome == (0, b"dry run: would cancel the removal of n4\n  no voters change\n", b"")
+    assert [(each.dry_run, each.cancel) for each in cluster.requests] == [(True, True)]
+
+
+def test_a_rejection_exits_with_4_and_shows_the_remedy(node: NodeCommand, cluster: ChangingCluster) -> None:
+    cluster.errors = [to_wire(Status.FAILED_PRECONDITION, "start it with --join", reason=CHANGE_REJECTED)]
+    outcome = node("add", "n5")
+    assert (outcome.code, outcome.out) == (4, b"")
+    assert b"start it with --join" in outcome.err
+
+
+def test_a_wait_that_times_out_exits_with_5(node: NodeCommand, cluster: ChangingCluster) -> None:
+    cluster.is_blocked = True
+    outcome = node("remove", "n4", "--wait-timeout", "50ms")
+    assert (outcome.code, outcome.out) == (5, b"")
+    assert b"Repeating the request resumes the change" in outcome.err
+
+
+def test_ctrl_c_says_how_to_resume(
+    node: NodeCommand, cluster: ChangingCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cluster, "_advance", lambda: signal.raise_signal(signal.SIGINT))
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        outcome = node("replace", "n2", "n5")
+    finally:
+        signal.signal(signal.SIGINT, previous)
+    assert (outcome.code, outcome.out) == (130, b"")
+    assert b"The change continues in the cluster. To follow it again, run `ostraka node replace n2 n5`." in outcome.err
+    assert len(cluster.requests) == 1
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [("add", ""), ("add", "\udcff"), ("remove",), ("remove", "n1,n2"), ("add", "n5", "--no-wait", "--wait-timeout=1")],
+)
+def test_invalid_arguments_send_nothing(node: NodeCommand, cluster: ChangingCluster, arguments: tuple[str]) -> None:
+    assert node(*arguments).code == 2
+    assert not cluster.requests
+
+
+def test_list_says_what_each_node_waits_for(node: NodeCommand, cluster: ChangingCluster) -> None:
+    cluster.is_blocked = True
+    node("replace", "n2", "n5", "--no-wait")
+    cluster.entry("n2").successor = cluster.entry("n5").id
+    cluster.report.moves[0].waits_for = "n5 is copying"
+    for name, problem in (("n3", ""), ("n6", ""), ("n7", "its release is too old\x1b")):
+        cluster.report.nodes.add(node=name, state=Node.PENDING, problem=problem)
+    lines = node("list").out.decode().splitlines()
+    assert [line[lines[0].index("NOTE") :] for line in lines[1:9]] == [
+        *("", "is being replaced by n5", "", ""),
+        "is catching up: 0 of 2 groups",
+        "waits for `ostraka node replace n3`",
+        "waits for `ostraka node add n6`",
+        "cannot be admitted: its release is too old\\x1b",
+    ]
+    assert lines[-1] == "  shard 1: n2 -> n5 (waiting: n5 is copying)"
+    listed = json.loads(node("list", "--json").out)["nodes"]
+    assert [(each["state"], each["successor"]) for each in listed[:2]] == [("active", None), ("leaving", f"{5:016x}")]
+
+
+def test_an_older_release_is_named_as_the_cause(capfd: pytest.CaptureFixture[str]) -> None:
+    assert run(["node", "list"], session_of(FakeCluster())) == 4
+    assert "older release" in capfd.readouterr().err
+
+
+def test_an_upgrade_can_be_finished_without_dead_nodes(ostraka: Runner) -> None:
+    assert ostraka("upgrade", "--without", "n3").code == 2
+    assert ostraka("upgrade", "--finish", "--without", "n3", "--without", "n4").code == 0
+    assert ostraka.client.calls == [("finish_upgrade", "n3", "n4"), ("close",)]

@@ -1,0 +1,45 @@
+"""The progress of a change of nodes, as a fraction, as text, and as occasional lines in a log."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+
+from ostraka.cli.output.nodes import move_lines, progress_of
+from ostraka.cli.output.progress import status_display
+from ostraka.v1.cluster_pb2 import ChangeResponse, Node, NodesResponse, ShardMove
+
+MOVES = [ShardMove(shard=shard, from_nodes=["n3"], to_nodes=["n4"]) for shard in range(4)]
+
+
+def test_groups_that_change_alike_share_a_line() -> None:
+    others = [ShardMove(shard=7, to_nodes=["n2", "n3"]), ShardMove(shard=8, from_nodes=["n5"])]
+    assert move_lines(MOVES + others) == [
+        "shards 1-3 and the system group: n3 -> n4",
+        "shard 7: +n2,n3",
+        "shard 8: -n5",
+    ]
+
+
+def test_progress_shows_the_copy_then_the_moves_then_the_removal() -> None:
+    change = ChangeResponse(joining=[4], leaving=[3], moves=MOVES)
+    report = NodesResponse(groups=4, moves=MOVES, nodes=[Node(node="n3", id=3, state=Node.LEAVING)])
+    new = report.nodes.add(node="n4", id=4, state=Node.ACTIVE, copies=1, copied_bytes=1 << 20, total_bytes=2 << 20)
+    assert progress_of(change, report)[1].startswith("n4 is unreachable")
+    new.reachable = True
+    assert progress_of(change, report) == (0.45, "n4 has 1 of 4 groups (1.0 of 2.0 MiB); voters moved in 0 of 4 groups")
+    new.copies, report.moves[3].waits_for = 4, "a leader"
+    del report.moves[:2]
+    assert progress_of(change, report) == (0.95, "voters moved in 2 of 4 groups; waiting in shard 3: a leader")
+    del report.moves[:]
+    assert progress_of(change, report) == (1.0, "waiting for every group to confirm the removal of n3")
+
+
+def test_a_log_gets_few_lines_and_fewer_while_nothing_changes(capsys: pytest.CaptureFixture[str]) -> None:
+    clock = Mock(now=Mock(return_value=0))
+    with status_display(clock) as show:
+        for second in range(100):
+            clock.now.return_value = second
+            show(min(second, 10) / 100, "copying")
+    assert capsys.readouterr().err.splitlines() == [f"{percent:3} %  copying" for percent in (2, 7, 10, 10)]
