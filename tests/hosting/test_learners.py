@@ -118,7 +118,7 @@ async def test_a_replica_that_restarts_with_a_decided_seal_in_its_log_is_sealed_
         assert group.proposer.seal({1: "n1"})
         await nodes.until(lambda: group.replica.is_sealed)
         await node.kill()
-        await node.replicas.close()
+        node.replicas.log.close()  # This writes the last decided slot.
         await node.start()
         assert node.group().replica.is_sealed
         await nodes.until(nodes.leader)
