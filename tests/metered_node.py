@@ -102,6 +102,11 @@ class InMemory:
 
     def save_seen_logs(self, seen: Mapping[str, int]) -> None: ...
 
+    def known_peers(self) -> str:
+        return ""
+
+    def save_known_peers(self, text: str) -> None: ...
+
     def free_bytes(self) -> int:
         return FREE
 
@@ -146,10 +151,17 @@ class MeteredNode:
         clock = self.clock = ManualClock()
         self.gateway = Gateway(node="n1", limits=Limits(), clock=clock)
         self.exchange = ExchangeService(self.gateway, Limits(), clock, Random(1), SteadyLoad())
-        self.peers = Peers(cast(Handler, Sequenced()), self.gateway.serve, {"n2": Address("h", 4)}, clock)
+        self.peers = Peers(cast(Handler, Sequenced()), self.gateway.serve, {"n2": [Address("h", 4)]}, clock)
         storage = InMemory(clock, image)
         handshake = Handshake(
-            CONFIG, storage, clock, Random(1), on_refused=_nothing, on_waiting=_nothing, say_hello=lambda: None
+            CONFIG,
+            storage,
+            clock,
+            Random(1),
+            on_refused=_nothing,
+            on_waiting=_nothing,
+            say_hello=lambda: None,
+            hears=self.peers.hears,
         )
         self._links, self._levels = Links("n1", (), 1, self.peers, clock), handshake.levels
         self.serving: Serving | None = None
@@ -209,7 +221,15 @@ class MeteredNode:
                 roster=self.roster,
                 board=self.board,
             ),
-            Reporter(self.peers, self._links, self.replicas.digest_checks, self.clock),
+            Reporter(
+                self.peers,
+                self._links,
+                self.replicas.digest_checks,
+                self.clock,
+                notices=self.replicas.notices,
+                roster=self.roster,
+                board=self.board,
+            ),
         )
         metric_definitions.show_serving(self.metrics, self.serving)
         self.clock.advance(2.0)

@@ -122,7 +122,7 @@ def test_an_empty_directory_where_a_members_was(cluster: Cluster, n3: Member, tm
     said = _refusal(cluster, config, tmp_path, REFUSED)
     assert "the data directory of node 'n3' is new" in said
     assert "Restore the old directory" in said
-    assert "`ostraka dump` against the remaining majority and `ostraka load` into a new cluster" in said
+    assert "ostraka node replace" in said
 
 
 def test_a_log_that_is_gone(cluster: Cluster, n3: Member, tmp_path: Path) -> None:

@@ -188,6 +188,9 @@ class _Directory:
     def log(self) -> MemoryDirectory:
         return MemoryDirectory()
 
+    def known_peers(self) -> str:
+        return ""
+
     def seen_logs(self) -> dict[str, int]:
         return {}
 
@@ -203,6 +206,7 @@ def _hello(data: bytes) -> None:
         on_refused=lambda why: None,
         on_waiting=lambda nodes: None,
         say_hello=lambda: None,
+        hears=lambda node: False,
     )
     try:
         handshake.on_hello(hello)

@@ -8,8 +8,9 @@ from typing import Any
 
 from ostraka.clock import BootClock
 from ostraka_server.config import Address
+from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.paxos.formation import PeerRejected
-from ostraka_server.peers import connections as peers_module
+from ostraka_server.peers import connection
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.frames import FRAME_BYTES_MAX, FrameReader, encode
 from ostraka_server.shard.transfer import within
@@ -34,13 +35,21 @@ class Handler:
     def hello(self) -> Hello:
         return Hello(self=Identity(node=self.node), stage=self.stage)  # type: ignore[arg-type]
 
-    def on_hello(self, hello: Hello) -> str:
+    def on_hello(self, hello: Hello) -> NodeRecord:
         node: str = getattr(hello, "self").node  # noqa: B009  # the field's name is taken by Python
         if node in self.refuses:
             raise PeerRejected("unknown")
         self.hellos.append(hello)
         self.changed.set()
-        return node
+        return NodeRecord(1, 2, node)
+
+    def is_peer(self, peer: NodeRecord) -> bool:
+        return peer.name not in self.refuses
+
+    def must_identify(self, node: str) -> bool:
+        return False
+
+    def on_connected(self, node: str, address: Address) -> None: ...
 
     def takes_part(self, node: str) -> bool:
         return node not in self.silent_to
@@ -48,9 +57,9 @@ class Handler:
     def sequence(self, node: str) -> int:
         return 7
 
-    def on_messages(self, node: str, messages: Sequence[bytes], sequence: int) -> None:
+    def on_messages(self, peer: NodeRecord, messages: Sequence[bytes], sequence: int) -> None:
         assert sequence == 7
-        self.messages += [(node, message) for message in messages]
+        self.messages += [(peer.name, message) for message in messages]
         self.changed.set()
 
     async def until(self, done: Callable[[], bool]) -> None:
@@ -86,7 +95,7 @@ async def listening(node: str) -> tuple[Handler, Peers, Address]:
 def connected(node: str, address: Address) -> tuple[Handler, Peers]:
     """A node whose only peer, n2, listens at `address`."""
     handler = Handler(node)
-    peers = Peers(handler, no_requests, {"n2": address}, CLOCK)
+    peers = Peers(handler, no_requests, {"n2": [address]}, CLOCK)
     peers.connect()
     return handler, peers
 
@@ -153,7 +162,7 @@ async def test_what_is_too_much_for_a_frame_goes_in_several() -> None:
 
 @on_loop
 async def test_without_a_connection_messages_are_dropped_and_counted() -> None:
-    peers = Peers(Handler("n1"), no_requests, {"n2": Address("127.0.0.1", 1)}, CLOCK)
+    peers = Peers(Handler("n1"), no_requests, {"n2": [Address("127.0.0.1", 1)]}, CLOCK)
     peers.send("n2", [b"a"])
     assert (peers.frames_sent, peers.frames_dropped) == (0, 1)
     assert not peers.is_reachable("n2")
@@ -262,13 +271,13 @@ class StuckTransport(asyncio.Transport):
 @on_loop
 async def test_a_peer_that_does_not_read_loses_messages_instead_of_memory() -> None:
     stuck = StuckTransport()
-    link = peers_module._Outgoing(Peers(Handler("n1"), no_requests, {}, CLOCK), "n2", CLOCK, lambda: None)
+    link = connection.Outgoing(Peers(Handler("n1"), no_requests, {}, CLOCK), "n2", HERE)
     link.connection_made(stuck)
     frame = bytes(10 << 20)
     taken = [link.write(frame) for _ in range(20)]
     assert taken == sorted(taken, reverse=True)
     assert not taken[-1]
-    assert stuck.waiting == link.unsent_bytes <= peers_module.UNSENT_BYTES_MAX + len(frame)
+    assert stuck.waiting == link.unsent_bytes <= connection.UNSENT_BYTES_MAX + len(frame)
 
 
 @on_loop

@@ -13,6 +13,7 @@ from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.calls.conditions import can_retry_elsewhere
 from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.gateway.shard_client import Cancel
+from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.paxos.formation import Announcement, Identity, Stage
 from ostraka_server.peers.legacy import ERRAND_TIMEOUT_S, LegacyAdapter
 from ostraka_server.peers.member_levels import Known
@@ -46,10 +47,10 @@ class Node:
         return replies, cancel
 
     def receive(self, *messages: Message) -> None:
-        def deliver(node: str, rest: Sequence[bytes]) -> None:
+        def deliver(peer: NodeRecord, rest: Sequence[bytes]) -> None:
             self.delivered += rest
 
-        self.adapter.receive(deliver, "n1", [each.SerializeToString() for each in messages])
+        self.adapter.receive(deliver, NodeRecord(11, 10, "n1"), [each.SerializeToString() for each in messages])
 
     @property
     def last_message(self) -> Message:

@@ -50,7 +50,7 @@ def test_a_connection_is_made_after_a_slow_lookup_to_the_first_address_that_work
         clock, names = ManualClock(), NameServer()
         two, two_peers, address = await listening("n2")
         sockets = TcpSockets(clock, resolver=Resolver(clock, names))
-        one_peers = Peers(Handler("n1"), no_requests, {"n2": Address("db2", address.port)}, clock, sockets)
+        one_peers = Peers(Handler("n1"), no_requests, {"n2": [Address("db2", address.port)]}, clock, sockets)
         one_peers.connect()
         for _ in range(30):
             await elapse(clock, 1.0)
@@ -150,7 +150,7 @@ def test_the_cause_of_repeated_failures_is_logged_once_a_minute(
     @virtual_time
     async def main(clock: VirtualClock) -> None:
         sockets: Any = FailingSockets(error)
-        peers = Peers(Handler("n1"), no_requests, {"n2": Address("db2", 7501)}, clock, sockets)
+        peers = Peers(Handler("n1"), no_requests, {"n2": [Address("db2", 7501)]}, clock, sockets)
         peers.connect()
         await clock.sleep(1.5 * AGAIN_S)
         await peers.close()

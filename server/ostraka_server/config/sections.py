@@ -160,7 +160,8 @@ class Placement:
         ),
     ] = "manual"
     copy_bytes_per_s: Annotated[
-        int, About("Maximum rate at which this node receives copies of shards from other nodes.", low=64 * KiB)
+        int,
+        About("Maximum rate at which this node receives copies of shards in which it does not vote yet.", low=64 * KiB),
     ] = 32 * MiB
     removed_linger_ms: Annotated[
         int,

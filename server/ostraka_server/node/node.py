@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Awaitable, Mapping
 from functools import partial
 from typing import Protocol
 
 from ostraka.background import Background
 from ostraka.clock import Clock
 from ostraka_server.api.v1.services import Services
+from ostraka_server.calls.conditions import Condition
 from ostraka_server.cluster.control_plane import ControlPlane
 from ostraka_server.config import Config
 from ostraka_server.coordination.merges import MERGES
@@ -24,13 +25,17 @@ from ostraka_server.gateway.gateway import Backend, Gateway
 from ostraka_server.gateway.local import LocalReplicas
 from ostraka_server.gateway.shard_client import Relays, Remote, ShardClient
 from ostraka_server.hosting.replicas import Replicas
-from ostraka_server.logging_setup import fields
+from ostraka_server.logging_setup import LogLimiter, fields
+from ostraka_server.membership.directory import State
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.node.surroundings import Surroundings
 from ostraka_server.peers.connections import Peers
+from ostraka_server.peers.discovery import Discovery
 from ostraka_server.peers.handshake import Handshake
 from ostraka_server.peers.legacy import LegacyAdapter
 from ostraka_server.peers.links import Links
+from ostraka_server.peers.standing import NodeRemoved
+from ostraka_server.shard.transfer import within
 from ostraka_server.status.call_samples import CallSamples
 from ostraka_server.status.node_load import NodeLoad
 from ostraka_server.status.node_status import NodeStatus
@@ -71,13 +76,14 @@ class Node:
         Raises DirectoryRefused if the data directory cannot be used.
         """
         clock, clients = surroundings.clock, surroundings.clients
-        others = {m.node: m for m in config.members if m.node != config.node}
         self.config = config
         self.surroundings = surroundings
         self.serving: Serving | None = None
         """Set once, when the cluster is formed and the replicas are open."""
         self._stop = asyncio.Event()
         self._failed = asyncio.Event()
+        self._removed = asyncio.Event()
+        self._log_limiter = LogLimiter(clock)
         self._failure: BaseException | None = None
         self.gateway = Gateway(node=config.node, limits=config.limits, clock=clock)
         self.handshake = Handshake(
@@ -88,14 +94,19 @@ class Node:
             on_refused=self._fail,
             on_waiting=self.gateway.waits_for,
             say_hello=lambda: self.peers.say_hello(),
+            hears=lambda node: self.peers.hears(node),
         )
         self.roster = self.handshake.roster
         self.board = NoticeBoard(clock)
         addresses = self.roster.client_addresses
-        replica_addresses = {node: member.replica_address for node, member in others.items()}
-        self.peers = Peers(self.handshake, self.gateway.serve, replica_addresses, clock, surroundings.sockets)
+        book, sockets = self.handshake.book, surroundings.sockets
+        self.peers = Peers(self.handshake, self.gateway.serve, book.addresses, clock, sockets)
+        book.listeners += self.peers.refresh, self._check_removal
+        self._discovery = Discovery(
+            config, self.handshake, self.peers, sockets, surroundings.storage, clock, self._on_pending
+        )
         self.remote = LegacyAdapter(self.peers, self.handshake, clients, addresses, clock, surroundings.random)
-        self.links = Links(config.node, others, surroundings.wall.unix_ms(), self.peers, clock)
+        self.links = Links(config.node, book.addresses, surroundings.wall.unix_ms(), self.peers, clock)
         self._samples = CallSamples(self.gateway.tally, clock, surroundings.cpu_seconds)
         self.status = NodeStatus(
             config,
@@ -122,7 +133,15 @@ class Node:
                 self.gateway, replicas.local, config, self.remote, self.links.relays, addresses, clock
             ),
             control=ControlPlane(config, replicas, self.peers, levels, clients, clock, roster=roster, board=board),
-            reporter=Reporter(self.peers, self.links, replicas.digest_checks, clock),
+            reporter=Reporter(
+                self.peers,
+                self.links,
+                replicas.digest_checks,
+                clock,
+                notices=replicas.notices,
+                roster=roster,
+                board=board,
+            ),
         )
 
     def stop(self) -> None:
@@ -130,7 +149,10 @@ class Node:
         self._stop.set()
 
     async def run(self, ports: Ports) -> None:
-        """Form the cluster and serve until `stop` is called. A fatal error stops the node and is then raised."""
+        """Form or join the cluster and serve until `stop` is called.
+
+        A fatal error stops the node and is then raised. So is NodeRemoved, after the cluster has removed the node.
+        """
         background = Background()
         background.start(self._log_waiting())
         background.start(self._samples.run())
@@ -138,8 +160,10 @@ class Node:
             await ports.open()
             self.peers.connect()
             self.handshake.form()
+            background.start(self._discovery.run())
+            background.start(self.handshake.known_peers.run())
             await self._until_stopped(self.handshake.formed.wait())
-            if self.handshake.formed.is_set() and self._failure is None:
+            if self.handshake.formed.is_set() and self._failure is None and not self._removed.is_set():
                 replicas = await self._open_replicas()
                 if self._failure is None:
                     await self._serve(replicas, ports)
@@ -153,6 +177,8 @@ class Node:
             self.handshake.close()
         if self._failure is not None:
             raise self._failure
+        if self._removed.is_set():
+            raise NodeRemoved(self.config.node, self.surroundings.storage.path)
 
     async def _open_replicas(self) -> Replicas:
         replicas = Replicas(
@@ -168,12 +194,7 @@ class Node:
             random=self.surroundings.random,
         )
         await replicas.open()
-
-        def receive(node: str, messages: Sequence[bytes]) -> None:
-            if (sender := self.roster.directory.named(node)) is not None:
-                replicas.receive(sender, messages)
-
-        deliver = partial(self.remote.receive, receive)
+        deliver = partial(self.remote.receive, replicas.receive)
         self.handshake.serve(replicas.log, replicas.groups.values(), deliver)
         return replicas
 
@@ -188,7 +209,7 @@ class Node:
             await self._until_stopped(asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))
             if not any(task.done() for task in tasks) and self._failure is None:
                 ports.retire()
-                tasks += asyncio.create_task(replicas.retire()), asyncio.create_task(self._failed.wait())
+                tasks += asyncio.create_task(self._retire(replicas)), asyncio.create_task(self._failed.wait())
                 await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
             for task in tasks:
@@ -198,12 +219,30 @@ class Node:
             if not task.cancelled() and (error := task.exception()) is not None:
                 raise error
 
+    async def _retire(self, replicas: Replicas) -> None:
+        """Finish the requests in flight. A removed node then lingers, so that its clients can find the other nodes."""
+        await replicas.retire()
+        if self._removed.is_set():
+            self.services.exchange.retire_streams()
+            clock = self.surroundings.clock
+            await within(clock, clock.now() + self.config.placement.removed_linger_ms / 1000, self._stop.wait())
+
+    def _check_removal(self) -> None:
+        if self.handshake.standing.state is State.REMOVED and not self._removed.is_set():
+            log.warning("this node was removed from the cluster, and will stop")
+            self._removed.set()
+
+    def _on_pending(self, waits_for: str) -> None:
+        self.gateway.reject_all(Condition.FORMING.reply(waits_for))
+        if self._log_limiter.is_due(waits_for):
+            log.info("waiting to join a cluster", extra=fields(why=waits_for))
+
     async def _log_waiting(self) -> None:
         """Periodically log which nodes or links keep this node from being ready."""
         pause_s = WAITING_LOG_DELAY_S
         while True:
             await self.surroundings.clock.sleep(pause_s)
-            if awaited := self.status.awaited:
+            if self.handshake.standing.application is None and (awaited := self.status.awaited):
                 log.info("waiting for other nodes", extra=fields(nodes=", ".join(awaited)))
             elif self.serving is not None and (problems := self.links.problems()):
                 log.info("waiting for links to other nodes", extra=fields(why="; ".join(problems)))
@@ -215,13 +254,14 @@ class Node:
         self._stop.set()
 
     async def _until_stopped(self, other: Awaitable[object]) -> None:
-        """Wait until the node must stop or `other` has finished."""
+        """Wait until the node must stop, it has been removed, or `other` has finished."""
         waiting = asyncio.ensure_future(other)
-        stopping = asyncio.create_task(self._stop.wait())
+        stopping = [asyncio.create_task(event.wait()) for event in (self._stop, self._removed)]
         try:
-            await asyncio.wait((waiting, stopping), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((waiting, *stopping), return_when=asyncio.FIRST_COMPLETED)
         finally:
-            stopping.cancel()
+            for task in stopping:
+                task.cancel()
 
 
 def open_gateway(

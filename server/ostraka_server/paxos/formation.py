@@ -60,7 +60,8 @@ class Formation:
     def __init__(self, own: Announcement, expected: frozenset[str]) -> None:
         assert own.identity.node in expected
         self._own = own
-        self._expected = expected
+        self.expected = expected
+        """The names of all initial members."""
         self._heard: dict[str, Announcement] = {}
         self._advance()
 
@@ -78,7 +79,7 @@ class Formation:
     def missing(self) -> list[str]:
         """The nodes that the next stage of cluster formation waits for."""
         need = Stage.FORMATTED if self._own.stage is Stage.FORMATTED else Stage.RECORDED
-        others = self._expected - {self._own.identity.node}
+        others = self.expected - {self._own.identity.node}
         return sorted(n for n in others if n not in self._heard or self._heard[n].stage < need)
 
     def receive(self, theirs: Announcement) -> bool:
@@ -88,14 +89,21 @@ class Formation:
         and FormationError if this node is not.
         """
         node = theirs.identity.node
-        if node not in self._expected or node == self._own.identity.node:
-            raise PeerRejected(f"node {node!r} is not among the other members {sorted(self._expected)}")
+        if node not in self.expected or node == self._own.identity.node:
+            raise PeerRejected(f"node {node!r} is not among the other members {sorted(self.expected)}")
         if self._own.stage is Stage.FORMATTED:
             self._check_own_place(theirs)
         else:
             self._check_members(theirs)
-        self._heard[node] = theirs
+        earlier = self._heard.get(node, theirs)  # Announcements arrive on several connections, so in any order.
+        if earlier.identity != theirs.identity or earlier.stage <= theirs.stage:
+            self._heard[node] = theirs
         return self._advance()
+
+    def complete(self) -> None:
+        """Finish the formation, because a running node has the same initial members as this node has recorded."""
+        assert self._own.members
+        self._own = Announcement(self._own.identity, Stage.STARTED, self._own.members)
 
     def _check_own_place(self, theirs: Announcement) -> None:
         if theirs.members and self._own.identity not in theirs.members:
@@ -103,8 +111,8 @@ class Formation:
             raise FormationError(
                 f"the data directory of node {name!r} is new, but node {theirs.identity.node!r} has recorded "
                 f"another directory for {name!r}. A member's directory cannot be replaced by an empty one, "
-                "because it held the member's votes. Restore the old directory. If it is lost, run `ostraka "
-                "dump` against the remaining majority and `ostraka load` into a new cluster"
+                "because it held the member's votes. Restore the old directory. If it is lost, the cluster needs "
+                f"feature level 10 to replace the node: {replacement_after_upgrade(name)}"
             )
         self._check_replicas(theirs.identity)
 
@@ -137,7 +145,7 @@ class Formation:
 
     def _advance(self) -> bool:
         before = self._own
-        own, others = self._own.identity, self._expected - {self._own.identity.node}
+        own, others = self._own.identity, self.expected - {self._own.identity.node}
         if self._own.stage is Stage.FORMATTED and self._heard.keys() == others:
             identities = [own, *(each.identity for each in self._heard.values())]
             members = tuple(sorted(identities, key=lambda identity: identity.node))
@@ -149,6 +157,14 @@ class Formation:
     def _all_recorded(self, others: frozenset[str]) -> bool:
         heard = {node: each for node, each in self._heard.items() if each.members == self._own.members}
         return any(each.stage is Stage.STARTED for each in heard.values()) or heard.keys() == others
+
+
+def replacement_after_upgrade(node: str) -> str:
+    """Return the instructions for replacing a node's lost data directory in a cluster below feature level 10."""
+    return (
+        f"install this release on the other nodes, run `ostraka upgrade --finish --without {node}`, and then, while "
+        f"{node} runs with its empty data directory, run `ostraka node replace {node}`"
+    )
 
 
 def members_of(members: tuple[Identity, ...], group: int) -> Mapping[ReplicaId, str]:

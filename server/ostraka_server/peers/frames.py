@@ -73,6 +73,17 @@ class FrameReader:
                 ) from error
 
 
+def other_protocol(data: bytes) -> str:
+    """Return an explanation if these bytes, which are not a valid frame, begin a known protocol, or else ""."""
+    if data.startswith((b"\x16\x03", b"\x15\x03")):
+        return "the peer uses TLS, but this node does not: configure TLS on all nodes or on none"
+    if data[3:9] == b"\x04\0\0\0\0\0":  # An HTTP/2 server begins with a SETTINGS frame.
+        return "this is a client (gRPC) port: use the node's replica port, which is 7501 by default"
+    if data.startswith(b"HTTP/"):
+        return "this is an HTTP port: use the node's replica port, which is 7501 by default"
+    return ""
+
+
 def _described(buffer: bytearray) -> tuple[int, int]:
     """Parse the header at the start of the buffer, and return the length and the checksum of the body."""
     (checksum,) = _CRC.unpack_from(buffer, _DESCRIPTION.size)

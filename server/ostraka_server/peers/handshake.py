@@ -1,8 +1,6 @@
 """The exchange of Hello messages, which decides whether this node may serve and which peers it accepts.
 
-A Hello identifies its sender, and reports the progress of the initial cluster formation and of the other nodes' logs.
-
-Rule 1: each step of the formation is durable before it is announced (`paxos/formation.py`).
+Rule 1: a peer is accepted only if it is the admitted node with its name (`standing.py`).
 Rule 2: no message is accepted from a node whose log has been rolled back (`disk/directory/rollback_guard.py`).
 Rule 3: a node that learns that it must not continue stops, and reports the reason.
 Rule 4: a node that does not support the cluster's feature level is excluded (`member_levels.py`).
@@ -19,34 +17,38 @@ from random import Random
 from typing import NoReturn
 
 from ostraka.clock import Clock
-from ostraka_server.config import Config
-from ostraka_server.disk.directory.data_directory import DirectoryRefused, cluster_id
+from ostraka_server.config import Address, Config
+from ostraka_server.disk.directory.data_directory import DirectoryRefused
 from ostraka_server.disk.directory.rollback_guard import RollbackGuard
-from ostraka_server.disk.directory.storage import Storage, open_log
+from ostraka_server.disk.directory.storage import Storage
 from ostraka_server.disk.log import AcceptorLog, LogError
 from ostraka_server.gateway.routing import SHARDS
 from ostraka_server.levels import HIGHEST, UnknownLevel
-from ostraka_server.logging_setup import fields
-from ostraka_server.membership.roster import Roster
-from ostraka_server.paxos.formation import Announcement, Formation, FormationError, Identity, PeerRejected, Stage
-from ostraka_server.peers.identities import first_directory, own_record
+from ostraka_server.logging_setup import LogLimiter, fields
+from ostraka_server.membership.directory import NodeRecord, State
+from ostraka_server.paxos.formation import Announcement, FormationError, PeerRejected
+from ostraka_server.peers import hellos
+from ostraka_server.peers.address_book import AddressBook
+from ostraka_server.peers.applicants import Applicants
+from ostraka_server.peers.connection import NotAdmitted
+from ostraka_server.peers.identities import identity_of, log_key
+from ostraka_server.peers.known_peers import KnownPeers
 from ostraka_server.peers.member_levels import MemberLevels
+from ostraka_server.peers.standing import NodeRemoved, Standing
 from ostraka_server.shard.group import Group
 from ostraka_server.wire import replica_pb2 as wire
-
-WIRE_FORMAT = 1
 
 SEEN_LOGS_SAVED_S = 60.0
 """How often the observed positions of the other nodes' logs are saved."""
 
-Deliver = Callable[[str, Sequence[bytes]], None]
+Deliver = Callable[[NodeRecord, Sequence[bytes]], None]
 """Receives the replica messages from a node."""
 
 log = logging.getLogger("ostraka.node")
 
 
 class Handshake:
-    """Creates this node's Hello and checks those of its peers. Implements `connections.Handler`."""
+    """Creates this node's Hello and checks those of its peers. Implements `connection.Handler`."""
 
     def __init__(
         self,
@@ -58,57 +60,57 @@ class Handshake:
         on_refused: Callable[[Exception], object],
         on_waiting: Callable[[list[str]], object],
         say_hello: Callable[[], object],
+        hears: Callable[[str], bool],
     ) -> None:
-        """Create the handshake, which builds this node's Hello message and checks those of its peers.
+        """Open the data directory. Raises DirectoryRefused if it cannot be used.
 
         `on_refused` receives the error that must stop this node. `on_waiting` receives the nodes that the initial
-        cluster formation (bootstrap) is waiting for. `say_hello` sends a new Hello to all peers.
-
-        Raises DirectoryRefused if the data directory cannot be used.
+        cluster formation (bootstrap) is waiting for. `say_hello` and `hears` are the methods of `Peers`.
         """
+        self.node = config.node
         self._config = config
         self._storage = storage
         self._clock = clock
-        record = self._record = storage.record(config.cluster, config.node, tuple(SHARDS), random)
-        self._formation = Formation(record.announcement, frozenset(member.node for member in config.members))
-        self._rollback_guard = RollbackGuard(config.node, storage.seen_logs())
-        self.roster = Roster(own_record(record.announcement.identity, config))
+        self._record = storage.record(config.cluster, config.node, tuple(SHARDS), random)
         self.levels = MemberLevels(config.node, clock)
-        self._log: AcceptorLog | None = None
-        self._deliver: Deliver = lambda node, messages: None
-        self.known: dict[str, wire.Hello] = {}
-        """The latest handshake message (Hello) of each peer."""
+        self.standing = Standing(config, self._record, storage, clock, on_founded=self.levels.form)
+        self.roster = self.standing.roster
+        self.book = AddressBook(config, self.roster, lambda: self.standing.peers)
+        self.known_peers = KnownPeers(self.standing, self.book, storage)
+        if self.standing.state is State.REMOVED:
+            self._record.close()
+            raise NodeRemoved(config.node, storage.path)
+        if config.join:
+            self.roster.with_join.add(self.roster.own.id)
+        self.applicants = Applicants(self.roster, self.levels, hears, clock)
+        self.roster.listeners.append(self.applicants.refresh)
+        self.on_stranger: list[Callable[[], object]] = []
+        """Called when a new applicant has appeared, or when this node has become one."""
         self.formed = asyncio.Event()
-        """Set once the cluster has been formed."""
+        """Set once this node has formed or joined a cluster."""
+        self._rollback_guard = RollbackGuard(config.node, storage.seen_logs())
+        self._log_keys: dict[str, str] = {}
+        self._log: AcceptorLog | None = None
+        self._deliver: Deliver = lambda peer, messages: None
+        self._log_limiter = LogLimiter(clock)
         self._on_refused = on_refused
         self._on_waiting = on_waiting
         self._say_hello = say_hello
 
     @property
     def announcement(self) -> Announcement:
-        """The state of the initial cluster formation (bootstrap) that this node has durably recorded."""
-        return self._record.announcement
+        """This node's identity and the founders of its cluster, as far as it has durably recorded them."""
+        return self.standing.announcement
 
     @property
     def missing(self) -> list[str]:
         """The nodes without which the cluster cannot be formed. The list is empty once it has been formed."""
-        return [] if self._formation.started else self._formation.missing
+        return self.standing.missing
 
     def form(self) -> None:
-        """Make the next step of the initial cluster formation (bootstrap) durable, and then announce it."""
-        step = self._formation.announcement
-        if step != self._record.announcement:
-            if step.stage is Stage.STARTED:
-                open_log(self._config, cluster_id(step.members), self._storage, must_exist=False).close()
-                self.levels.form()
-            self._record.record(step)
-            log.info("cluster formation advanced", extra=fields(stage=step.stage.name.lower()))
-            self._say_hello()
-        if self._formation.started:
-            self.roster.adopt(first_directory(step.members, self._config.members))
-            self.formed.set()
-        else:
-            self._on_waiting(self._formation.missing)
+        """Take the steps of the initial cluster formation (bootstrap) that need no other node."""
+        self.standing.advance()
+        self._report_progress()
 
     def serve(self, log: AcceptorLog, groups: Iterable[Group], deliver: Deliver) -> None:
         """Start passing replica messages to `deliver`, and check this node's log against its peers' observations."""
@@ -130,72 +132,76 @@ class Handshake:
             runner.close()
 
     def close(self) -> None:
-        """Save the observed sequence numbers of the other nodes' logs, and unlock the data directory.
+        """Save what this node knows about the other nodes, and unlock the data directory.
 
         This blocks the calling thread.
         """
         self._storage.save_seen_logs(self._rollback_guard.seen)
+        self.known_peers.save()
         self._record.close()
 
-    # The methods of `connections.Handler`
+    # The methods of `connection.Handler`
 
     def hello(self) -> wire.Hello:
         """Return this node's current handshake message."""
-        announcement, config = self.announcement, self._config
-        return wire.Hello(
-            format=WIRE_FORMAT,
-            cluster_name=config.cluster,
-            self=_to_wire(announcement.identity),
-            stage=wire.Stage.Value(announcement.stage.name),
-            members=[_to_wire(member) for member in announcement.members],
-            client_address=str(config.advertise_client),
-            replica_address=str(config.advertise_replica),
-            http_address=str(config.advertise_http),
+        contact, directory, application = self.roster.own.contact, self.roster.directory, self.standing.application
+        hello = wire.Hello(
+            cluster_name=self._config.cluster,
+            client_address=contact.client_address,
+            replica_address=contact.replica_address,
+            http_address=contact.http_address,
+            zone=contact.zone,
             seen=[wire.Seen(node=node, sequence=sequence) for node, sequence in self._rollback_guard.seen.items()],
             feature_level=HIGHEST,
             cluster_level=self.levels.cluster,
             asked_level=self.levels.asked,
             asked_without=sorted(self.levels.asked_without),
-            zone=config.zone,
             sends_reports=True,
+            directory=directory.encode() if directory.version else b"",
+            addresses=[wire.PeerAddress(node=n, replica_address=str(at)) for n, at in self.book.advertised.items()],
+            joins=bool(self._config.join) or application is not None,
+            problem=application.problem if application else "",
+            free_bytes=application.free_bytes if application else None,
         )
+        hello.MergeFrom(hellos.describe(self.announcement))
+        return hello
 
-    def on_hello(self, hello: wire.Hello) -> str:
+    def on_hello(self, hello: wire.Hello) -> NodeRecord:
         """Accept a peer's Hello, or raise PeerRejected. If it shows that this node is at fault, the node stops."""
-        if hello.format != WIRE_FORMAT:
-            raise PeerRejected(
-                f"the peer uses wire format {hello.format}, but this release uses {WIRE_FORMAT}: "
-                "run compatible releases on all nodes"
-            )
-        if hello.cluster_name != self._config.cluster:
-            raise PeerRejected(
-                f"the peer belongs to cluster {hello.cluster_name!r}, not to {self._config.cluster!r}: "
-                "check the cluster name and the member addresses on both nodes"
-            )
-        if hello.receiver not in ("", self._config.node):
-            raise PeerRejected(
-                f"the peer expected node {hello.receiver!r} at this address, but this is node {self._config.node!r}: "
-                "correct the member addresses in the peer's configuration"
-            )
-        node = hello.self.node
+        greeting = hellos.parse(hello)
+        sender = greeting.sender
+        if greeting.announcement.identity == self.announcement.identity:
+            raise NotAdmitted(f"node {self.node} has connected to itself, or to a copy of its data directory")
         try:
-            has_advanced = self._formation.receive(_announcement(hello))
-        except FormationError as error:
+            self._learn_from(greeting)
+        except PeerRejected as error:
+            if self.formed.is_set():
+                self._list_applicant(greeting, str(error))
+            raise
+        except (FormationError, OSError, LogError) as error:  # After a disk error, a retry is unsafe.
             self._fail(error)
-        self.known[node] = hello
-        try:
-            self.levels.hear(node, hello)
-        except UnknownLevel as error:
-            self._fail(error)
-        seen = (each.sequence for each in hello.seen if each.node == self._config.node)
-        self._rollback_guard.record_own_sequence(node, max(seen, default=0))
-        self._check_own_log()
-        if has_advanced or not self.formed.is_set():
-            try:
-                self.form()
-            except (OSError, LogError) as error:  # The state of the disk is now unknown, so a retry is unsafe.
-                self._fail(error)
-        return node
+        if not self.standing.is_peer(sender):
+            raise NotAdmitted(self._why_not_admitted(greeting))
+        self.book.hear(greeting)
+        (self.roster.with_join.add if hello.joins else self.roster.with_join.discard)(sender.id)
+        self._check_levels(sender.name, hello)
+        self._check_logs(greeting)
+        return sender
+
+    def is_peer(self, peer: NodeRecord) -> bool:
+        """Return whether a peer that was accepted earlier still is."""
+        return self.standing.is_peer(peer)
+
+    def must_identify(self, node: str) -> bool:
+        """Return whether a connection to `node` may be used only after the node has responded with its Hello.
+
+        Until a directory is stored, the node may run an older release, which does not respond.
+        """
+        return self.roster.directory.version > 0 or node in self.roster.applicants
+
+    def on_connected(self, node: str, address: Address) -> None:
+        """Record that a peer has identified itself at this address."""
+        self.book.confirm(node, address)
 
     def takes_part(self, node: str) -> bool:
         """Return whether replica messages may be sent to the node."""
@@ -205,20 +211,82 @@ class Handshake:
         """Return the durable sequence number of this node's log to report to `node`, or 0 before the log is open."""
         if self._log is None:
             return 0
-        return self._rollback_guard.sequence_to_report(node, self._log.recovered_sequence, self._log.sequence)
+        key = self._log_keys.get(node, node)
+        return self._rollback_guard.sequence_to_report(key, self._log.recovered_sequence, self._log.sequence)
 
-    def on_messages(self, node: str, messages: Sequence[bytes], sequence: int) -> None:
+    def on_messages(self, peer: NodeRecord, messages: Sequence[bytes], sequence: int) -> None:
         """Deliver replica messages, or drop them if this node does not serve yet.
 
         Raises PeerRejected if the sender's log was rolled back, or if it does not support the cluster's feature level.
         """
-        self.levels.check(node)
+        self.levels.check(peer.name)
         try:
-            self._rollback_guard.record_peer_sequence(node, sequence)
+            self._rollback_guard.record_peer_sequence(self._log_keys[peer.name], sequence)
         except PeerRejected:
             self._say_hello()  # The Hello shows the peer that its log has been rolled back.
             raise
-        self._deliver(node, messages)
+        self._deliver(peer, messages)
+
+    def _learn_from(self, greeting: hellos.Greeting) -> None:
+        """Advance this node's standing. Raises PeerRejected if the sender cannot belong to the same cluster."""
+        if (theirs := greeting.hello.cluster_name) != self._config.cluster:
+            raise PeerRejected(
+                f"node {greeting.sender.name} belongs to cluster {theirs!r}, but node {self.node} belongs to "
+                f"{self._config.cluster!r}: check the cluster setting and the addresses on both nodes"
+            )
+        standing = self.standing
+        announcement, application = standing.announcement, standing.application
+        if greeting.sender.name in standing.missing:
+            self.levels.note(greeting.sender.name, greeting.hello)  # This Hello may complete the formation.
+        standing.hear(greeting)
+        if (standing.announcement, standing.application) != (announcement, application):
+            self.book.refresh(has_changed=True)
+            for listener in self.on_stranger if standing.application else ():
+                listener()
+        self._report_progress()
+
+    def _report_progress(self) -> None:
+        if self.standing.state is not None:
+            self.formed.set()
+        elif self.standing.application is None:
+            self._on_waiting(self.missing or ["the node directory"])
+
+    def _why_not_admitted(self, greeting: hellos.Greeting) -> str:
+        sender = greeting.sender
+        if not self.formed.is_set():
+            return f"node {self.node} at this address has a new data directory, and has not been admitted"
+        listed = self.roster.directory.node(sender.id)
+        if listed is None or identity_of(listed) != greeting.announcement.identity:
+            return self._list_applicant(greeting)
+        if listed.state is State.REMOVED:
+            return f"node {sender.name} was removed from the cluster: stop it and delete its data directory"
+        return f"node {sender.name} is being replaced by a newer node with the same name: stop the older one"
+
+    def _list_applicant(self, greeting: hellos.Greeting, rejection: str = "") -> str:
+        sender, before = greeting.sender, self.roster.applicants.get(greeting.sender.name)
+        problem = self.applicants.hear(greeting, rejection)
+        if not rejection and (before is None or before.record != sender):
+            if self._log_limiter.is_due(sender.name):
+                log.info("a node asks to join", extra=fields(node=sender.name, address=sender.contact.replica_address))
+            for listener in self.on_stranger:
+                listener()
+        return problem
+
+    def _check_levels(self, node: str, hello: wire.Hello) -> None:
+        try:
+            self.levels.hear(node, hello)
+        except UnknownLevel as error:
+            self._fail(error)
+        except PeerRejected as error:
+            raise NotAdmitted(str(error)) from error  # This node's Hello tells the peer that it must stop.
+
+    def _check_logs(self, greeting: hellos.Greeting) -> None:
+        founders = self.announcement.members
+        key = self._log_keys[greeting.sender.name] = log_key(greeting.announcement.identity, founders)
+        own = log_key(self.announcement.identity, founders)
+        seen = (each.sequence for each in greeting.hello.seen if each.node == own)
+        self._rollback_guard.record_own_sequence(key, max(seen, default=0))
+        self._check_own_log()
 
     def _check_own_log(self) -> None:
         if self._log is not None:
@@ -230,23 +298,3 @@ class Handshake:
     def _fail(self, error: Exception) -> NoReturn:
         self._on_refused(error)
         raise PeerRejected("this node is stopping because of a fatal error: see its final error message") from error
-
-
-def _to_wire(identity: Identity) -> wire.Identity:
-    replicas = [wire.GroupReplica(group=group, replica=replica) for group, replica in identity.replicas]
-    return wire.Identity(node=identity.node, replicas=replicas)
-
-
-def _identity(identity: wire.Identity) -> Identity:
-    return Identity(identity.node, tuple(sorted((each.group, each.replica) for each in identity.replicas)))
-
-
-def _announcement(hello: wire.Hello) -> Announcement:
-    try:
-        stage = Stage(hello.stage)
-    except ValueError as error:
-        raise PeerRejected(
-            f"the peer reports a cluster formation stage ({hello.stage}) that this release does not support: "
-            "form the cluster with the same release on all nodes"
-        ) from error
-    return Announcement(_identity(hello.self), stage, tuple(_identity(member) for member in hello.members))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from ostraka_server.config import Config, Member
 from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
@@ -27,3 +27,18 @@ def first_directory(founders: Iterable[Identity], members: Iterable[Member]) -> 
     """Return the directory that lists the founders, with the addresses that the setting `members` has for them."""
     contacts = {each.node: Contact(str(each.replica_address), str(each.client_address)) for each in members}
     return Directory.of_founders(record_of(each, contacts.get(each.node, Contact())) for each in founders)
+
+
+def log_key(identity: Identity, founders: Collection[Identity]) -> str:
+    """Return the key under which the rollback guard tracks a node's log.
+
+    A founder's key is its name, as in older releases. Other keys include the ID, because the name may be reused.
+    """
+    if not founders or identity in founders:
+        return identity.node
+    return f"{identity.node}/{dict(identity.replicas)[FIRST_GROUP]:016x}"
+
+
+def identity_of(record: NodeRecord) -> Identity:
+    """Return the identity of the node with this record."""
+    return Identity(record.name, ((SYSTEM_GROUP, record.system_replica), (FIRST_GROUP, record.id)))

@@ -30,6 +30,7 @@ from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.gateway.shard_client import Cancel, OnReply
 from ostraka_server.logging_setup import fields
+from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.handshake import Deliver, Handshake
 from ostraka_server.wire.replica_pb2 import Errand, ErrandDone, Message, Request
@@ -75,7 +76,7 @@ class LegacyAdapter:
 
     def send(self, node: str, call: Call, on_reply: OnReply, *, relay: bool) -> Cancel | None:
         """Send a call in the way that the node's release understands."""
-        if node not in self._levels or self._levels[node].level >= RPC_LEVEL:
+        if node not in self._levels or node not in self._addresses or self._levels[node].level >= RPC_LEVEL:
             return self._peers.request(node, call, on_reply, relay=relay)
         if call.spec.internal and not self._peers.is_reachable(node):
             return None
@@ -83,11 +84,11 @@ class LegacyAdapter:
         self._pending[self._nonce] = on_reply
         return (self._send_errand if call.spec.internal else self._send_to_client_port)(node, call, self._nonce)
 
-    def receive(self, deliver: Deliver, node: str, messages: Sequence[bytes]) -> None:
+    def receive(self, deliver: Deliver, peer: NodeRecord, messages: Sequence[bytes]) -> None:
         """Handle the `Errand` requests among a node's replica messages, and pass the others to `deliver`."""
-        if self._levels[node].level < RPC_LEVEL:
-            messages = [data for data in messages if not self._handle_errand(node, data)]
-        deliver(node, messages)
+        if self._levels[peer.name].level < RPC_LEVEL:
+            messages = [data for data in messages if not self._handle_errand(peer.name, data)]
+        deliver(peer, messages)
 
     def _deliver(self, nonce: int, reply: Reply) -> None:
         if (on_reply := self._pending.pop(nonce, None)) is not None:

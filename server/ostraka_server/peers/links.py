@@ -2,9 +2,9 @@
 
 Two nodes are *linked* if messages flow in both directions. Each node learns this from the reports of its peers.
 
-Rule 1: a node is ready only if it is linked to a majority of the nodes, counting itself.
-Rule 2: a node is not ready if its majority has no node to spare, and it is not linked to a node that one of its linked
-peers is linked to. That node is running, so an operator would count on it when stopping another one.
+Rule 1: a node is ready only if it is linked to a majority of the voters of each group, counting itself if it votes.
+Rule 2: a voter is not ready if its majority has no node to spare, and it is not linked to a voter that one of its
+linked peers is linked to. That node is running, so an operator would count on it when stopping another one.
 Rule 3: a node that is linked to none of this node's peers counts as down, and does not affect readiness.
 Rule 4: a node has *joined* once it has satisfied rules 1 and 2. After that, it disregards nodes that have not joined,
 and becomes unready only if a problem lasts for `GRACE_S`. So a restart or a crash does not make other nodes unready.
@@ -14,7 +14,7 @@ both. A node that is down therefore causes no relaying.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -53,14 +53,17 @@ class Links:
     """Tracks the links of one node, which are connections on which messages flow in both directions."""
 
     def __init__(
-        self, node: str, others: Iterable[str], incarnation: int, connections: Connections, clock: Clock
+        self, node: str, others: Collection[str], incarnation: int, connections: Connections, clock: Clock
     ) -> None:
         """Create the tracker of the peers with which this node exchanges messages in both directions.
 
-        `incarnation` distinguishes this process from earlier processes of the same node.
+        `others` is a live collection of their names. `incarnation` distinguishes this process from earlier
+        processes of the same node.
         """
         self._node = node
-        self._others = tuple(others)
+        self._others = others
+        self.quorums: Collection[frozenset[str]] = ()
+        """The names of the voters of each group. While it is empty, all nodes count as voters."""
         self._incarnation = incarnation
         self._connections = connections
         self._clock = clock
@@ -72,6 +75,7 @@ class Links:
 
     def receive(self, node: str, report: Report) -> None:
         """Record a report from another node."""
+        self._received = {name: each for name, each in self._received.items() if name in self._others}
         self._received[node] = _Received(report, self._clock.now())
 
     def relays(self, node: str | None) -> Sequence[str]:
@@ -120,11 +124,15 @@ class Links:
         return relays
 
     def _find_problems(self, linked: Sequence[str]) -> list[str]:
-        spare = len(linked) - (len(self._others) + 1) // 2
-        if spare > 0:
-            return []
-        unlinked = [node for node in self._others if node not in linked]
-        return [self._describe(node) for node in unlinked if spare < 0 or self._is_needed(node, linked)]
+        lacking: set[str] = set()
+        for voters in self.quorums or (frozenset((self._node, *self._others)),):
+            unlinked = voters - {self._node, *linked}
+            spare = (len(voters) - 1) // 2 - len(unlinked)
+            if spare < 0:
+                lacking |= unlinked
+            elif spare == 0 and self._node in voters:
+                lacking |= {node for node in unlinked if self._is_needed(node, linked)}
+        return [self._describe(node) for node in sorted(lacking)]
 
     def _is_needed(self, node: str, linked: Iterable[str]) -> bool:
         """Return whether a node that this node cannot reach is running, according to the nodes that it can reach."""

@@ -47,14 +47,18 @@ class MemberLevels:
         if level == self.asked:
             self.asked_without |= frozenset(without)
 
+    def note(self, node: str, hello: Hello) -> None:
+        """Record the highest feature level that a node supports."""
+        level = hello.feature_level or Level.FIRST
+        if node not in self.known or self.known[node].level != level:
+            self.known[node] = Known(level, self._clock.now())
+
     def hear(self, node: str, hello: Hello) -> None:
         """Record the levels in a peer's Hello. A Hello without levels comes from the release of the first level.
 
         Raises PeerRejected if that node does not support the cluster's level, and UnknownLevel if this node does not.
         """
-        level = hello.feature_level or Level.FIRST
-        if node not in self.known or self.known[node].level != level:
-            self.known[node] = Known(level, self._clock.now())
+        self.note(node, hello)
         self.ask(hello.asked_level, hello.asked_without)
         self.notice(hello.cluster_level)
         if self.cluster > HIGHEST:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Protocol, TypeVar
 
@@ -52,6 +52,9 @@ class Sockets(Protocol):
     async def connect(self, make: Callable[[], P], address: Address) -> P:
         """Open a connection. Raises OSError, also after a timeout and if a certificate is rejected."""
 
+    async def resolve(self, host: str) -> Sequence[str]:
+        """Return all addresses of a host name, each of which can be used as a host. Raises OSError."""
+
 
 class _TcpListener:
     def __init__(self, server: listening.Server, address: Address) -> None:
@@ -78,6 +81,9 @@ class TcpSockets:
         for each in server.sockets:
             _detect_dead_peer(each)  # Accepted connections inherit these options.
         return _TcpListener(server, Address(address.host, server.sockets[0].getsockname()[1]))
+
+    async def resolve(self, host: str) -> Sequence[str]:
+        return await self._resolver.resolve(host)
 
     async def connect(self, make: Callable[[], P], address: Address) -> P:
         *others, last = await self._resolver.resolve(address.host)

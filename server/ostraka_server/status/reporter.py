@@ -1,4 +1,4 @@
-"""Exchanges periodic reports with the other nodes: the state of their connections, and state digests.
+"""Exchanges periodic reports with the other nodes: the state of their connections, notices and state digests.
 
 A report is a field of a frame, not a replica message. It does not pass through the driver, so it wakes no group, and
 releases that do not know the field ignore it.
@@ -6,20 +6,29 @@ releases that do not know the field ignore it.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable, Mapping
 
 from ostraka.clock import Clock
 from ostraka_server.logging_setup import fields
+from ostraka_server.membership.directory import NodeRecord
+from ostraka_server.membership.notices import NoticeBoard
+from ostraka_server.membership.roster import Roster
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.links import Links
 from ostraka_server.shard.divergence import DigestCheck
+from ostraka_server.shard.transfer import within
+from ostraka_server.wire.membership_pb2 import Notices
 from ostraka_server.wire.replica_pb2 import Report
 
 REPORT_INTERVAL_S = 1.0
 
-STARTING_INTERVAL_S = 0.1
-"""Reports are sent this often until the node is connected to enough other nodes, so that it becomes ready quickly."""
+BUSY_INTERVAL_S = 0.1
+"""Reports are sent this often until the node is connected to enough other nodes, and while any move is requested."""
+
+NEWS_INTERVAL_S = 0.025
+"""The shortest time between two reports. It limits the rate at which changed notices are sent."""
 
 COMPARE_INTERVAL_S = 10.0
 """How often a leader starts a comparison of its replicas' state digests."""
@@ -28,17 +37,31 @@ log = logging.getLogger("ostraka.node")
 
 
 class Reporter:
-    """Sends and receives one node's reports of connections and state digests, from the time its groups are open."""
+    """Sends and receives one node's reports, from the time its groups are open."""
 
-    def __init__(self, peers: Peers, links: Links, checks: Mapping[int, DigestCheck], clock: Clock) -> None:
-        """Create the component that exchanges reports of connections and state digests with the other nodes.
+    def __init__(
+        self,
+        peers: Peers,
+        links: Links,
+        checks: Mapping[int, DigestCheck],
+        clock: Clock,
+        *,
+        notices: Callable[[], Notices],
+        roster: Roster,
+        board: NoticeBoard,
+    ) -> None:
+        """Create the component that exchanges reports with the other nodes.
 
-        `checks` has a digest check for each group, and grows when a shard is split.
+        `checks` has a digest check for each group, and grows when a shard is split. `notices` describes the replicas.
         """
         self._peers = peers
         self._links = links
         self._checks = checks
         self._clock = clock
+        self._notices = notices
+        self._roster = roster
+        self._board = board
+        self._news = asyncio.Event()
         self._sent_links = Report()
         self._problems: list[str] = []
         self.listeners: list[Callable[[], None]] = []
@@ -47,14 +70,18 @@ class Reporter:
     async def run(self) -> None:
         """Send and receive reports until cancelled."""
         self._peers.report_listeners.append(self._receive)
+        self._board.on_news = self._news.set
+        self._roster.listeners.append(self._news.set)
         compare_at = self._clock.now() + COMPARE_INTERVAL_S
         while True:
             now = self._clock.now()
+            self._news.clear()
+            notices = self._post_own_notices()
             self._check_links()
             self._notify()
             self._sent_links = self._links.report()
-            report = Report()
-            report.CopyFrom(self._sent_links)
+            report = Report(notices=notices)
+            report.MergeFrom(self._sent_links)
             if starts_round := now >= compare_at:
                 compare_at = now + COMPARE_INTERVAL_S
             for number, check in self._checks.items():
@@ -64,9 +91,31 @@ class Reporter:
                     report.digests.add(group=number, slot=slot, digest=digest)
                 check.compare(now)
             self._peers.send_report(report)
-            await self._clock.sleep(REPORT_INTERVAL_S if report.has_joined else STARTING_INTERVAL_S)
+            is_busy = not report.has_joined or any(each.moves for _, each in self._board.current())
+            await within(self._clock, now + (BUSY_INTERVAL_S if is_busy else REPORT_INTERVAL_S), self._news.wait())
+            if (pause_s := now + NEWS_INTERVAL_S - self._clock.now()) > 0:
+                await self._clock.sleep(pause_s)
 
-    def _receive(self, node: str, report: Report) -> None:
+    def _post_own_notices(self) -> Notices:
+        notices = self._notices()
+        notices.moves.extend(self._board.requested_moves)
+        self._board.post(self._roster.own.id, notices)
+        voters = {tuple((voter.replica, voter.node) for voter in each.voters) for each in notices.replicas}
+        self._links.quorums = {frozenset(self._name_of(*voter) for voter in each) for each in voters if each}
+        return notices
+
+    def _name_of(self, replica: int, name: str) -> str:
+        """Return a voter's name, marked if another node has taken it. A link to that node is no link to the voter."""
+        node = self._roster.directory.named(name)
+        return name if node is None or replica in (node.id, node.system_replica) else f"the former {name}"
+
+    def _receive(self, peer: NodeRecord, report: Report) -> None:
+        node = peer.name
+        if report.HasField("notices"):
+            earlier = self._board.of_node(peer.id)
+            if report.notices.moves and not (earlier is not None and earlier.moves):
+                self._news.set()
+            self._board.post(peer.id, report.notices)
         for request in report.digest_requests:
             if request.group in self._checks:
                 self._checks[request.group].request(request.slot)

@@ -29,7 +29,7 @@ def test_a_node_of_which_more_was_seen_refuses_its_own_directory() -> None:
     guard.record_own_sequence("n3", 4)
     guard.check_own(8, 8, Path("data"))
     record_own_sequence = (
-        r"data is an old copy: its log ends at sequence number 7, but node n2 has seen 8.*ostraka dump"
+        r"data is an old copy: its log ends at sequence number 7, but node n2 has seen 8.*ostraka node replace"
     )
     with pytest.raises(DirectoryRefused, match=record_own_sequence):
         guard.check_own(7, 9, Path("data"))

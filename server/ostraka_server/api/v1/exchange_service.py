@@ -73,6 +73,7 @@ class ExchangeService:
         self._clock = clock
         self._random = random
         self._intake = Intake(ITERATION_CALLS_MAX)
+        self._open: dict[_Stream, None] = {}
         self.streams = 0
         """The number of open streams."""
         self.streams_cut = 0
@@ -105,6 +106,7 @@ class ExchangeService:
         retirement = clock.call_at(retire_at, stream.retire)
         expiry = clock.call_at(retire_at + limits.connection_age_grace_ms / 1000, stream.expire)
         self.streams += 1
+        self._open[stream] = None
         try:
             try:
                 failure = await self._read(stream, context)
@@ -118,6 +120,12 @@ class ExchangeService:
                 await abort(context, failure.error)
         finally:
             self.streams -= 1
+            del self._open[stream]
+
+    def retire_streams(self) -> None:
+        """Ask every client to replace its stream, which makes even an idle client look up the cluster's nodes."""
+        for stream in self._open:
+            stream.retire()
 
     async def _read(self, stream: _Stream, context: Context) -> Reply | None:
         """Read and submit the calls on a client's stream, and wait until all replies are sent.

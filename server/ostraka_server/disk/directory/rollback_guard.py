@@ -79,8 +79,8 @@ class RollbackGuard:
 def _old_copy(directory: Path, why: str) -> DirectoryRefused:
     return DirectoryRefused(
         f"{directory} is an old copy: {why}. The node has lost its later votes, so it must not rejoin the cluster. "
-        "Replace the entire directory with the newest one. If that is lost, run `ostraka dump` against the "
-        "remaining majority and `ostraka load` into a new cluster"
+        "Replace the entire directory with the newest one. If that is lost, start the node with an empty data "
+        "directory and --join, and run `ostraka node replace NAME`"
     )
 
 

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from random import Random
 from typing import Protocol
 
 from ostraka_server.config import Config
 from ostraka_server.disk.directory import rollback_guard
-from ostraka_server.disk.directory.data_directory import DataDirectory
+from ostraka_server.disk.directory.data_directory import DataDirectory, write_atomically
 from ostraka_server.disk.directory.disk_reserve import free_bytes
 from ostraka_server.disk.log import AcceptorLog, LogConfig
 from ostraka_server.disk.log.files import Directory, PosixDirectory
 from ostraka_server.disk.store import ConnectionFactory, FileFactory
 from ostraka_server.paxos.formation import Announcement
 from ostraka_server.runner import Runner, ThreadRunner
+
+PEERS_FILE = "peers.json"
 
 
 class Record(Protocol):
@@ -57,6 +60,12 @@ class Storage(Protocol):
     def save_seen_logs(self, seen: Mapping[str, int]) -> None:
         """Save the log sequence numbers seen from other nodes. This method blocks."""
 
+    def known_peers(self) -> str:
+        """Load the saved directory and addresses (see `peers/known_peers.py`), or return "". This method blocks."""
+
+    def save_known_peers(self, text: str) -> None:
+        """Save the directory and the addresses atomically. If that fails, the old text remains. This method blocks."""
+
     def free_bytes(self) -> int:
         """Return the free disk space in bytes. This method blocks, and may raise OSError."""
 
@@ -84,6 +93,16 @@ class FileStorage:
 
     def save_seen_logs(self, seen: Mapping[str, int]) -> None:
         rollback_guard.save(self.path, seen)
+
+    def known_peers(self) -> str:
+        try:
+            return (self.path / PEERS_FILE).read_text(encoding="utf-8", errors="replace")
+        except OSError:
+            return ""
+
+    def save_known_peers(self, text: str) -> None:
+        with suppress(OSError):
+            write_atomically(self.path / PEERS_FILE, text)
 
     def free_bytes(self) -> int:
         return free_bytes(self.path)

@@ -42,8 +42,8 @@ _NO_STATE = GroupState()
 
 _GONE = (
     "the acceptor log is missing. It records this node's votes, so the node must not rejoin the cluster without it. "
-    "Move the directory `log` back into the node's data directory. If it is lost, run `ostraka dump` against the "
-    "remaining majority and `ostraka load` into a new cluster"
+    "Move the directory `log` back into the node's data directory. If it is lost, start the node with an empty "
+    "data directory and --join, and run `ostraka node replace NAME`"
 )
 
 

@@ -55,8 +55,8 @@ class LogCorrupt(LogError):
         super().__init__(
             f"the acceptor log is damaged and cannot be repaired: {named}{more}. Leave this data directory unchanged, "
             "and do not start the node from an older copy of it. The other replicas still hold the data: while a "
-            "majority of the nodes is running, export it with `ostraka dump` and import it into a new cluster with "
-            "`ostraka load`."
+            "majority of the nodes is running, start this node with a new, empty data directory and --join, and run "
+            "`ostraka node replace NAME`."
         )
 
 

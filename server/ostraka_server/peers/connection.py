@@ -1,0 +1,305 @@
+"""The two ends of a connection between nodes, and the exchange of Hellos with which it starts.
+
+The node that connects sends a Hello, and repeats it whenever its contents change. If that node supports feature level
+10, the other node responds with its own Hello, a rejection, or both. Older releases neither send nor read a response.
+After that, the opposite direction carries only the responses to requests (`rpc.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Protocol, cast
+
+from ostraka.clock import Clock
+from ostraka_server.config import Address
+from ostraka_server.levels import Level
+from ostraka_server.logging_setup import LogLimiter, fields
+from ostraka_server.membership.directory import NodeRecord
+from ostraka_server.paxos.formation import PeerRejected
+from ostraka_server.peers.frames import FrameReader, MalformedFrame, encode, other_protocol
+from ostraka_server.peers.hellos import printable
+from ostraka_server.peers.rpc import RpcClient, RpcServer, Serve
+from ostraka_server.tls.certificates import names_in
+from ostraka_server.wire.replica_pb2 import Frame, Hello, Report
+
+UNSENT_BYTES_MAX = 64 << 20
+"""The limit for the bytes that wait for a slow peer. Further frames are dropped, and consensus sends them again."""
+
+CLOSING_S = 2.0
+"""How long a connection that is no longer accepted stays open, so that the last responses on it can arrive."""
+
+log = logging.getLogger("ostraka.peers")
+
+
+class NotAdmitted(PeerRejected):
+    """The two nodes may exchange Hellos, but nothing else. The message is empty if the peer only awaits admission."""
+
+
+class Handler(Protocol):
+    """Decides which peers to accept, and receives their messages. See `handshake.Handshake`."""
+
+    @property
+    def node(self) -> str:
+        """The name of this node."""
+
+    def hello(self) -> Hello:
+        """Return this node's current handshake message."""
+
+    def on_hello(self, hello: Hello) -> NodeRecord:
+        """Accept a peer's handshake message and return the peer. Raises PeerRejected or NotAdmitted."""
+
+    def is_peer(self, peer: NodeRecord) -> bool:
+        """Return whether a peer that was accepted earlier still is."""
+
+    def must_identify(self, node: str) -> bool:
+        """Return whether a connection to `node` may be used only after the node has responded with its Hello."""
+
+    def on_connected(self, node: str, address: Address) -> None:
+        """Record that a peer has identified itself at this address."""
+
+    def takes_part(self, node: str) -> bool:
+        """Return whether replica messages may be sent to the node."""
+
+    def sequence(self, node: str) -> int:
+        """Return the durable sequence number of this node's log, as it is reported to `node`."""
+
+    def on_messages(self, peer: NodeRecord, messages: Sequence[bytes], sequence: int) -> None:
+        """Receive replica messages from an accepted peer, with the durable sequence number of its log.
+
+        Raises PeerRejected.
+        """
+
+
+class Owner(Protocol):
+    """The state that all connections of a node share. See `connections.Peers`."""
+
+    handler: Handler
+    serve: Serve
+    clock: Clock
+    report_listeners: list[Callable[[NodeRecord, Report], None]]
+    incoming: dict[Incoming, None]
+    log_limiter: LogLimiter
+    refused: int
+    frames_sent: int
+    frames_received: int
+    bytes_sent: int
+    bytes_received: int
+
+
+class _Connection(asyncio.Protocol, ABC):
+    """One end of a connection, which reads and writes frames."""
+
+    def __init__(self, owner: Owner) -> None:
+        self.written_bytes = 0
+        self.peer: NodeRecord | None = None
+        """The node at the other end, once its Hello has been accepted."""
+        self._owner = owner
+        self._reader = FrameReader()
+        self._transport: asyncio.Transport | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)  # The transports of uvloop do not inherit from it.
+
+    def data_received(self, data: bytes) -> None:
+        owner = self._owner
+        owner.bytes_received += len(data)
+        try:
+            for frame in self._reader.feed(data):
+                owner.frames_received += 1
+                self._receive(frame)
+        except (MalformedFrame, PeerRejected) as error:
+            self._reject(other_protocol(data) or str(error))
+            self.close()
+
+    @abstractmethod
+    def _receive(self, frame: Frame) -> None:
+        """Handle one frame. Raises MalformedFrame or PeerRejected."""
+
+    @abstractmethod
+    def _reject(self, why: str) -> None:
+        """Report why this node does not accept the connection."""
+
+    @property
+    def unsent_bytes(self) -> int:
+        return 0 if self._transport is None else self._transport.get_write_buffer_size()
+
+    def write(self, frame: bytes) -> bool:
+        """Write a frame. Return False if it was dropped, because the connection has ended or the peer does not read."""
+        if self._transport is None or self._transport.is_closing() or self.unsent_bytes > UNSENT_BYTES_MAX:
+            return False
+        self._transport.write(frame)
+        self.written_bytes += len(frame)
+        self._owner.frames_sent += 1
+        self._owner.bytes_sent += len(frame)
+        return True
+
+    def close(self) -> None:
+        if self._transport is not None:
+            self._transport.abort()
+
+    def check_name(self, node: str) -> None:
+        """Raise PeerRejected if the peer has a certificate that is not for `node`."""
+        certificate = None if self._transport is None else self._transport.get_extra_info("peercert")
+        if certificate is not None and node not in (names := names_in(certificate)):
+            raise PeerRejected(
+                f"the peer's certificate is for {', '.join(sorted(names)) or 'no name'}, not for {printable(node)}: "
+                "install a certificate that includes the node's name"
+            )
+
+
+class _Dialed(_Connection):
+    """A connection that this node opened."""
+
+    def __init__(self, owner: Owner) -> None:
+        super().__init__(owner)
+        self.ended = asyncio.Event()
+        self.error: Exception | None = None
+        """The error that ended the connection, if any."""
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._transport, self.error = None, self.error or error
+        self.ended.set()
+
+    def _reject(self, why: str) -> None:
+        self.error = self.error or PeerRejected(why)
+
+
+class Probe(_Dialed):
+    """A connection that exchanges one Hello with whichever node listens at an address."""
+
+    response: Frame | None = None
+
+    def _receive(self, frame: Frame) -> None:
+        if frame.HasField("hello"):
+            self.check_name(frame.hello.self.node)
+            with suppress(PeerRejected):
+                self._owner.handler.on_hello(frame.hello)
+        if self.response is None:
+            self.response = frame
+        self.close()
+
+
+class Outgoing(_Dialed):
+    """The connection on which this node sends to one peer."""
+
+    def __init__(self, owner: Owner, node: str, address: Address) -> None:
+        super().__init__(owner)
+        self.rpc = RpcClient(node, self, owner.clock)
+        self._node = node
+        self._address = address
+
+    def say_hello(self) -> None:
+        frame = Frame(hello=self._owner.handler.hello())
+        frame.hello.receiver = self._node
+        self.write(encode(frame))
+
+    def _receive(self, frame: Frame) -> None:
+        if frame.HasField("hello") or frame.rejection:
+            self._receive_response(frame)
+        else:
+            self.rpc.receive(frame)
+
+    def _receive_response(self, frame: Frame) -> None:
+        handler, rejection, peer = self._owner.handler, printable(frame.rejection), None
+        if frame.HasField("hello"):  # Even the Hello of a node that rejects this one may have a newer directory.
+            self.check_name(frame.hello.self.node)
+            try:
+                peer = handler.on_hello(frame.hello)
+            except PeerRejected as error:
+                rejection = rejection or str(error)
+        if rejection or peer is None or peer.name != self._node:
+            raise PeerRejected(rejection or f"the node at this address is not the admitted node {self._node}")
+        self.peer = peer
+        handler.on_connected(self._node, self._address)
+
+
+class Incoming(_Connection):
+    """A connection that another node opened."""
+
+    def __init__(self, owner: Owner) -> None:
+        super().__init__(owner)
+        self.sends_reports = False
+        self._rpc = RpcServer(owner.serve, self)
+        self._is_closing = self._is_dismissed = False
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self._owner.incoming[self] = None
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._transport = None
+        self._owner.incoming.pop(self, None)
+        self._rpc.close()
+
+    def dismiss(self) -> None:
+        """Stop accepting the peer, and send it the directory that says why. Its requests in flight may still finish."""
+        self._is_dismissed = True
+        self._finish(Frame(hello=self._owner.handler.hello()))
+
+    def _receive(self, frame: Frame) -> None:
+        if frame.HasField("hello") and not self._is_closing:
+            self._receive_hello(frame.hello)
+        if self._is_closing:
+            if self._is_dismissed:
+                self._rpc.receive(frame)
+            return
+        if self.peer is None:
+            raise MalformedFrame("the peer sent messages before a hello: check that it is an Ostraka node")
+        if frame.messages:
+            self._owner.handler.on_messages(self.peer, frame.messages, frame.sequence)
+        elif frame.HasField("report"):
+            for listener in self._owner.report_listeners:
+                listener(self.peer, frame.report)
+        else:
+            self._rpc.receive(frame)
+
+    def _receive_hello(self, hello: Hello) -> None:
+        handler = self._owner.handler
+        expects_response = self.peer is None and hello.feature_level >= Level.MEMBERSHIP
+        is_probe = expects_response and not hello.receiver
+        try:
+            peer = self._accept(hello)
+        except PeerRejected as error:
+            if self._is_dismissed:  # The directory in this very Hello has removed its sender.
+                return
+            if not expects_response:
+                raise
+            is_known = isinstance(error, NotAdmitted)
+            if not (is_known and is_probe):
+                self._reject(str(error))
+            self._finish(Frame(hello=handler.hello() if is_known else None, rejection=str(error)))
+            return
+        if is_probe:
+            self._finish(Frame(hello=handler.hello()))
+        elif not self._is_closing:
+            self.peer, self.sends_reports = peer, hello.sends_reports
+            if expects_response:
+                self.write(encode(Frame(hello=handler.hello())))
+
+    def _accept(self, hello: Hello) -> NodeRecord:
+        handler = self._owner.handler
+        self.check_name(hello.self.node)
+        peer = handler.on_hello(hello)
+        if hello.receiver not in ("", handler.node):
+            raise NotAdmitted(
+                f"node {peer.name} expected node {hello.receiver} at this address, but reached node {handler.node}: "
+                "if this persists, correct the member addresses"
+            )
+        return peer
+
+    def _finish(self, response: Frame) -> None:
+        """Send a last Hello or rejection. Closing the connection immediately could discard it."""
+        self.peer, self._is_closing = None, True
+        self.write(encode(response))
+        clock = self._owner.clock
+        clock.call_at(clock.now() + CLOSING_S, self.close)
+
+    def _reject(self, why: str) -> None:
+        self._owner.refused += 1
+        peer = None if self._transport is None else self._transport.get_extra_info("peername")
+        if why and self._owner.log_limiter.is_due(str(peer[0] if peer else ""), why):
+            log.warning("replica connection refused", extra=fields(peer=str(peer), why=why))

@@ -1,0 +1,156 @@
+"""Probes addresses at which the node is not known in advance. A probe exchanges Hellos and nothing else.
+
+- A pending node probes `join` and every node of the cluster, which keeps it listed there and tells it of its admission.
+- An admitted node probes `join` while a peer is unreachable, because that peer's address may have changed.
+- An admitted node probes each applicant's advertised address, because a node that it cannot reach must not be admitted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Hashable
+from contextlib import suppress
+from typing import Any
+
+from ostraka.background import Background
+from ostraka.clock import Clock
+from ostraka_server.config import Address, Config
+from ostraka_server.disk.directory.storage import Storage
+from ostraka_server.membership.directory import NodeRecord, State
+from ostraka_server.paxos.formation import PeerRejected, Stage
+from ostraka_server.peers import hellos
+from ostraka_server.peers.connections import Peers
+from ostraka_server.peers.dialing import cause
+from ostraka_server.peers.handshake import Handshake
+from ostraka_server.peers.joining import ADDRESSES_MAX, Application
+from ostraka_server.peers.sockets import Sockets
+from ostraka_server.shard.transfer import within
+
+FIRST_INTERVAL_S, INTERVAL_S = 0.1, 1.0
+"""The pause between rounds of probes. For a node that has just become pending, it starts short and doubles."""
+
+
+class Discovery:
+    """Sends one node's probes."""
+
+    def __init__(
+        self,
+        config: Config,
+        handshake: Handshake,
+        peers: Peers,
+        sockets: Sockets,
+        storage: Storage,
+        clock: Clock,
+        on_pending: Callable[[str], object],
+    ) -> None:
+        """Create the component. While this node is pending, `on_pending` repeatedly receives what it waits for."""
+        self._reserve_bytes = config.limits.disk_reserve_bytes + config.log.segment_bytes
+        self._handshake = handshake
+        self._standing = handshake.standing
+        self._peers = peers
+        self._sockets = sockets
+        self._storage = storage
+        self._clock = clock
+        self._on_pending = on_pending
+        self._background = Background()
+        self._in_flight: set[Hashable] = set()
+        self._resolved: dict[Address, list[Address]] = {}
+        self._news = asyncio.Event()
+        handshake.on_stranger.append(self._news.set)
+
+    async def run(self) -> None:
+        """Probe until cancelled."""
+        pause_s = FIRST_INTERVAL_S
+        try:
+            while True:
+                self._news.clear()
+                self._start_round()
+                if self._standing.application is None:
+                    await self._clock.sleep(FIRST_INTERVAL_S)  # This limits the rate of rounds that strangers cause.
+                    await within(self._clock, self._clock.now() + INTERVAL_S, self._news.wait())
+                else:
+                    await self._clock.sleep(pause_s)
+                    pause_s = min(2 * pause_s, INTERVAL_S)
+        finally:
+            await self._background.cancel()
+
+    def _start_round(self) -> None:
+        standing, book, applicants = self._standing, self._handshake.book, self._handshake.applicants
+        applicants.refresh()
+        for applicant, address in applicants.unverified():
+            self._start(applicant, self._verify, applicant, address)
+        if (application := standing.application) is not None:
+            self._start("disk", self._measure_disk, application)
+            self._on_pending(application.waits_for)
+            wanted = [*book.seeds, *application.addresses]
+            self._resolved = {address: self._resolved.get(address, []) for address in wanted}
+            application.forget_all_but({*wanted, *(each for found in self._resolved.values() for each in found)})
+        else:
+            is_complete = standing.state is not None and all(map(self._peers.is_reachable, standing.peers))
+            wanted = [] if is_complete or not standing.cluster or standing.state is State.REMOVED else book.seeds
+            self._resolved.clear()
+        for address in wanted:
+            self._start(("name", address), self._probe_all, address)
+
+    def _start(self, key: Hashable, work: Callable[..., Coroutine[Any, Any, None]], *arguments: object) -> None:
+        """Start `work`, unless the work with this key from an earlier round is still running."""
+        if key not in self._in_flight and len(self._in_flight) < 2 * ADDRESSES_MAX:
+            self._in_flight.add(key)
+            self._background.start(work(*arguments)).add_done_callback(lambda _: self._in_flight.discard(key))
+
+    async def _probe_all(self, address: Address) -> None:
+        """Probe every IP address of a name. A name such as that of a Kubernetes Service stands for several nodes."""
+        try:
+            found = [Address(host, address.port) for host in await self._sockets.resolve(address.host)]
+        except OSError as error:
+            self._report(address, failure=cause(error))
+            return
+        if address not in found:
+            self._report(address)
+        self._resolved[address] = found
+        for each in found:
+            self._start(each, self._probe, each)
+
+    async def _probe(self, address: Address) -> None:
+        try:
+            greeting, rejection = await self._exchange(address)
+        except (OSError, PeerRejected) as error:
+            self._report(address, failure=cause(error))
+            return
+        if greeting.sender.id == self._standing.roster.own.id:
+            self._report(address, failure="this is the node's own address")
+        elif greeting.announcement.stage is not Stage.STARTED:
+            self._report(address, failure=f"node {greeting.sender.name} does not belong to a running cluster either")
+        else:
+            self._report(address, objection=rejection)
+
+    async def _verify(self, applicant: NodeRecord, address: Address) -> None:
+        try:
+            greeting, _ = await self._exchange(address)
+            failure = "" if greeting.sender.id == applicant.id else f"node {greeting.sender.name} listens there"
+        except (OSError, PeerRejected) as error:
+            failure = cause(error)
+        self._handshake.applicants.probed(applicant, failure)
+
+    async def _exchange(self, address: Address) -> tuple[hellos.Greeting, str]:
+        """Return the Hello and any rejection of the node at `address`. Raises OSError or PeerRejected without one."""
+        response = await self._peers.probe(address)
+        rejection = hellos.printable(response.rejection)
+        if not response.HasField("hello"):
+            raise PeerRejected(rejection or "the response is not a Hello: check that the peer is an Ostraka node")
+        return hellos.parse(response.hello), rejection
+
+    def _report(self, address: Address, *, failure: str = "", objection: str = "") -> None:
+        if (application := self._standing.application) is not None:
+            application.probed(address, failure=failure, objection=objection)
+
+    async def _measure_disk(self, application: Application) -> None:
+        """Keep the free disk space in a pending node's Hello up to date, so that a full node is not admitted."""
+        runner = self._storage.runner("disk")
+        try:
+            while self._standing.application is application:
+                with suppress(OSError):
+                    application.free_bytes = max(0, await runner.run(self._storage.free_bytes) - self._reserve_bytes)
+                await self._clock.sleep(INTERVAL_S)
+        finally:
+            runner.close()
