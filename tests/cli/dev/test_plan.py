@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ostraka.cli.commands.dev import banner, environment
-from ostraka.cli.dev.plan import Node, node_toml, nodes_in, plan, write_cluster_json
+from ostraka.cli.dev.plan import Node, Saved, node_toml, nodes_in, plan, write_cluster_json
 from ostraka_server.config import Config
 from tests.cli.fakes import Runner
 
@@ -60,7 +60,7 @@ def test_cluster_json_tells_addresses_and_processes(nodes: list[Node], tmp_path:
     assert document["endpoints"] == ["127.0.0.1:7401", "127.0.0.1:7402", "127.0.0.1:7403"]
     assert [node["pid"] for node in document["nodes"]] == [11, None, 13]
     assert document["nodes"][1]["http_address"] == "127.0.0.1:9402"
-    assert nodes_in(file) == 3
+    assert nodes_in(file) == Saved(["n1", "n2", "n3"], document["endpoints"], founders=None, has_tls=False)
 
 
 @pytest.mark.parametrize("content", [b"", b"{}", b"[]", b'{"nodes": 3}', b"\xff", b"[" * 100_000])

@@ -51,9 +51,10 @@ def test_a_failure_or_a_response_from_another_node_does_not_count(client: FakeCl
 @pytest.mark.parametrize(("option", "variable", "ready"), [(["t"], "m", False), ([], "t", False), (["m"], "t", True)])
 def test_the_keys_come_from_the_option_or_else_the_environment(monkeypatch, tmp_path, option, variable, ready) -> None:
     class ProbeOnce:
-        def __init__(self, nodes, *_, probe, **__) -> None:
-            self.run = lambda: probe(nodes[0])
+        def __init__(self, files, *_, probe, **__) -> None:
+            self.run = lambda: probe(files.nodes[0])
 
     monkeypatch.setattr("ostraka.cli.dev.processes.Processes", ProbeOnce)
+    monkeypatch.setattr(dev, "is_pending", lambda _: False)
     monkeypatch.setenv("OSTRAKA_SPLIT_AT", variable)
     assert dev.run_cluster(plan(1, tmp_path, 7400), tmp_path, lambda _: [], option) is ready

@@ -8,14 +8,18 @@ import shutil
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import click
+from click.core import ParameterSource
 
 from ostraka.cli.commands.certs import Subject, create_certificates
-from ostraka.cli.dev.plan import Node, node_toml, nodes_in, plan, settings, write_cluster_json
+from ostraka.cli.dev.control import Request, is_listening
+from ostraka.cli.dev.files import ClusterFiles
+from ostraka.cli.dev.plan import CLUSTER, NAME, Node, Saved, next_name, nodes_in, plan_named, settings
 from ostraka.cli.dev.ports import in_use, in_use_message
-from ostraka.cli.dev.probe import is_ready
+from ostraka.cli.dev.probe import is_pending, is_ready
 from ostraka.cli.exits import Exit
 from ostraka.cli.extras import unable_to_run_nodes
 from ostraka.cli.output.phrases import counted
@@ -25,7 +29,7 @@ from ostraka.clock import BootClock
 from ostraka_server.config import Config, ConfigError
 from ostraka_server.config.settings import variable_of
 
-CLUSTER = "dev"
+START_OPTIONS = ("nodes", "base_port", "split_at", "tls")
 
 
 @click.command()
@@ -49,7 +53,27 @@ CLUSTER = "dev"
 )
 @click.option("--split-at", metavar="KEY", multiple=True, help="Start a shard at this key. May be repeated.")
 @click.option("--tls", is_flag=True, help="Enable TLS, with certificates generated in the data directory.")
-def dev(nodes: int, data_dir: Path, base_port: int, split_at: tuple[str, ...], tls: bool) -> int:
+@click.option("--add-node", is_flag=True, help="Add a node to the cluster that is running in --data-dir, and exit.")
+@click.option(
+    "--replace-node",
+    metavar="NODE",
+    help="Kill this node of the running cluster, delete its data, restart it as its own replacement, and exit.",
+)
+@click.option(
+    "--pending",
+    is_flag=True,
+    help="With --add-node or --replace-node, leave the node pending, so that you can admit it with `ostraka node`.",
+)
+def dev(
+    nodes: int,
+    data_dir: Path,
+    base_port: int,
+    split_at: tuple[str, ...],
+    tls: bool,
+    add_node: bool,
+    replace_node: str | None,
+    pending: bool,
+) -> int:
     """Run a local cluster for development.
 
     The nodes n1, n2, ... run as child processes until you press Ctrl-C or send SIGTERM. A node that crashes is
@@ -59,6 +83,9 @@ def dev(nodes: int, data_dir: Path, base_port: int, split_at: tuple[str, ...], t
     Each node has a subdirectory of the data directory that contains its node.toml and node.log. The file cluster.json
     lists the addresses and process IDs. Environment variables such as OSTRAKA_LOGGING_LEVEL are passed on to the nodes.
 
+    To change the running cluster, use --add-node or --replace-node in another terminal. A node that is removed with
+    `ostraka node` stops and is not restarted. The original command later restarts the cluster with its current nodes.
+
     \b
     Examples:
       ostraka dev
@@ -66,58 +93,116 @@ def dev(nodes: int, data_dir: Path, base_port: int, split_at: tuple[str, ...], t
       ostraka dev --base-port 0
       ostraka dev --split-at orders/ --split-at users/
       ostraka dev --tls
+      ostraka dev --add-node
+      ostraka dev --replace-node n2
     """
     if problem := unable_to_run_nodes():
         raise Failure(problem, Exit.NOT_INSTALLED)
     if any(not key or key != os.fsencode(key).decode(errors="replace") for key in split_at):
         raise click.UsageError("--split-at requires a non-empty UTF-8 key; use `ostraka split` for binary keys")
     data_dir = data_dir.absolute()
-    with _locked(data_dir):
-        try:
-            existing = nodes_in(data_dir / "cluster.json")
-        except ValueError as error:
-            raise click.UsageError(str(error)) from error
-        if existing not in (None, nodes):
+    if add_node and replace_node is not None:
+        raise click.UsageError("specify either --add-node or --replace-node, not both")
+    if add_node or replace_node is not None:
+        return _change_running(data_dir, replace_node, pending=pending)
+    if pending:
+        raise click.UsageError("--pending requires --add-node or --replace-node")
+    with _locked(
+        data_dir, f"another `ostraka dev` is already running in {data_dir}: stop it or use another --data-dir"
+    ):
+        names, founders = _nodes_to_start(data_dir, nodes)
+        planned = plan_named(names, data_dir, base_port, data_dir / "certs" if tls else None)
+        if busy := in_use(port for node in planned for port in node.ports):
+            raise Failure(in_use_message(busy, data_dir), Exit.REFUSED)
+        return run_cluster(planned, data_dir, _node_command, split_at, base_port, founders)
+
+
+def _saved(data_dir: Path) -> Saved | None:
+    try:
+        return nodes_in(data_dir / "cluster.json")
+    except ValueError as error:
+        raise click.UsageError(str(error)) from error
+
+
+def _nodes_to_start(data_dir: Path, count: int) -> tuple[Sequence[str], int | None]:
+    """Return the names of the nodes to start, and the number of founders if the cluster's nodes have changed."""
+    if (saved := _saved(data_dir)) is not None:
+        if count not in (len(saved.names), saved.founders):
+            existing = len(saved.names)
             raise click.UsageError(
                 f"{data_dir} contains a cluster of {existing} nodes: use --nodes {existing} or another --data-dir"
             )
-        planned = plan(nodes, data_dir, base_port, data_dir / "certs" if tls else None)
-        if busy := in_use(port for node in planned for port in node.ports):
-            raise Failure(in_use_message(busy, data_dir), Exit.REFUSED)
-        return run_cluster(planned, data_dir, _node_command, split_at)
+        if saved.founders and any((data_dir / name / "data").exists() for name in saved.names):
+            return saved.names, saved.founders
+    return [f"n{number}" for number in range(1, count + 1)], None
+
+
+def _change_running(data_dir: Path, wiped: str | None, *, pending: bool) -> int:
+    """Add a node to the cluster that another `ostraka dev` runs, or wipe and replace the node `wiped`."""
+    from ostraka.cli.dev.newcomer import start_pending  # These imports are too slow for --help.
+    from ostraka.cli.node_changes import Change, run_change
+
+    context = click.get_current_context()
+    if given := [name for name in START_OPTIONS if context.get_parameter_source(name) is not ParameterSource.DEFAULT]:
+        raise click.UsageError(f"--{given[0].replace('_', '-')} applies only when a cluster starts: omit it")
+    if not is_listening(data_dir) or (saved := _saved(data_dir)) is None:
+        raise click.UsageError(
+            f"no `ostraka dev` is running in {data_dir}: start it in another terminal, or pass its --data-dir"
+        )
+    if wiped is not None and wiped not in saved.names:
+        raise click.UsageError(f"the cluster has no node named {wiped!r}: use one of {', '.join(saved.names)}")
+    certs = data_dir / "certs" if saved.has_tls else None
+    session = Session(list(saved.endpoints), json=context.ensure_object(Session).json)
+    session.tls = {} if certs is None else {"ca": certs / "ca.crt"}
+    # Two concurrent commands could choose the same name, or wipe a majority of the nodes.
+    with _locked(data_dir / saved.names[0], f"another command is changing the cluster in {data_dir}: wait for it"):
+        request = Request(wiped or next_name(saved.names, data_dir), wipe=wiped is not None)
+        if not NAME.fullmatch(request.node):
+            raise Failure("a development cluster cannot have nodes beyond n99: use another --data-dir", Exit.REFUSED)
+        session.run(lambda client: start_pending(client, BootClock(), data_dir, request))
+    change = Change.replacing(request.node) if request.wipe else Change.adding(request.node)
+    program = _client_command(saved.endpoints, ",".join(saved.endpoints), certs)
+    change = replace(change, command=program + change.command.removeprefix("ostraka"))
+    if pending:
+        session.print({"node": request.node}, f"{request.node} is pending; admit it with:\n  {change.command}")
+    else:
+        run_change(session, change)
+    return Exit.OK
 
 
 def run_cluster(
-    nodes: Sequence[Node], data_dir: Path, command: Callable[[Node], Sequence[str]], split_at: Sequence[str] = ()
+    nodes: Sequence[Node],
+    data_dir: Path,
+    command: Callable[[Node], Sequence[str]],
+    split_at: Sequence[str] = (),
+    base_port: int = 0,
+    founders: int | None = None,
 ) -> int:
-    """Write the configuration files, run `command` for each node until stopped, and return the exit code."""
+    """Write the configuration files, run `command` for each node until stopped, and return the exit code.
+
+    `base_port` applies to nodes that are added later. `founders` is None unless the cluster's nodes have changed.
+    """
     from ostraka.cli.dev.processes import Processes  # Windows lacks what it needs, but `--help` imports this module.
 
-    for node in nodes:
-        node.directory.mkdir(parents=True, exist_ok=True)
-        node.config_file.write_text(node_toml(node, nodes, CLUSTER, split_at), "utf-8")
-    if (certs := nodes[0].certs) is not None:
-        certs.mkdir(mode=0o700, exist_ok=True)
-        create_certificates(certs, [Subject(node.name) for node in nodes])
+    def certify(certs: Path, names: Sequence[str]) -> None:
+        create_certificates(certs, [Subject(name) for name in names])
 
-    def changed(pids: Mapping[str, int | None]) -> None:
-        write_cluster_json(data_dir / "cluster.json", nodes, pids, os.getpid())
+    files = ClusterFiles(list(nodes), data_dir, base_port, split_at, certify, founders)
+    files.write()
+
+    def probe(node: Node) -> bool:
+        if is_ready(node, keys):
+            return True
+        if waits := is_pending(node):  # The rest of the cluster is usable meanwhile.
+            click.echo(f"{node.name} is pending until it is admitted with `ostraka node add` or `ostraka node replace`")
+        return waits
 
     def ready() -> None:
-        click.echo(banner([node.endpoint for node in nodes], data_dir, nodes[0].certs))
+        click.echo(banner([node.endpoint for node in files.nodes], data_dir, nodes[0].certs))
 
     variables = environment(os.environ, nodes, split_at)
     keys = _split_keys(nodes[0], variables)
-    processes = Processes(
-        nodes,
-        command,
-        variables,
-        probe=lambda node: is_ready(node, keys),
-        log=click.echo,
-        changed=changed,
-        ready=ready,
-        clock=BootClock(),
-    )
+    processes = Processes(files, command, variables, probe=probe, log=click.echo, ready=ready, clock=BootClock())
     click.echo(f"starting {counted(len(nodes), 'node')} in {data_dir}")
     return processes.run()
 
@@ -125,7 +210,7 @@ def run_cluster(
 def environment(environ: Mapping[str, str], nodes: Sequence[Node], split_at: Sequence[str] = ()) -> dict[str, str]:
     """Return the nodes' environment: `environ` without the variables that would override node.toml."""
     tls = ("tls.cert", "tls.key", "tls.ca", "tls.client_ca", "tls.http_ca")
-    names = ("members", *settings(nodes[0], CLUSTER), *(("split_at",) if split_at else ()), *tls)
+    names = ("members", "join", *settings(nodes[0], CLUSTER), *(("split_at",) if split_at else ()), *tls)
     written = {variable_of(name) for name in names}
     return {name: text for name, text in environ.items() if name not in written}
 
@@ -140,11 +225,7 @@ def _split_keys(node: Node, variables: Mapping[str, str]) -> Sequence[bytes]:
 
 def banner(endpoints: Sequence[str], data_dir: Path, certs: Path | None = None) -> str:
     """Return the message that announces a ready cluster and suggests first commands."""
-    program = _program()
-    if list(endpoints) != Session().endpoints:
-        program += f" --endpoints {endpoints[0]}"
-    if certs is not None:
-        program += f" --ca {shlex.quote(str(certs / 'ca.crt'))}"
+    program = _client_command(endpoints, endpoints[0], certs)
     return "\n".join(
         (
             f"ready: {', '.join(endpoints)}",
@@ -155,6 +236,16 @@ def banner(endpoints: Sequence[str], data_dir: Path, certs: Path | None = None) 
             "Ctrl-C stops the cluster; its data is kept in " + str(data_dir),
         )
     )
+
+
+def _client_command(endpoints: Sequence[str], preferred: str, certs: Path | None) -> str:
+    """Return the start of a command line that connects to the cluster at `endpoints`."""
+    program = _program()
+    if list(endpoints[:3]) != Session().endpoints:
+        program += f" --endpoints {preferred}"
+    if certs is not None:
+        program += f" --ca {shlex.quote(str(certs / 'ca.crt'))}"
+    return program
 
 
 def _program() -> str:
@@ -172,19 +263,17 @@ def _node_command(node: Node) -> list[str]:
 
 
 @contextmanager
-def _locked(data_dir: Path) -> Iterator[None]:
-    """Lock the directory, so that a second `ostraka dev` cannot overwrite node.toml and cluster.json."""
+def _locked(directory: Path, problem: str) -> Iterator[None]:
+    """Lock a directory, or report `problem` if another process has locked it."""
     import fcntl  # Windows lacks it, but `--help` imports this module.
 
-    data_dir.mkdir(parents=True, exist_ok=True)
-    directory = os.open(data_dir, os.O_RDONLY)
+    directory.mkdir(parents=True, exist_ok=True)
+    descriptor = os.open(directory, os.O_RDONLY)
     try:
         try:
-            fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
-            raise click.UsageError(
-                f"another `ostraka dev` is already running in {data_dir}: stop it or use another --data-dir"
-            ) from error
+            raise click.UsageError(problem) from error
         yield
     finally:
-        os.close(directory)
+        os.close(descriptor)

@@ -21,7 +21,17 @@ def is_ready(node: Node, split_at: Collection[bytes]) -> bool:
     return not split_at or (set(split_at) <= _shard_starts(node) and _passes_readiness_check(node))
 
 
+def is_pending(node: Node) -> bool:
+    """Return whether `node` waits to be admitted to the cluster."""
+    return b"ostraka node add" in _request_readiness(node)[1]
+
+
 def _passes_readiness_check(node: Node) -> bool:
+    return _request_readiness(node)[0]
+
+
+def _request_readiness(node: Node) -> tuple[bool, bytes]:
+    """Return whether the node's /readyz reports success, and its text."""
     if node.certs is None:
         connection = http.client.HTTPConnection(HOST, node.http_port, timeout=_HTTP_TIMEOUT_S)
     else:
@@ -29,9 +39,10 @@ def _passes_readiness_check(node: Node) -> bool:
         connection = http.client.HTTPSConnection(HOST, node.http_port, timeout=_HTTP_TIMEOUT_S, context=context)
     try:
         connection.request("GET", "/readyz")
-        return connection.getresponse().status == http.client.OK
+        response = connection.getresponse()
+        return response.status == http.client.OK, response.read()
     except (OSError, http.client.HTTPException):
-        return False
+        return False, b""
     finally:
         connection.close()
 

@@ -1,8 +1,8 @@
 """Starts, signals and reaps the processes of a development cluster, as directed by `supervisor.py`.
 
-The signals SIGCHLD, SIGTERM, SIGINT and SIGHUP are written to a pipe, and one loop waits on that pipe. This needs no
-polling, and no signal can be lost between a check and the next wait. The module uses only calls that both Linux and
-macOS have.
+The signals SIGCHLD, SIGTERM, SIGINT and SIGHUP are written to a pipe, and one loop waits on that pipe and on the
+one of `control.py`. This needs no polling, and no signal can be lost between a check and the next wait. The module uses
+only calls that both Linux and macOS have.
 """
 
 from __future__ import annotations
@@ -16,13 +16,17 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
+from ostraka.cli.dev.control import Request, listening, receive
+from ostraka.cli.dev.files import ClusterFiles
 from ostraka.cli.dev.plan import Node
-from ostraka.cli.dev.supervisor import Action, Log, Probe, Ready, Send, Start, Supervisor
+from ostraka.cli.dev.supervisor import Action, Log, Probe, Ready, Send, Start, Supervisor, Wipe
 from ostraka.clock import Clock
 
 _SIGNALS = (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _LOG_TAIL_BYTES = 2000
 _LOG_TAIL_LINES = 8
+_REMOVED_CODE, _REMOVED_TEXT = 4, "was removed from the cluster"
+"""A removed node exits with this code, which has other causes too, and ends its log with this text."""
 
 # The watchdog ignores SIGHUP, which the kernel sends to an orphaned process group that contains a stopped process.
 _WATCHDOG = """
@@ -66,28 +70,27 @@ class Processes:
     """Runs one child process for each node until a signal requests a stop.
 
     `command` returns a node's argument list, and `environment` is the environment of every node. `probe` tests whether
-    a node is ready. `log` prints a message for the user. `changed` is called whenever a process starts or exits, with
-    the process ID of each node or None if it is not running. `ready` is called once, when all nodes are first ready.
+    a node is ready. `log` prints a message for the user. `ready` is called once, when all nodes are first ready.
+    `files` has the nodes, and is updated whenever a process starts or exits, and whenever the nodes change.
     """
 
     def __init__(
         self,
-        nodes: Sequence[Node],
+        files: ClusterFiles,
         command: Callable[[Node], Sequence[str]],
         environment: Mapping[str, str],
         *,
         probe: Callable[[Node], bool],
         log: Callable[[str], None],
-        changed: Callable[[Mapping[str, int | None]], None],
         ready: Callable[[], None],
         clock: Clock,
     ) -> None:
-        self._nodes = {node.name: node for node in nodes}
+        self._files = files
+        self._nodes = {node.name: node for node in files.nodes}
         self._command = command
         self._environment = environment
         self._probe = probe
         self._log = log
-        self._changed = changed
         self._ready = ready
         self._clock = clock
         self._supervisor = Supervisor(self._nodes)
@@ -99,14 +102,14 @@ class Processes:
 
         This method must be called in the main thread.
         """
-        with _signal_pipe() as signals, closing(self._watchdog):
+        with _signal_pipe() as signals, listening(self._files.data_dir) as control, closing(self._watchdog):
             try:
                 while True:
                     for action in self._supervisor.actions(self._clock.now()):
                         self._perform(action)
                     if (code := self._supervisor.exit_code) is not None:  # Checked after the last exits are reported.
                         return code
-                    self._wait(signals)
+                    self._wait(signals, control)
             finally:
                 self._kill_all()
 
@@ -118,6 +121,8 @@ class Processes:
                 self._children[node].send_signal(number)
             case Probe(node):
                 self._supervisor.probed(node, self._probe(self._nodes[node]), self._clock.now())
+            case Wipe(node):
+                self._files.wipe(self._nodes[node])
             case Ready():
                 self._ready()
             case Log(node, text, with_log):
@@ -139,22 +144,45 @@ class Processes:
         self._supervisor.started(node.name, self._clock.now())
         self._report_pids()
 
-    def _wait(self, signals: int) -> None:
-        """Wait until a signal arrives on the pipe `signals`, or until a node is due to be started, probed or killed."""
+    def _wait(self, signals: int, control: int | None) -> None:
+        """Wait until a signal or a request arrives, or until a node is due to be started, probed or killed."""
         # The deadline may be infinite, which select does not accept, so wait for at most a minute.
         seconds = min(max(0.0, self._supervisor.deadline() - self._clock.now()), 60.0)
-        if select.select([signals], [], [], seconds)[0]:
+        readable = select.select([signals] if control is None else [signals, control], [], [], seconds)[0]
+        if control is not None and control in readable:
+            for request in receive(control):
+                self._serve(request)
+        if signals in readable:
             for _ in set(os.read(signals, 4096)) - {signal.SIGCHLD}:
                 self._supervisor.stop(self._clock.now())
         # Pending signals of the same kind are merged, so check every child.
         for node, child in list(self._children.items()):
             if (code := child.poll()) is not None:
                 del self._children[node]
-                self._supervisor.exited(node, code, self._clock.now())
+                if (
+                    code == _REMOVED_CODE
+                    and len(self._nodes) > 1
+                    and _REMOVED_TEXT in _tail(self._nodes[node].log_file)
+                ):
+                    self._files.forget(self._nodes.pop(node))
+                    self._supervisor.removed(node)
+                else:
+                    self._supervisor.exited(node, code, self._clock.now())
                 self._report_pids()
 
+    def _serve(self, request: Request) -> None:
+        if request.wipe and request.node in self._nodes:
+            self._supervisor.wipe(request.node)
+        elif not request.wipe and request.node not in self._nodes:
+            node = self._nodes[request.node] = self._files.add(request.node)
+            self._supervisor.add(node.name)
+            self._log(f"starting {node.name} at {node.endpoint}")
+            self._report_pids()
+
     def _report_pids(self) -> None:
-        self._changed({name: child.pid if (child := self._children.get(name)) else None for name in self._nodes})
+        self._files.write_pids(
+            {name: child.pid if (child := self._children.get(name)) else None for name in self._nodes}
+        )
 
     def _kill_all(self) -> None:
         for child in self._children.values():

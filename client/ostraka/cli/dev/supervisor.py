@@ -7,6 +7,8 @@ Rules:
 3. A started child is probed until it is ready. `Ready` is emitted once, when all children are first ready.
 4. A stop request sends SIGTERM to all children and disables restarts. SIGKILL follows after `GRACE_S`, or on a second
    request.
+5. A child that is to be wiped is killed, and its data is deleted only after it has exited. It is then restarted.
+6. A child that has exited because it was removed from the cluster is forgotten, and the others keep running.
 """
 
 from __future__ import annotations
@@ -48,6 +50,13 @@ class Probe:
 
 
 @dataclass(frozen=True, slots=True)
+class Wipe:
+    """Delete the data of `node`, which is not running."""
+
+    node: str
+
+
+@dataclass(frozen=True, slots=True)
 class Ready:
     """An action that announces to the user that all nodes of the development cluster are ready."""
 
@@ -61,13 +70,14 @@ class Log:
     with_log: bool = False
 
 
-Action = Start | Send | Probe | Ready | Log
+Action = Start | Send | Probe | Wipe | Ready | Log
 
 
 @dataclass(slots=True)
 class _Child:
     running: bool = False
     ready: bool = False
+    is_to_be_wiped: bool = False
     started_at: float = -math.inf
     act_at: float = -math.inf
     """The time at which this node's process is next started or probed for readiness."""
@@ -99,8 +109,11 @@ class Supervisor:
         """Record that the process of `node` has exited. A negative `code` means that signal `-code` killed it."""
         child = self._children[node]
         child.running = child.ready = False
-        self._due = [action for action in self._due if not (isinstance(action, Send) and action.node == node)]
+        self._drop_signals(node)
         if self._stopping:
+            return
+        if child.is_to_be_wiped:
+            self.wipe(node)
             return
         cause = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"exited with code {code}"
         if code in FATAL_CODES:
@@ -121,9 +134,27 @@ class Supervisor:
         if not ready and now >= child.slow_at:
             child.slow_at = math.inf
             self._due.append(Log(node, f"is not ready after {SLOW_S:.0f} s", with_log=True))
-        if not self._announced and all(child.ready for child in self._children.values()):
-            self._announced = True
-            self._due.append(Ready())
+        self._announce_if_ready()
+
+    def add(self, node: str) -> None:
+        """Start to supervise another node."""
+        self._children[node] = _Child()
+
+    def wipe(self, node: str) -> None:
+        """Restart `node` without its data."""
+        if self._children[node].running:
+            self._children[node].is_to_be_wiped, self._children[node].act_at = True, math.inf
+            self._due.append(Send(node, signal.SIGKILL))
+        elif not self._stopping:
+            self._children[node] = _Child()
+            self._due += [Wipe(node), Log(node, "has lost its data; restarting it")]
+
+    def removed(self, node: str) -> None:
+        """Record that the process of `node` has exited because the node was removed from the cluster."""
+        del self._children[node]
+        self._drop_signals(node)
+        self._due.append(Log(node, "was removed from the cluster and has stopped; its directory can be deleted"))
+        self._announce_if_ready()
 
     def stop(self, now: float) -> None:
         """Request a graceful stop of all node processes. A second call kills them immediately."""
@@ -150,6 +181,14 @@ class Supervisor:
         if self._due:
             return -math.inf
         return self._kill_at if self._stopping else min(child.act_at for child in self._children.values())
+
+    def _announce_if_ready(self) -> None:
+        if not self._announced and not self._stopping and all(child.ready for child in self._children.values()):
+            self._announced = True
+            self._due.append(Ready())
+
+    def _drop_signals(self, node: str) -> None:
+        self._due = [action for action in self._due if not (isinstance(action, Send) and action.node == node)]
 
     def _signal_running(self, number: signal.Signals) -> list[Action]:
         return [Send(node, number) for node, child in self._children.items() if child.running]

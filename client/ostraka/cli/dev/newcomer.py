@@ -1,0 +1,69 @@
+"""Has a running development cluster start a node with an empty data directory, and waits until that node is pending."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from ostraka.cli.dev.control import Request, send
+from ostraka.cli.exits import Exit
+from ostraka.cli.output.nodes import admitted, groups_named
+from ostraka.cli.session import Failure
+from ostraka.v1.cluster_pb2 import Node, NodesResponse, ShardsResponse
+
+if TYPE_CHECKING:
+    from ostraka.aio import Client
+    from ostraka.clock import Clock
+
+POLL_S = 0.1
+DIRECTORY_S = 5.0
+"""The time that a cluster which has just become ready gets to store its node directory."""
+START_S = 60.0
+
+
+async def start_pending(client: Client, clock: Clock, data_dir: Path, request: Request) -> None:
+    """Send the request if it is safe, and return when the node is pending. Raises Failure."""
+
+    def is_pending(report: NodesResponse) -> bool:
+        return any(n.node == request.node and n.state == Node.PENDING and not n.problem for n in report.nodes)
+
+    report = await _wait_for(client, clock, lambda report: report.version > 0, DIRECTORY_S)
+    if report is None:
+        why = "the cluster does not have feature level 10 yet: run `ostraka upgrade --finish`, and try again"
+        raise Failure(why, Exit.REFUSED)
+    if is_pending(report):  # An earlier command has wiped the node.
+        return
+    if request.wipe and (problem := why_not_wipe(request.node, report, await client.shards())):
+        raise Failure(f"{request.node} was not wiped, because {problem}", Exit.REFUSED)
+    send(data_dir, request)
+    if await _wait_for(client, clock, is_pending, START_S) is None:
+        log = data_dir / request.node / "node.log"
+        raise Failure(f"{request.node} is not pending after {START_S:.0f} s: see {log}", Exit.UNKNOWN)
+
+
+def why_not_wipe(name: str, report: NodesResponse, shards: ShardsResponse) -> str | None:
+    """Return why the cluster might not survive the loss of a node's data, with the remedy, or None if it would."""
+    nodes = admitted(report)
+    if report.moves or any(node.state == Node.LEAVING for node in nodes):
+        return "another change is in progress: wait until `ostraka node list` shows that it is complete"
+    others = [node for node in nodes if node.node != name]
+    if down := [node.node for node in others if not node.reachable]:
+        return f"{', '.join(down)} cannot be reached: wait until `ostraka health` reports a healthy cluster"
+    if lone := [each.shard for each in shards.shards if name in each.replica_nodes and len(each.replica_nodes) < 3]:
+        return (
+            f"{groups_named(lone)} would lose the quorum: run `ostraka dev --add-node` until the cluster has three "
+            "nodes"
+        )
+    return None
+
+
+async def _wait_for(
+    client: Client, clock: Clock, condition: Callable[[NodesResponse], bool], seconds: float
+) -> NodesResponse | None:
+    deadline = clock.now() + seconds
+    while not condition(report := await client.nodes()):
+        if clock.now() >= deadline:
+            return None
+        await clock.sleep(POLL_S)
+    return report
