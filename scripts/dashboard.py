@@ -264,6 +264,30 @@ NODES: Line = (
     ),
 )
 
+MEMBERSHIP: Line = (
+    Graph(
+        "Voters that can fail",
+        "The number of further voters whose failure the weakest group survives. Below 0, it has lost its quorum.",
+        {
+            "weakest group": "min(max by (group) ("
+            'ostraka_group_live_voters{job="$job"} - floor(ostraka_group_voters{job="$job"} / 2) - 1))'
+        },
+        unit="short",
+    ),
+    Graph(
+        "Nodes by state",
+        "A pending node waits for `ostraka node add` or `ostraka node replace`. A leaving node hands over its votes.",
+        {"{{state}}": 'max by (state) (ostraka_nodes{job="$job"})'},
+        unit="short",
+    ),
+    Graph(
+        "Moves",
+        "The number of groups whose voters still have to change. The status page explains why a move is blocked.",
+        {"remaining": 'max(ostraka_moves{job="$job"})', "blocked": 'max(ostraka_moves_blocked{job="$job"})'},
+        unit="short",
+    ),
+)
+
 
 def build() -> str:
     """Return the dashboard as JSON."""
@@ -283,6 +307,6 @@ def build() -> str:
             "Consensus": [CONSENSUS],
             "Storage": [STORAGE],
             "Locks, leases and transactions": [HELD],
-            "Nodes": [NODES],
+            "Nodes": [NODES, MEMBERSHIP],
         },
     )

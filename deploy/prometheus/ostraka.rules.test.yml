@@ -135,6 +135,71 @@ tests:
           - {labels: '{alertname="OstrakaNoQuorum", job="ostraka-b"}', value: 1}
           - {labels: '{alertname="OstrakaNodeDown", job="ostraka-b"}', value: 2}
 
+  - name: a shard has lost two of its three voters, although most nodes are up
+    interval: 15s
+    input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
+      - {series: 'ostraka_group_voters{job="ostraka", instance="n1", group="0"}', values: "5x80"}
+      - {series: 'ostraka_group_live_voters{job="ostraka", instance="n1", group="0"}', values: "3x80"}
+      - {series: 'ostraka_group_voters{job="ostraka", instance="n1", group="1"}', values: "3x80"}
+      - {series: 'ostraka_group_live_voters{job="ostraka", instance="n1", group="1"}', values: "1x80"}
+      - {series: 'ostraka_member_reachable{job="ostraka", instance="n1", member="n1"}', values: "1x80"}
+      - {series: 'ostraka_member_reachable{job="ostraka", instance="n1", member="n2"}', values: "0x80"}
+      - {series: 'ostraka_member_reachable{job="ostraka", instance="n1", member="n3"}', values: "0x80"}
+      - {series: 'ostraka_member_reachable{job="ostraka", instance="n1", member="n4"}', values: "1x80"}
+      - {series: 'ostraka_member_reachable{job="ostraka", instance="n1", member="n5"}', values: "1x80"}
+    promql_expr_test:
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing", alertname="OstrakaNoQuorum"})'
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="OstrakaNoQuorum", job="ostraka"}', value: 1}
+
+  - name: half of the nodes are down, but two of three voters are up
+    interval: 15s
+    input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
+      - {series: 'ostraka_group_voters{job="ostraka", instance="n1", group="0"}', values: "3x80"}
+      - {series: 'ostraka_group_live_voters{job="ostraka", instance="n1", group="0"}', values: "2x80"}
+      - {series: 'ostraka_group_voters{job="ostraka", instance="n1", group="1"}', values: "3x80"}
+      - {series: 'ostraka_group_live_voters{job="ostraka", instance="n1", group="1"}', values: "2x80"}
+      - {series: 'ostraka_member_reachable{job="ostraka", instance="n1", member="n1"}', values: "1x80"}
+      - {series: 'ostraka_member_reachable{job="ostraka", instance="n1", member="n2"}', values: "1x80"}
+      - {series: 'ostraka_member_reachable{job="ostraka", instance="n1", member="n3"}', values: "0x80"}
+      - {series: 'ostraka_member_reachable{job="ostraka", instance="n1", member="n4"}', values: "0x80"}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing", alertname!="OstrakaNodeMissing"})'
+        eval_time: 10m
+        exp_samples: []
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing", alertname!="OstrakaNodeMissing"})'
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="OstrakaUnderReplicated"}', value: 1}
+
+  - name: a learner is cut off from voters that reach each other
+    interval: 15s
+    input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
+      - {series: 'ostraka_group_voters{job="ostraka", instance="n1", group="0"}', values: "3x80"}
+      - {series: 'ostraka_group_live_voters{job="ostraka", instance="n1", group="0"}', values: "3x80"}
+      - {series: 'ostraka_group_voters{job="ostraka", instance="n4", group="0"}', values: "3x80"}
+      - {series: 'ostraka_group_live_voters{job="ostraka", instance="n4", group="0"}', values: "0x80"}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 20m
+        exp_samples: []
+
+  - name: moves wait briefly in one cluster, and are blocked in another
+    interval: 15s
+    input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
+      - {series: 'ostraka_moves_blocked{job="ostraka-a", instance="n1"}', values: "1x50 0x10 1x20"}
+      - {series: 'ostraka_moves_blocked{job="ostraka-b", instance="n1"}', values: "2x80"}
+    promql_expr_test:
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="OstrakaMoveBlocked", job="ostraka-b"}', value: 1}
+
   - name: no leader in one of two groups
     interval: 15s
     input_series:

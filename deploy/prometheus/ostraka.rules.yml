@@ -77,18 +77,44 @@ groups:
           description: "The node lacks a link to another node, a leader or a store. Its /readyz endpoint gives the reason."
           runbook: "docs/runbook.md#ostrakanodenotready"
 
+      # The first part counts the voters of each group. The second part covers earlier releases, in which every node votes.
       - alert: OstrakaNoQuorum
         expr: >-
-          max by (job) (sum by (job, instance) (ostraka_member_reachable))
-          <= 0.5 * max by (job) (count by (job, instance) (ostraka_member_reachable))
+          min by (job) (max by (job, group) (2 * ostraka_group_live_voters - ostraka_group_voters)) <= 0
+          or (
+            max by (job) (sum by (job, instance) (ostraka_member_reachable))
+            <= 0.5 * max by (job) (count by (job, instance) (ostraka_member_reachable))
+            unless on (job) ostraka_group_voters
+          )
           or sum by (job) (up{job=~".*ostraka.*"}) == 0
         for: 30s
         labels:
           severity: critical
         annotations:
           summary: "{{ $labels.job }} has lost its quorum"
-          description: "No majority of the nodes is connected, so writes and linearizable reads fail. Start the nodes that are down, or repair the network."
+          description: "No majority of a group's voters is connected, so writes and linearizable reads fail. Start the nodes that are down, or repair the network."
           runbook: "docs/runbook.md#ostrakanoquorum"
+
+      # The delay exceeds a restart or a reboot. The alert also fires for a wiped node that is running but not admitted.
+      - alert: OstrakaUnderReplicated
+        expr: count by (job) (min by (job, group) (ostraka_group_voters - ostraka_group_live_voters) > 0)
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} of the groups of {{ $labels.job }} lack a voter"
+          description: "A voter has been unreachable for 15 minutes. Start that node, or replace it with `ostraka node replace`."
+          runbook: "docs/runbook.md#ostrakaunderreplicated"
+
+      - alert: OstrakaMoveBlocked
+        expr: max by (job) (ostraka_moves_blocked) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A change of the nodes of {{ $labels.job }} is not making progress"
+          description: "The votes of {{ $value }} of the groups cannot move. The status page of any node gives the reason."
+          runbook: "docs/runbook.md#ostrakamoveblocked"
 
       - alert: OstrakaNoLeader
         expr: max by (job, group) (ostraka_group_leader) == 0
@@ -97,7 +123,7 @@ groups:
           severity: critical
         annotations:
           summary: "Group {{ $labels.group }} of {{ $labels.job }} has no leader"
-          description: "Requests to this group wait and then fail. Check that a majority of the nodes is up and connected (ostraka_member_reachable)."
+          description: "Requests to this group wait and then fail. Check that a majority of its voters is up and connected (ostraka_group_live_voters)."
           runbook: "docs/runbook.md#ostrakanoleader"
 
       - alert: OstrakaLeaderUnstable
@@ -148,7 +174,7 @@ groups:
           severity: warning
         annotations:
           summary: "The replica of group {{ $labels.group }} on {{ $labels.instance }} has no store"
-          description: "The replica still votes, but is waiting for a snapshot. Check the node's log and ostraka_snapshot_received_bytes_total."
+          description: "The replica is waiting for a snapshot, which is expected on a new node. Check the node's log and ostraka_snapshot_received_bytes_total."
           runbook: "docs/runbook.md#ostrakareplicalost"
 
       - alert: OstrakaReplicaLagging

@@ -104,12 +104,15 @@ window.fetch = () => new Promise((resolve) => {
 """Puts the page's clocks, timers and requests under the control of the test."""
 SAMPLES = [{"length_ms": 5000, "calls_per_s": rate, "p99_ms": 3.2, "cpu": 0.41} for rate in (10, 1300, 700)]
 NODE = {"node": "n1", "address": "ostraka-0.ostraka.ostraka.svc:7401", "state": "serving", "samples": SAMPLES}
-SHARD = {"shard": 1, "start": "k" * 200, "leader": "ostraka-0", "keys": 12_345_678, "bytes": 10**10}
+SHARD = {"shard": 1, "start": "k" * 200, "leader": "ostraka-0", "keys": 12_345_678, "bytes": 10**10, "voters": ["n1"]}
+MOVE = {"shard": 1, "from": ["n3"], "to": ["n4"], "copied_bytes": 2**27, "total_bytes": 2**28, "waits_for": ""}
 DOCUMENT = {
     "cluster": "shop",
     "node": "n1",
     "problems": [],
     "nodes": [NODE],
+    "pending": [{"node": "n5", "address": "ostraka-4.ostraka.ostraka.svc:7501", "zone": "", "problem": ""}],
+    "moves": [MOVE, MOVE | {"shard": 0, "waits_for": "node n4 is unreachable"}],
     "shards": [SHARD | {"writes_per_s": 10, "reads_per_s": 54_321, "behind": {"n2": 12_345, "n3": None}}],
     "locks": {"held": 1, "waiting": 0, "list": [{"name": "n" * 99, "holder": "h" * 99, "held_ms": 5, "waiting": 0}]},
     "transactions": {"count": 1, "list": [{"id": "f" * 32, "shard": 1, "key": "k", "state": "staged", "age_ms": 5}]},
@@ -192,7 +195,7 @@ def test_charts_have_a_scale_and_lag_has_a_unit(scripted: Chrome) -> None:
 
 def test_no_table_needs_horizontal_scrolling_on_a_phone(scripted: Chrome) -> None:
     overflow = "return [...document.querySelectorAll('html, .scroll')].map((e) => e.scrollWidth - e.clientWidth)"
-    assert scripted.execute_script(overflow) == [0, 0, 0, 0]
+    assert scripted.execute_script(overflow) == [0] * 6
 
 
 def test_the_page_is_light_and_asks_nobody_else(tmp_path: Path) -> None:
@@ -209,3 +212,9 @@ def test_the_page_is_light_and_asks_nobody_else(tmp_path: Path) -> None:
             )
 
     asyncio.run(fetch())
+
+
+def test_the_page_shows_pending_nodes_and_the_progress_of_moves(scripted: Chrome) -> None:
+    text = scripted.find_element(By.TAG_NAME, "body").text
+    for expected in ("ostraka node add n5", "128 MiB of 256 MiB", "Copying", "Waiting: node n4 is unreachable"):
+        assert expected in text

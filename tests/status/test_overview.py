@@ -13,6 +13,7 @@ from ostraka.v1.cluster_pb2 import CallSample, StatusResponse
 from ostraka.v1.exchange_pb2 import Command, Error
 from ostraka_server.levels import HIGHEST
 from ostraka_server.membership.directory import Contact, NodeRecord
+from ostraka_server.membership.roster import Applicant
 from ostraka_server.status.overview import POLL_SHARED_S, Overview, printable
 from tests.api.cluster import Wire
 from tests.metered_node import MeteredNode
@@ -77,6 +78,22 @@ def test_concurrent_requests_share_one_poll_even_if_the_first_is_cancelled() -> 
     overview = with_a_second_node(node, wire)
     asyncio.run(visit())
     assert len(wire.calls) == 1
+
+
+def test_pending_nodes_voters_and_blocked_moves_are_shown_and_counted() -> None:
+    node = MeteredNode()
+    node.serve()
+    node.roster.adopt(node.roster.directory.with_nodes(NodeRecord(21, 20, "n2"), NodeRecord(31, 30, "n3")))
+    node.roster.applicants["n4"] = Applicant(NodeRecord(41, 40, "n4"), "its release is too old")
+    found = document(node)
+    assert [(each["membership"], each["votes"]) for each in found["nodes"]] == [("active", 2), *[("active", 0)] * 2]
+    assert [(each["node"], each["problem"]) for each in found["pending"]] == [("n4", "its release is too old")]
+    assert found["shards"][0]["voters"] == ["n1"]
+    assert [(move["shard"], move["to"]) for move in found["moves"]] == [(0, ["n2", "n3"]), (1, ["n2", "n3"])]
+    assert "needs node n2, which is unreachable" in found["moves"][1]["waits_for"]
+    assert [node.value("ostraka_nodes", state=state) for state in ("pending", "active", "leaving")] == [1, 3, 0]
+    assert (node.value("ostraka_moves"), node.value("ostraka_moves_blocked")) == (2, 2)
+    assert node.of_group("ostraka_group_", "voters", "live_voters") == {"voters": 1, "live_voters": 1}
 
 
 def test_a_cluster_that_is_not_formed_says_so() -> None:

@@ -17,6 +17,7 @@ from prometheus_client.core import CounterMetricFamily as C
 from prometheus_client.core import GaugeMetricFamily as G
 from prometheus_client.core import HistogramMetricFamily as H
 
+from ostraka.v1.cluster_pb2 import Node, NodesResponse
 from ostraka.v1.common_pb2 import Reason
 from ostraka_server.api.grpc.context import code_name
 from ostraka_server.api.grpc.interceptor import MethodStats
@@ -33,6 +34,7 @@ from ostraka_server.peers.connections import Peers
 from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group
 from ostraka_server.status.node_status import NodeStatus
+from ostraka_server.status.nodes import VoterCount
 from ostraka_server.status.serving import Serving
 from ostraka_server.tls.certificates import Certificates
 
@@ -75,6 +77,11 @@ def unsent(peers: Peers) -> Labelled:
 
 def reachable(node: NodeStatus) -> Labelled:
     return {(member.node,): member.reachable for member in node.members}
+
+
+def node_states(report: NodesResponse) -> Labelled:
+    states = [node.state for node in report.nodes]
+    return {(Node.State.Name(each).lower(),): states.count(each) for each in (Node.PENDING, Node.ACTIVE, Node.LEAVING)}
 
 
 def diverged(check: DigestCheck) -> Labelled:
@@ -405,6 +412,20 @@ OF_NODE: tuple[Metric[NodeStatus], ...] = (
         ("member",),
     ),
 )
+OF_MEMBERSHIP: tuple[Metric[NodesResponse], ...] = (
+    Metric(G, "ostraka_nodes", "Nodes of the cluster in each state.", node_states, ("state",)),
+    Metric(G, "ostraka_moves", "Groups whose voters still have to change.", lambda r: len(r.moves)),
+    Metric(
+        G,
+        "ostraka_moves_blocked",
+        "Changes of voters that are not making progress.",
+        lambda r: sum(bool(move.waits_for) for move in r.moves),
+    ),
+)
+OF_VOTERS: tuple[Metric[VoterCount], ...] = (
+    Metric(G, "ostraka_group_voters", "Nodes that vote in the group.", lambda v: v.total),
+    Metric(G, "ostraka_group_live_voters", "Voters that this node can reach, including itself.", lambda v: v.live),
+)
 OF_CERTIFICATES: tuple[Metric[Certificates], ...] = (
     Metric(
         G,
@@ -441,6 +462,8 @@ def show_node(
         return {(rpcs.kind, *name[1:].split("/")): rpcs for name, rpcs in methods.items()}
 
     metrics.show(OF_NODE, node)
+    metrics.show_each(OF_MEMBERSHIP, (), lambda: {(): node.nodes()} if node.groups else {})
+    metrics.show_each(OF_VOTERS, BY_GROUP, lambda: by_group(node.voter_counts()))
     metrics.show(OF_GATEWAY, gateway)
     metrics.show(OF_EXCHANGE, exchange)
     metrics.show(OF_PEERS, peers)

@@ -58,9 +58,10 @@ class View:
         """Combine a directory with the current notices of each node that is in contact with this one."""
         self.directory = directory
         self.nodes = {node.id: node for node in directory.nodes}
-        occupants = {node.name: node.id for node in directory.admitted}
-        self.live = {node: notices[node] for node in occupants.values() if node in notices}
-        """The notices of the live nodes. A node whose name has passed to its replacement is never live."""
+        self.occupants = {node.name: node for node in directory.admitted}
+        """The node that uses each name. A node whose name has passed to its replacement can no longer connect."""
+        self.live = {node.id: notices[node.id] for node in self.occupants.values() if node.id in notices}
+        """The notices of the live nodes."""
         by_group: defaultdict[int, dict[NodeId, Notice]] = defaultdict(dict)
         for node, posted in self.live.items():
             for notice in posted.replicas:

@@ -19,7 +19,7 @@ from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.handshake import Handshake
 from ostraka_server.peers.links import Links
 from ostraka_server.shard.group import Group
-from ostraka_server.status.nodes import report_nodes
+from ostraka_server.status.nodes import VoterCount, count_voters, report_nodes
 from ostraka_server.status.readiness import shard_problems
 from ostraka_server.status.serving import Serving
 
@@ -151,6 +151,11 @@ class NodeStatus:
                 report_nodes(serving.control.view(), self.roster.applicants.values(), self._is_reachable)
             )
         return response
+
+    def voter_counts(self) -> Mapping[int, VoterCount]:
+        """Return the numbers of all voters and of the reachable voters, by group."""
+        serving = self.serving()
+        return {} if serving is None else count_voters(serving.control.view(), self._is_reachable)
 
     def shards(self) -> pb.ShardsResponse:
         """Return the shard layout and the leaders that this node knows. There are no shards before it serves."""

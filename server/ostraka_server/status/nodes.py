@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from heapq import nlargest
+from typing import NamedTuple
 
 from ostraka.v1 import cluster_pb2 as pb
 from ostraka_server.cluster.survey import describe_moves
-from ostraka_server.membership.directory import NodeRecord, State
+from ostraka_server.membership.directory import NodeId, NodeRecord, State
 from ostraka_server.membership.roster import Applicant
 from ostraka_server.placement.moves import is_settled, plan
 from ostraka_server.placement.view import View
@@ -18,9 +19,23 @@ REMOVED_MAX = 32
 _STATES = {State.ACTIVE: pb.Node.ACTIVE, State.LEAVING: pb.Node.LEAVING, State.REMOVED: pb.Node.REMOVED}
 
 
+class VoterCount(NamedTuple):
+    """How many voters a group has, and how many of them this node can reach."""
+
+    total: int
+    live: int
+
+
+def count_voters(view: View, is_reachable: Callable[[str], bool]) -> dict[int, VoterCount]:
+    """Return the voter counts of each known group."""
+    reachable = _reachable(view, is_reachable)
+    return {number: VoterCount(len(g.voters), len(g.voters & reachable)) for number, g in view.groups.items()}
+
+
 def report_nodes(view: View, applicants: Iterable[Applicant], is_reachable: Callable[[str], bool]) -> pb.NodesResponse:
     """Return the response to the Nodes RPC, without its header."""
     directory, votes, moves = view.directory, view.votes(), plan(view)
+    reachable = _reachable(view, is_reachable)
     response = pb.NodesResponse(
         version=directory.version,
         replication_factor=directory.replication_factor,
@@ -30,8 +45,7 @@ def report_nodes(view: View, applicants: Iterable[Applicant], is_reachable: Call
     )
     for record in directory.admitted:
         node = _describe(record, _STATES[record.state])
-        # A node of an earlier release sends no notices, so the connection to the name's newest node decides.
-        node.reachable = directory.named(record.name) is record and is_reachable(record.name)
+        node.reachable = record.id in reachable
         node.votes = votes[record.id]
         node.copies = sum(group.is_current(record.id) for group in view.groups.values())
         node.copied_bytes, node.total_bytes = view.progress(record.id)
@@ -47,6 +61,11 @@ def report_nodes(view: View, applicants: Iterable[Applicant], is_reachable: Call
     removed = nlargest(REMOVED_MAX, directory.in_state(State.REMOVED), key=lambda record: record.changed_in)
     response.nodes.extend(_describe(record, pb.Node.REMOVED) for record in removed)
     return response
+
+
+def _reachable(view: View, is_reachable: Callable[[str], bool]) -> set[NodeId]:
+    """Return the connected nodes. Unlike `View.live`, they include nodes of earlier releases, which send no notices."""
+    return {node.id for name, node in view.occupants.items() if is_reachable(name)}
 
 
 def _describe(record: NodeRecord, state: pb.Node.State.ValueType) -> pb.Node:

@@ -16,7 +16,7 @@ from ostraka.background import Background
 from ostraka.clock import Clock
 from ostraka.transport import STATUS, Transport, TransportError
 from ostraka.transport.identity import OneCluster
-from ostraka.v1.cluster_pb2 import Member, ReplicaStatus, StatusRequest, StatusResponse
+from ostraka.v1.cluster_pb2 import Member, Node, NodesResponse, ReplicaStatus, ShardMove, StatusRequest, StatusResponse
 from ostraka.v1.lock_pb2 import LockClient
 from ostraka_server.status.node_status import NodeStatus
 
@@ -56,12 +56,14 @@ class Overview:
         responses = {member.node: others.get(member.node) if member.reachable else None for member in members}
         responses[self._status.name] = self._status.report(with_samples=True)
         statuses = [status for status in responses.values() if status is not None]
-        shards = list(self._shards(responses))
+        shards, report = list(self._shards(responses)), self._status.nodes()
         return {
             "cluster": self._status.cluster_name,
             "node": self._status.name,
             "problems": list(self._problems(members, responses, shards)),
-            "nodes": [self._node(member, responses[member.node]) for member in members],
+            "nodes": [self._node(each, responses[each.node]) | _membership(each.node, report) for each in members],
+            "pending": [_pending(node) for node in report.nodes if node.state == Node.PENDING],
+            "moves": [_move(move) for move in report.moves],
             "shards": shards,
             "locks": self._locks(),
             "transactions": _transactions(statuses),
@@ -115,14 +117,13 @@ class Overview:
                 by_group[replica.group][node] = replica
         for shard in self._status.shards().shards:
             replicas = by_group[shard.group]
-            own = replicas.get(self._status.name)
-            leader = "" if own is None else own.leader_node
-            leading = replicas.get(leader)
+            leading = replicas.get(shard.leader_node)
             yield {
                 "shard": shard.shard,
                 "start": printable(shard.start),
                 "end": printable(shard.end),
-                "leader": leader,
+                "leader": shard.leader_node,
+                "voters": list(shard.replica_nodes),
                 "keys": None if leading is None else leading.keys,
                 "bytes": None if leading is None else leading.bytes,
                 "writes_per_s": None if leading is None else leading.writes_per_s,
@@ -194,6 +195,36 @@ def _node(status: StatusResponse) -> dict[str, object]:
             }
             for each in status.samples
         ],
+    }
+
+
+def _membership(name: str, report: NodesResponse) -> dict[str, object]:
+    """Describe the part in the cluster of the newest admitted node with this name. It is unknown during startup."""
+    admitted = [node for node in report.nodes if node.node == name and node.state in (Node.ACTIVE, Node.LEAVING)]
+    if not admitted:
+        return {}
+    node = admitted[-1]
+    is_copying = report.version > 0 and node.reachable and node.copied_bytes < node.total_bytes
+    return {
+        "membership": Node.State.Name(node.state).lower(),
+        "votes": node.votes,
+        "groups": report.groups,
+        "copying": {"copied_bytes": node.copied_bytes, "total_bytes": node.total_bytes} if is_copying else None,
+    }
+
+
+def _pending(node: Node) -> dict[str, object]:
+    return {"node": node.node, "address": node.replica_address, "zone": node.zone, "problem": node.problem}
+
+
+def _move(move: ShardMove) -> dict[str, object]:
+    return {
+        "shard": move.shard,
+        "from": list(move.from_nodes),
+        "to": list(move.to_nodes),
+        "copied_bytes": move.copied_bytes,
+        "total_bytes": move.total_bytes,
+        "waits_for": move.waits_for,
     }
 
 

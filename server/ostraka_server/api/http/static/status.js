@@ -105,16 +105,24 @@ const FACTS = [
 ];
 
 function newNode() {
-  const facts = [...FACTS.map(([name]) => [name, "drawn"]), ["Leader of", ""], ["Uptime", ""], ["Address", ""]];
+  const facts = [...FACTS.map(([name]) => [name, "drawn"]), ["Role", ""], ["Leader of", ""], ["Uptime", ""], ["Address", ""]];
   const entries = facts.flatMap(([name, className]) => [make("dt", "", name), make("dd", className, make("span"))]);
   return make("li", "", make("h3", "", make("span"), make("span", "state")), make("dl", "", ...entries), make("p", "quiet"));
+}
+
+const progress = (copy) => `${size(copy.copied_bytes)} of ${size(copy.total_bytes)}`;
+
+function role(node) {
+  if (!node.membership) return "";
+  const votes = node.votes === node.groups ? "voter" : node.votes ? `voter in ${node.votes} of ${node.groups} groups` : "learner";
+  return node.copying ? `${votes}, copied ${progress(node.copying)}` : votes;
 }
 
 function showNode(card, node) {
   card.dataset.state = node.state;
   const [name, state] = card.querySelector("h3").children;
   say(name, node.zone ? `${node.node} in ${node.zone}` : node.node);
-  say(state, STATES[node.state]);
+  say(state, STATES[node.state] + (node.membership === "leaving" ? ", leaving" : ""));
   const values = card.querySelectorAll("dd");
   FACTS.forEach(([what, of, format], index) => {
     const numbers = of(node), entry = values[index];
@@ -122,7 +130,7 @@ function showNode(card, node) {
     entry.querySelector(".chart")?.remove();
     if (numbers.length > 1) entry.append(chart(numbers, what, format));
   });
-  const rest = ["leads" in node ? `${node.leads} of ${node.shards} shards` : "", "uptime_s" in node ? duration(1000 * node.uptime_s) : "", node.address];
+  const rest = [role(node), "leads" in node ? `${node.leads} of ${node.shards} shards` : "", "uptime_s" in node ? duration(1000 * node.uptime_s) : "", node.address];
   rest.forEach((text, index) => say(values[FACTS.length + index], text));
   const span = node.samples.reduce((sum, each) => sum + each.length_ms, 0);
   say(card.querySelector("p"), node.samples.length > 1 ? `The charts cover the last ${duration(span)}.` : "");
@@ -135,13 +143,28 @@ function behind(shard) {
   return late.map(([node, entries]) => `${node}: ${entries === null ? "unknown" : `${whole.format(entries)} entries`}`).join(", ") || "none";
 }
 
+function showChanges({ nodes, pending, moves }) {
+  const admit = (name) => `Run: ostraka node ${nodes.some((node) => node.node === name) ? "replace" : "add"} ${name}`;
+  rows("pending", pending, (node) => node.node, (node) => [
+    [node.node, "name"], [node.address, "name"], [node.zone, "name"], node.problem ? [`Rejected: ${node.problem}`, "prose bad"] : [admit(node.node), "prose"],
+  ]);
+  const activity = (move) => (move.copied_bytes < move.total_bytes ? "Copying" : "Ready");
+  rows("moves", moves, (move) => move.shard, (move) => [
+    [move.shard ? String(move.shard) : "system", ""], [move.from.join(", ") || "none", ""], [move.to.join(", ") || "none", ""],
+    [move.to.length ? progress(move) : "", "number"], move.waits_for ? [`Waiting: ${move.waits_for}`, "prose waiting"] : [activity(move), "prose"],
+  ]);
+  byId("pending").closest("section").hidden = pending.length === 0;
+  byId("moves").closest("section").hidden = moves.length === 0;
+}
+
 function show(cluster) {
   say(byId("cluster"), cluster.cluster);
   list(byId("nodes"), cluster.nodes, (node) => node.node, newNode, showNode);
+  showChanges(cluster);
   const number = (value) => [value === null ? "" : whole.format(value), "number"];
   rows("shards", cluster.shards, (shard) => shard.shard, (shard) => [
     [String(shard.shard), ""], [shard.start || "(start of key space)", "name"], [shard.leader || "none", shard.leader ? "" : "bad"], number(shard.keys),
-    [size(shard.bytes), "number"], number(shard.writes_per_s), number(shard.reads_per_s), [behind(shard), "lag"],
+    [size(shard.bytes), "number"], number(shard.writes_per_s), number(shard.reads_per_s), [shard.voters.join(", "), "name"], [behind(shard), "lag"],
   ]);
   const { held, waiting, list: locks } = cluster.locks;
   const most = locks.length < held ? ` Showing the ${locks.length} with the most waiters.` : "";
@@ -172,9 +195,10 @@ let hasFailed = false;
 function verdict(isOutdated) {
   if (hasFailed) return ["bad", ["This node is not responding. Open the status page of another node."]];
   if (!latest || isOutdated) return ["waiting", ["Waiting for current data."]];
-  const { problems, nodes } = latest.cluster;
-  if (problems.length) return ["bad", problems];
-  return ["good", [`Healthy: ${nodes.length} of ${nodes.length} nodes are serving, and every shard has a leader.`]];
+  const { problems, nodes, moves } = latest.cluster;
+  const change = moves.length ? [`Nodes are changing: the voters of ${moves.length} ${moves.length > 1 ? "groups" : "group"} still have to move.`] : [];
+  if (problems.length) return ["bad", [...problems, ...change]];
+  return ["good", [`Healthy: ${nodes.length} of ${nodes.length} nodes are serving, and every shard has a leader.`, ...change]];
 }
 
 // Updates everything that depends on the age of the data.
