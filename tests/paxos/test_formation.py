@@ -141,7 +141,9 @@ def test_an_emptied_directory_is_refused_by_all_and_told_what_to_do(stage: Stage
         member.receive(emptied("b"))
     assert member.announcement == announcement("a", stage), "undisturbed"
     newcomer = Formation(emptied("b"), frozenset(NODES))
-    with pytest.raises(FormationError, match=r"directory of node 'b' is new(.|\n)*--without b`.*`ostraka node replace b`"):
+    with pytest.raises(
+        FormationError, match=r"directory of node 'b' is new(.|\n)*--without b`.*`ostraka node replace b`"
+    ):
         newcomer.receive(announcement("a", stage))
 
 

@@ -68,14 +68,14 @@ def test_no_node_leaves_while_a_group_has_no_quorum(request_: Request) -> None:
     model.add("n4")
     model.start("n5")
     model.kill("n1", "n2")
-    assert "has no quorum, because n1, n2 of its voters" in str(rejection(model, request_))
+    assert "no quorum, because n1, n2 of the voters" in str(rejection(model, request_))
 
 
 def test_the_notices_of_a_wiped_node_do_not_count_towards_a_quorum() -> None:
     model = Model(3)
     model.kill("n2")
     model.start("n1")
-    assert "has no quorum" in str(rejection(model, lambda c: c.replace("n1")))
+    assert "no quorum" in str(rejection(model, lambda c: c.replace("n1")))
 
 
 def test_a_removal_needs_a_live_node_with_enough_space_to_take_the_votes() -> None:
@@ -83,9 +83,9 @@ def test_a_removal_needs_a_live_node_with_enough_space_to_take_the_votes() -> No
     model.add("n4")
     model.copying.add(model.id_of("n4"))
     model.free_bytes[model.id_of("n4")] = 10
-    assert "needs node n4, which has 10 bytes" in str(rejection(model, lambda c: c.remove(["n1"])))
+    assert "node n4 has 10 bytes" in str(rejection(model, lambda c: c.remove(["n1"])))
     model.kill("n4")
-    assert "needs node n4, which is unreachable" in str(rejection(model, lambda c: c.remove(["n1"])))
+    assert "node n4 is unreachable" in str(rejection(model, lambda c: c.remove(["n1"])))
 
 
 @pytest.mark.parametrize(

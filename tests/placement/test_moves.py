@@ -68,7 +68,7 @@ def test_a_move_to_a_successor_that_is_down_is_blocked_and_says_why() -> None:
     model.store(model.changes.replace("n1", "n4"))
     model.kill("n4")
     assert model.settle() == 0
-    assert "shard 1 needs node n4, which is unreachable" in plan(model.view())[1].waits_for
+    assert "node n4 is unreachable" in plan(model.view())[1].waits_for
 
 
 def test_a_blocked_growth_does_not_hold_up_a_replacement() -> None:

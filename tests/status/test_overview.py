@@ -90,7 +90,7 @@ def test_pending_nodes_voters_and_blocked_moves_are_shown_and_counted() -> None:
     assert [(each["node"], each["problem"]) for each in found["pending"]] == [("n4", "its release is too old")]
     assert found["shards"][0]["voters"] == ["n1"]
     assert [(move["shard"], move["to"]) for move in found["moves"]] == [(0, ["n2", "n3"]), (1, ["n2", "n3"])]
-    assert "needs node n2, which is unreachable" in found["moves"][1]["waits_for"]
+    assert "node n2 is unreachable" in found["moves"][1]["waits_for"]
     assert [node.value("ostraka_nodes", state=state) for state in ("pending", "active", "leaving")] == [1, 3, 0]
     assert (node.value("ostraka_moves"), node.value("ostraka_moves_blocked")) == (2, 2)
     assert node.of_group("ostraka_group_", "voters", "live_voters") == {"voters": 1, "live_voters": 1}

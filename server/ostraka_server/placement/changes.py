@@ -251,7 +251,7 @@ class Changes:
         view = change.view
         for group in view.groups.values():
             if not view.has_quorum(group):
-                raise Rejection(Cause.NOT_READY, no_quorum(view, group))
+                raise _cannot_move(group.number, no_quorum(view, group))
         if not view.is_complete:
             raise Rejection(
                 Cause.NOT_READY,
@@ -259,7 +259,7 @@ class Changes:
             )
         for move in change.moves:
             if move.obstacle and not move.departing.isdisjoint(change.leaving):
-                raise Rejection(Cause.NOT_READY, move.obstacle)
+                raise _cannot_move(move.group.number, move.obstacle)
         return change
 
     def _formation_warnings(self) -> list[str]:
@@ -270,6 +270,11 @@ class Changes:
             f"no founder ({', '.join(sorted(self._founders))}) runs with `join`, so the founders would form a new, "
             "empty cluster if they all lost their data: set `join` in their configuration"
         ]
+
+
+def _cannot_move(group: int, obstacle: str) -> Rejection:
+    name = "the system group" if group == SYSTEM_GROUP else f"shard {group}"
+    return Rejection(Cause.NOT_READY, f"the voters of {name} cannot be changed: {obstacle}")
 
 
 def _require_names(names: Sequence[str]) -> None:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from ostraka_server.epochs import encode_voters
 from ostraka_server.membership.directory import NodeId, NodeRecord, State
-from ostraka_server.placement.view import SYSTEM_GROUP, GroupView, View, group_name
+from ostraka_server.placement.view import SYSTEM_GROUP, GroupView, View
 from ostraka_server.wire.membership_pb2 import Move
 
 SYSTEM_VOTERS = 5
@@ -39,12 +39,10 @@ class PlannedMove:
 
     @property
     def waits_for(self) -> str:
-        """Why the move is not making progress, or "" if it is."""
+        """Why the move is not making progress, or "" if it is. The text does not name the group."""
         if self.obstacle:
             return self.obstacle
-        if self.group.leader is None:
-            return f"{group_name(self.group.number)} is electing a leader"
-        return self.group.newest.move_waits_for
+        return self.group.newest.move_waits_for or ("the election of a leader" if self.group.leader is None else "")
 
 
 def plan(view: View) -> list[PlannedMove]:
@@ -138,27 +136,26 @@ class _Planner:
         return min((node for node in self._active.values() if node.id not in chosen), key=rank).id
 
     def _obstacle(self, group: GroupView, chosen: set[NodeId], size: int) -> str:
-        view, name = self._view, group_name(group.number)
+        view = self._view
         if not view.has_quorum(group):
             return no_quorum(view, group)
         if len(chosen) < size:
             return (
-                f"{name} needs {size} voters, but only {len(chosen)} of the nodes would remain: add a node first, "
+                f"{size} voters are needed, but only {len(chosen)} of the nodes would remain: add a node first, "
                 "or use `ostraka node replace`"
             )
         needed = chosen - group.voters
         if view.count_live(chosen) < min(size, view.count_live(group.voters)):
             needed |= chosen - view.live.keys()
-        reasons = (self._unusable[node.id] for node in view.records(needed) if node.id in self._unusable)
-        return next((f"{name} needs {reason}" for reason in reasons), "")
+        return next((self._unusable[node.id] for node in view.records(needed) if node.id in self._unusable), "")
 
     def _why_unusable(self, node: NodeRecord) -> str:
         """Return why a node cannot take over a vote now, or "" if it can."""
         if node.id not in self._view.live:
-            return f"node {node.name}, which is unreachable: start that node, or replace it"
+            return f"node {node.name} is unreachable: start that node, or replace it"
         missing = sum(group.newest.store_bytes for group in self._view.groups.values() if _lacks(group, node.id))
         if missing > (free := self._view.live[node.id].free_bytes):
-            return f"node {node.name}, which has {lack_of_space(free, missing)}"
+            return f"node {node.name} has {lack_of_space(free, missing)}"
         return ""
 
 
@@ -179,6 +176,6 @@ def no_quorum(view: View, group: GroupView) -> str:
     """Describe a group that has lost its quorum, and the remedy."""
     down = ", ".join(view.names(group.voters - view.live.keys()))
     return (
-        f"{group_name(group.number)} has no quorum, because {down} of its voters {', '.join(view.names(group.voters))} "
-        "cannot be reached: start those nodes with their data, or restore a backup into a new cluster if it is lost"
+        f"there is no quorum, because {down} of the voters {', '.join(view.names(group.voters))} cannot be reached: "
+        "start those nodes, or restore a backup into a new cluster if their data is lost"
     )

@@ -75,7 +75,7 @@ class View:
     def is_complete(self) -> bool:
         """Whether the view has the system group and shards for all keys, so that no recent split is overlooked."""
         shards = (group.newest for group in self.groups.values() if group.number != SYSTEM_GROUP)
-        return SYSTEM_GROUP in self.groups and _cover_all_keys(shard for shard in shards if shard.has_store)
+        return SYSTEM_GROUP in self.groups and _cover_all_keys(s for s in shards if s.has_store or s.serving)
 
     @property
     def feature_level(self) -> int:
@@ -111,11 +111,6 @@ def add_progress(parts: Iterable[tuple[int, int]]) -> tuple[int, int]:
     """Return the sums of the copied bytes and of the total bytes of several copies."""
     parts = list(parts)
     return sum(copied for copied, _ in parts), sum(total for _, total in parts)
-
-
-def group_name(number: int) -> str:
-    """Return the name of a group in messages for operators."""
-    return "the system group" if number == SYSTEM_GROUP else f"shard {number}"
 
 
 def _group(number: int, replicas: Mapping[NodeId, Notice], owners: Mapping[int, NodeId]) -> GroupView | None:
