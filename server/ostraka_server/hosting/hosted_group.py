@@ -93,7 +93,7 @@ class NodeServices(Protocol):
         """Start the child shard of a group that is paused at a split (`child_shards.py`)."""
 
     async def host_all(self, children: Sequence[ChildShard]) -> None:
-        """Open the replicas of these child shards, and tell each one its first epoch."""
+        """Open the replicas of these child shards, and let each one enter its first epoch."""
 
     async def await_stores(self, children: Sequence[ChildShard]) -> None:
         """Wait until each of these child shards has its own store on this node."""

@@ -232,7 +232,7 @@ class Replicas:
         return self.local.is_behind(notice.group, notice.epoch)
 
     def _has_state_for(self, key: bytes) -> bool:
-        """Return whether a local shard still holds `key`. It will then learn of any split of that key by itself."""
+        """Return whether a local shard still holds `key`. If so, its log or snapshot will reveal any split."""
         shards = (group for number, group in self.groups.items() if number != SYSTEM_GROUP)
         return any(not group.lost and group.machine.key_range.has(key) for group in shards)
 
