@@ -11,7 +11,7 @@ import click
 
 from ostraka.cli.output.console import printable
 from ostraka.cli.output.messages import as_json
-from ostraka.cli.output.nodes import admitted, move_lines, progress_of
+from ostraka.cli.output.nodes import admitted, completed_fraction, move_lines, progress_line
 from ostraka.cli.output.phrases import counted
 from ostraka.cli.output.progress import status_display
 from ostraka.cli.session import Session
@@ -20,6 +20,9 @@ from ostraka.clock import BootClock
 if TYPE_CHECKING:
     from ostraka.aio import Client
     from ostraka.v1.cluster_pb2 import ChangeResponse, NodesResponse
+
+STALLED_S = 3.0
+"""A change that has made no progress for this time is displayed with its obstacle."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +70,13 @@ class Change:
 
 
 def run_change(
-    session: Session, change: Change, *, dry_run: bool = False, wait: bool = True, wait_timeout: float | None = None
+    session: Session,
+    change: Change,
+    *,
+    dry_run: bool = False,
+    wait: bool = True,
+    wait_timeout: float | None = None,
+    warn: bool = True,
 ) -> None:
     """Request the change, wait for it unless this is a dry run or `wait` is false, and print the result."""
 
@@ -76,7 +85,7 @@ def run_change(
         try:
             response = await change.request(client, dry_run)
             state = "The change continues in the cluster"
-            for warning in response.warnings:
+            for warning in response.warnings if warn else ():
                 _note(f"Warning: {warning}")
             if dry_run or not wait:
                 return response, None
@@ -102,10 +111,17 @@ async def _follow(client: Client, change: Change, response: ChangeResponse, time
         _note(f"{'Starting' if response.changed else 'Continuing'} to {change.goal}.")
         for line in _plan(response):
             _note(line)
-    with status_display(BootClock()) as show:
-        return await client.wait_for_change(
-            response, progress=lambda report: show(*progress_of(response, report)), wait_timeout=timeout
-        )
+    clock = BootClock()
+    furthest, advanced_at = 0.0, clock.now()
+    with status_display(clock) as show:
+
+        def progress(report: NodesResponse) -> None:
+            nonlocal furthest, advanced_at
+            if (fraction := completed_fraction(response, report)) > furthest:
+                furthest, advanced_at = fraction, clock.now()
+            show(fraction, progress_line(response, report, is_stalled=clock.now() >= advanced_at + STALLED_S))
+
+        return await client.wait_for_change(response, progress=progress, wait_timeout=timeout)
 
 
 def _plan(response: ChangeResponse) -> list[str]:

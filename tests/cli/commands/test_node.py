@@ -100,7 +100,7 @@ def test_list_says_what_each_node_waits_for(node: NodeCommand, cluster: Changing
     cluster.is_blocked = True
     node("replace", "n2", "n5", "--no-wait")
     cluster.entry("n2").successor = cluster.entry("n5").id
-    cluster.report.moves[0].waits_for = "n5 is copying"
+    cluster.report.moves[0].waits_for = "node n5 to catch up"
     for name, problem in (("n3", ""), ("n6", ""), ("n7", "its release is too old\x1b")):
         cluster.report.nodes.add(node=name, state=Node.PENDING, problem=problem)
     lines = node("list").out.decode().splitlines()
@@ -111,7 +111,7 @@ def test_list_says_what_each_node_waits_for(node: NodeCommand, cluster: Changing
         "waits for `ostraka node add n6`",
         "cannot be admitted: its release is too old\\x1b",
     ]
-    assert lines[-1] == "  shard 1: n2 -> n5 (waiting: n5 is copying)"
+    assert lines[-2:] == ["  shard 1: n2 -> n5", "  shard 1 waits for node n5 to catch up"]
     listed = json.loads(node("list", "--json").out)["nodes"]
     assert [(each["state"], each["successor"]) for each in listed[:2]] == [("active", None), ("leaving", f"{5:016x}")]
 

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from ostraka.cli.output.nodes import move_lines, progress_of
+from ostraka.cli.output.nodes import completed_fraction, move_lines, progress_line
 from ostraka.cli.output.progress import status_display
 from ostraka.v1.cluster_pb2 import ChangeResponse, Node, NodesResponse, ShardMove
 
@@ -26,14 +26,18 @@ def test_progress_shows_the_copy_then_the_moves_then_the_removal() -> None:
     change = ChangeResponse(joining=[4], leaving=[3], moves=MOVES)
     report = NodesResponse(groups=4, moves=MOVES, nodes=[Node(node="n3", id=3, state=Node.LEAVING)])
     new = report.nodes.add(node="n4", id=4, state=Node.ACTIVE, copies=1, copied_bytes=1 << 20, total_bytes=2 << 20)
-    assert progress_of(change, report)[1].startswith("n4 is unreachable")
-    new.reachable = True
-    assert progress_of(change, report) == (0.45, "n4 has 1 of 4 groups (1.0 of 2.0 MiB); voters moved in 0 of 4 groups")
-    new.copies, report.moves[3].waits_for = 4, "a leader"
+
+    def progress(*, is_stalled: bool) -> tuple[float, str]:
+        return completed_fraction(change, report), progress_line(change, report, is_stalled=is_stalled)
+
+    assert progress(is_stalled=True)[1].startswith("n4 is unreachable")
+    assert progress(is_stalled=False) == (0.45, "n4 has 1 of 4 groups (1.0 of 2.0 MiB); voters moved in 0 of 4 groups")
+    new.copies, report.moves[3].waits_for = 4, "shard 3 is electing a leader"
     del report.moves[:2]
-    assert progress_of(change, report) == (0.95, "voters moved in 2 of 4 groups; waiting in shard 3: a leader")
+    assert progress(is_stalled=False) == (pytest.approx(0.95), "voters moved in 2 of 4 groups")
+    assert progress(is_stalled=True)[1] == "voters moved in 2 of 4 groups; shard 3 is electing a leader"
     del report.moves[:]
-    assert progress_of(change, report) == (1.0, "waiting for every group to confirm the removal of n3")
+    assert progress(is_stalled=False) == (1.0, "waiting for every group to confirm the removal of n3")
 
 
 def test_a_log_gets_few_lines_and_fewer_while_nothing_changes(capsys: pytest.CaptureFixture[str]) -> None:

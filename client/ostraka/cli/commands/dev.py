@@ -161,12 +161,12 @@ def _change_running(data_dir: Path, wiped: str | None, *, pending: bool) -> int:
             raise Failure("a development cluster cannot have nodes beyond n99: use another --data-dir", Exit.REFUSED)
         session.run(lambda client: start_pending(client, BootClock(), data_dir, request))
     change = Change.replacing(request.node) if request.wipe else Change.adding(request.node)
-    program = _client_command(saved.endpoints, ",".join(saved.endpoints), certs)
+    program = _client_command(saved.endpoints, ",".join(saved.endpoints[:2]), certs)  # One of the two may be wiped.
     change = replace(change, command=program + change.command.removeprefix("ostraka"))
     if pending:
         session.print({"node": request.node}, f"{request.node} is pending; admit it with:\n  {change.command}")
     else:
-        run_change(session, change)
+        run_change(session, change, warn=False)  # The warnings are advice for production clusters.
     return Exit.OK
 
 

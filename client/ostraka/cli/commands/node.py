@@ -9,7 +9,7 @@ import click
 from ostraka.cli.node_changes import Change, run_change
 from ostraka.cli.output.console import printable, write_json, write_table, write_text
 from ostraka.cli.output.messages import hexadecimal
-from ostraka.cli.output.nodes import admitted, move_lines, nodes_json, note_on, state_of
+from ostraka.cli.output.nodes import admitted, move_lines, nodes_json, note_on, obstacles, state_of
 from ostraka.cli.parameters import Seconds, stacked, valid_name
 from ostraka.cli.session import Session, pass_session
 
@@ -76,7 +76,7 @@ def list_(session: Session) -> None:
         return
     write_table(COLUMNS, [_row(each, report) for each in report.nodes], breakable=())
     if report.moves:
-        lines = (f"  {printable(line.encode())}\n" for line in move_lines(report.moves))
+        lines = (f"  {printable(line.encode())}\n" for line in (*move_lines(report.moves), *obstacles(report.moves)))
         write_text(f"\nVoters that have yet to move:\n{''.join(lines)}")
     if not report.version:
         click.echo("Nodes can be changed once the cluster has feature level 10; see `ostraka upgrade`.", err=True)

@@ -70,21 +70,28 @@ def notes(report: NodesResponse) -> Iterator[str]:
     """Yield a sentence for each node that is pending, leaving or catching up, and for the remaining moves."""
     yield from (f"{node.node} {note}." for node in report.nodes if (note := note_on(node, report)))
     yield from (f"Voters have yet to move in {line}." for line in move_lines(report.moves))
+    yield from (f"Waiting: {obstacle}." for obstacle in obstacles(report.moves)[:1])
 
 
 def voter_change(move: ShardMove) -> str:
-    """Describe a move, such as "n3 -> n4", "+n2,n3" or "-n5"."""
-    old, new = ",".join(move.from_nodes), ",".join(move.to_nodes)
+    """Describe a move, such as "n3 -> n4", "n3 -> new n3", "+n2,n3" or "-n5"."""
+    old = ",".join(move.from_nodes)
+    new = ",".join(f"new {name}" if name in move.from_nodes else name for name in move.to_nodes)
     return f"{old} -> {new}" if old and new else f"+{new}" if new else f"-{old}"
 
 
 def move_lines(moves: Sequence[ShardMove]) -> list[str]:
-    """Describe moves, with one line for all the groups that change in the same way and wait for the same thing."""
+    """Describe moves, with one line for all the groups that change in the same way."""
     shards: dict[str, list[int]] = {}
     for move in moves:
-        reason = f" (waiting: {move.waits_for})" if move.waits_for else ""
-        shards.setdefault(voter_change(move) + reason, []).append(move.shard)
+        shards.setdefault(voter_change(move), []).append(move.shard)
     return [f"{groups_named(each)}: {change}" for change, each in shards.items()]
+
+
+def obstacles(moves: Sequence[ShardMove]) -> list[str]:
+    """Describe what each move waits for, omitting the moves that are making progress."""
+    waiting = ((groups_named([move.shard]), move.waits_for) for move in moves if move.waits_for)
+    return [reason if reason.startswith(group) else f"{group} waits for {reason}" for group, reason in waiting]
 
 
 def groups_named(shards: Sequence[int]) -> str:
@@ -94,29 +101,32 @@ def groups_named(shards: Sequence[int]) -> str:
     return " and ".join([*parts, "the system group"] if 0 in shards else parts)
 
 
-def progress_of(change: ChangeResponse, report: NodesResponse) -> tuple[float, str]:
-    """Return the completed fraction of a change, and one line about its state and about what blocks it."""
+def completed_fraction(change: ChangeResponse, report: NodesResponse) -> float:
+    """Estimate how much of a change is complete, from 0 to 1."""
     joining = [node for node in report.nodes if node.id in change.joining]
-    parts = [
-        f"{node.node} {f'has {_copied(node, report)}' if node.reachable else 'is unreachable'}"
-        for node in joining
-        if node.copies < report.groups
-    ]
     planned = max(len(change.moves), len(report.moves))
-    moved = planned - len(report.moves)
+    moved = 1 - len(report.moves) / planned if planned else 1.0
+    if not joining:
+        return moved
+    copied = sum(_copied_fraction(node, report) for node in joining) / len(joining)
+    return COPY_SHARE * copied + (1 - COPY_SHARE) * moved if planned else copied
+
+
+def progress_line(change: ChangeResponse, report: NodesResponse, *, is_stalled: bool) -> str:
+    """Describe the state of a change. Obstacles are named only if it is stalled, because brief ones are normal."""
+    parts = [
+        f"{node.node} {'is unreachable' if is_stalled and not node.reachable else f'has {_copied(node, report)}'}"
+        for node in report.nodes
+        if node.id in change.joining and node.copies < report.groups
+    ]
     if report.moves:
-        parts.append(f"voters moved in {moved} of {counted(planned, 'group')}")
-    if blocked := [move for move in report.moves if move.waits_for]:
-        alike = [move.shard for move in blocked if move.waits_for == blocked[0].waits_for]
-        parts.append(f"waiting in {groups_named(alike)}: {blocked[0].waits_for}")
-    if not parts:
-        leaving = [node.node for node in admitted(report) if node.id in change.leaving]
-        parts.append(f"waiting for every group to confirm the removal of {', '.join(leaving)}" if leaving else "done")
-    fraction = moved / planned if planned else 1.0
-    if joining:
-        copied = sum(_copied_fraction(node, report) for node in joining) / len(joining)
-        fraction = COPY_SHARE * copied + (1 - COPY_SHARE) * fraction if planned else copied
-    return fraction, "; ".join(parts)
+        planned = max(len(change.moves), len(report.moves))
+        parts.append(f"voters moved in {planned - len(report.moves)} of {counted(planned, 'group')}")
+    if is_stalled:
+        parts += obstacles(report.moves)[:1]
+    if not parts and (leaving := [node.node for node in admitted(report) if node.id in change.leaving]):
+        parts.append(f"waiting for every group to confirm the removal of {', '.join(leaving)}")
+    return "; ".join(parts) or "done"
 
 
 def _copied_fraction(node: Node, report: NodesResponse) -> float:

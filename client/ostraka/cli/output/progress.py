@@ -86,7 +86,7 @@ class _StatusLines:
         self._printed_at = clock.now() + FIRST_LINE_S - LINE_INTERVAL_S
 
     def show(self, fraction: float, text: str) -> None:
-        line, now = f"{int(100 * fraction):3} %  {_line(text)}", self._clock.now()
+        line, now = f"{min(int(100 * fraction), 99):3} %  {_line(text)}", self._clock.now()
         if now - self._printed_at >= (UNCHANGED_LINE_INTERVAL_S if line == self._printed else LINE_INTERVAL_S):
             self._printed, self._printed_at = line, now
             click.echo(line, err=True)
