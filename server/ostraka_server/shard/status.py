@@ -104,7 +104,7 @@ def why_not_ready(group: GroupState) -> str | None:
     """Return the reason why requests would have to wait at this replica, or None if it is ready."""
     replica, lag = group.replica, group.replica.decided_through - group.machine.applied_slot
     if group.lost:
-        return "its store is lost or being replaced: it waits for a snapshot of another replica"
+        return "it is waiting for a snapshot from another replica, because it is new or has lost its store"
     if not reaches_quorum(group):
         return "no leader is known here"
     if replica.leads and not replica.serving:
