@@ -10,6 +10,8 @@ from ostraka_server.gateway.routing import SHARDS, Shard, ShardDescriptor
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.membership.directory import Directory
 from ostraka_server.membership.notices import NoticeBoard
+from ostraka_server.membership.roster import Roster
+from ostraka_server.shard.snapshots.sink import Sources
 from ostraka_server.wire.membership_pb2 import Notice
 
 
@@ -61,6 +63,15 @@ def reported_shards(
                 if known is None or _recency(notice) > _recency(known[0]):
                     latest[notice.group] = notice, names[node]
     return {group: _descriptor(notice, sender) for group, (notice, sender) in latest.items()}
+
+
+def snapshot_sources(board: NoticeBoard, roster: Roster, group: int) -> Sources:
+    """Return the other replicas of a group that report a store, and the leader among them."""
+    others = (node for node in roster.directory.admitted if node.id != roster.own.id)
+    notices = {node.replica_in(group): board.of_replica(node.id, group) or Notice() for node in others}
+    with_store = [replica for replica, notice in notices.items() if notice.has_store]
+    leaders = (replica for replica in with_store if notices[replica].serving)
+    return Sources(max(leaders, key=lambda replica: notices[replica].round, default=None), with_store)
 
 
 def _recency(notice: Notice) -> tuple[int, bool, int]:

@@ -24,7 +24,8 @@ from ostraka_server.gateway.routing import FIRST_GROUP, SHARDS, SYSTEM_GROUP, Ro
 from ostraka_server.hosting.child_shards import ChildShards
 from ostraka_server.hosting.hosted_group import Descriptor, HostedGroup, NodeParts
 from ostraka_server.hosting.mover import Mover
-from ostraka_server.hosting.notices import describes_group, notice_of, reported_shards
+from ostraka_server.hosting.notices import describes_group, notice_of, reported_shards, snapshot_sources
+from ostraka_server.hosting.peer_replicas import PeerReplicas
 from ostraka_server.levels import UnknownLevel
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import Caches, ChildShard
@@ -38,7 +39,6 @@ from ostraka_server.shard.group import Group
 from ostraka_server.shard.snapshots.copy_queue import CopyQueue
 from ostraka_server.shard.snapshots.sink import Sources
 from ostraka_server.shard.transfer import hand_over, within
-from ostraka_server.values import ReplicaId
 from ostraka_server.wire.membership_pb2 import Notice, Notices
 
 STOP_GRACE_S = 5.0
@@ -109,10 +109,7 @@ class Replicas:
         self._hosting = asyncio.Lock()
         self._tasks: asyncio.TaskGroup | None = None
         self._mover = Mover(self.groups, roster, board, clock)
-        self._names: dict[int, dict[ReplicaId, str]] = {SYSTEM_GROUP: {}, FIRST_GROUP: {}}
-        """The node of each reachable replica of the system group, and of the shards, which share their replica IDs."""
-        self._update_peers()
-        roster.listeners.append(self._update_peers)
+        self._peers = PeerReplicas(roster, self.groups)
         self.driver.for_each_group(_log_changes)
         self.driver.for_each_group(lambda group: group.listeners.append(self._send_news))
 
@@ -160,10 +157,10 @@ class Replicas:
             shard=SHARDS.get(number, number),
             replica=dict(self._members.identity.replicas)[formed_as],
             founders=members_of(self._members.members, formed_as),
-            names=self._names[formed_as],
+            names=self._peers.names_in(number),
         )
         hosted = await HostedGroup.open(descriptor, self._storage.store(number), self._parts)
-        hosted.group.set_peers(self._roster.replicas_in(number))
+        self._peers.introduce(hosted.group)
         self.hosted[number] = hosted
         self.digest_checks[number] = DigestCheck(hosted.group)
         return hosted
@@ -201,16 +198,7 @@ class Replicas:
             await background.cancel()
             self.reserve.close()
 
-    # Changes of the cluster's nodes and of their replicas
-
-    def _update_peers(self) -> None:
-        """Follow the node directory. A name reaches only the newest node that has it."""
-        occupants = {node.name: node for node in self._roster.directory.admitted}.values()
-        for number, names in self._names.items():
-            names.clear()
-            names.update((node.replica_in(number), node.name) for node in (*occupants, self._roster.own))
-        for number, group in self.groups.items():
-            group.set_peers(self._roster.replicas_in(number))
+    # Notices
 
     def _send_news(self) -> None:
         self._board.on_news()
@@ -255,11 +243,7 @@ class Replicas:
             await self._host(child)
 
     def sources(self, group: int) -> Sources:
-        others = (node for node in self._roster.directory.admitted if node.id != self._roster.own.id)
-        notices = {node.replica_in(group): self._board.of_replica(node.id, group) or Notice() for node in others}
-        with_store = [replica for replica, notice in notices.items() if notice.has_store]
-        leaders = (replica for replica in with_store if notices[replica].serving)
-        return Sources(max(leaders, key=lambda replica: notices[replica].round, default=None), with_store)
+        return snapshot_sources(self._board, self._roster, group)
 
     def refresh(self) -> None:
         self.local.refresh()

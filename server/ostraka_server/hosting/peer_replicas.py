@@ -1,0 +1,39 @@
+"""Keeps this node's replicas informed of the replicas that the other nodes of the directory have."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from ostraka_server.gateway.routing import FIRST_GROUP, SHARDS
+from ostraka_server.membership.roster import Roster
+from ostraka_server.shard.group import Group
+from ostraka_server.values import ReplicaId
+
+
+class PeerReplicas:
+    """Follows the node directory, and gives each group its peers and the names under which they are reached."""
+
+    def __init__(self, roster: Roster, groups: Mapping[int, Group]) -> None:
+        """Start following the directory. `groups` is a live mapping by group number."""
+        self._roster = roster
+        self._groups = groups
+        self._names: dict[int, dict[ReplicaId, str]] = {number: {} for number in SHARDS}
+        self._update()
+        roster.listeners.append(self._update)
+
+    def names_in(self, group: int) -> Mapping[ReplicaId, str]:
+        """Return a live mapping from each reachable replica of a group to its node. All shards share one mapping."""
+        return self._names[group if group in SHARDS else FIRST_GROUP]
+
+    def introduce(self, group: Group) -> None:
+        """Give a group its current peers."""
+        group.set_peers(self._roster.replicas_in(group.id))
+
+    def _update(self) -> None:
+        # During a replacement under one name, that name reaches only the newer node.
+        occupants = {node.name: node for node in self._roster.directory.admitted}.values()
+        for number, names in self._names.items():
+            names.clear()
+            names.update((node.replica_in(number), node.name) for node in (*occupants, self._roster.own))
+        for group in self._groups.values():
+            self.introduce(group)
