@@ -141,6 +141,28 @@ def test_nothing_counts_as_decided_before_it_is_there(entries: int, payload: byt
     assert cut > 5
 
 
+def test_a_promise_is_never_durable_without_the_decided_slots_that_were_written_before_it() -> None:
+    """A replica that has entered an epoch can no longer decide the previous one's seal again."""
+    opening, partial = (2, 10**9, 0), 0
+    for step in range(1, 60):
+        directory = MemoryDirectory()
+        log = reopen(directory)
+        log.accept(1, 1, (1, 1, 7), b"seal")
+        log.flush()
+        log.promise(1, opening)
+        for slot in range(2, 600):
+            log.accept(1, slot, opening, b"")
+        log.decided(1, 2)
+        directory.fail(step, PowerLoss())
+        with suppress(PowerLoss):
+            log.flush()
+        directory.crash(Random(step))
+        found = reopen(directory).recovered[1]
+        assert found.promised != opening or found.decided_through >= 1
+        partial += (found.promised, found.decided_through) == (opening, 1)
+    assert partial > 5
+
+
 @pytest.mark.parametrize("seed", range(20))
 def test_what_a_log_finds_after_an_error_of_the_disk_is_durable(seed: int) -> None:
     """A failed sync leaves in the page cache what is not on the disk: the next life must not take it for durable."""

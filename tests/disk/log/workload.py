@@ -73,6 +73,7 @@ class Workload:
         self._random = random
         self._now = Contents()
         self._flushed = Contents()
+        self._pending: list[tuple[int, int]] = []  # The group and slot of each entry that is not flushed yet.
 
     def flush(self, log: AcceptorLog) -> None:
         """Some changes and a flush. The larger ones have a mark of two sectors, which can tear."""
@@ -80,6 +81,7 @@ class Workload:
             self._change(log, self._random.randint(1, 3))
         durable = log.sequence
         log.flush()
+        self._pending.clear()
         if log.sequence > durable:  # else nothing was pending but `decided`, which waits for company
             self._flushed = self._now.copy()
 
@@ -101,12 +103,13 @@ class Workload:
         assert held.slots in (self._of(held, self._flushed), self._now.slots)
         if held.slots != self._of(held, self._flushed):
             assert states == _states(self._now, held)
-        self._flushed, self._now = held, held.copy()
+        self._flushed, self._now, self._pending = held, held.copy(), []
 
     def _begun(self) -> Contents:
-        """A segment that the flush in doubt began tells its promises, but not that what is to come is decided."""
+        """Return the state in a segment that the flush in doubt began. No pending entry becomes decided there."""
         begun, decided = self._now.copy(), self._flushed.decided
-        begun.decided = {group: max(begun.base.get(group, 0), decided.get(group, 0)) for group in begun.decided}
+        for group, slot in self._pending:
+            begun.decided[group] = max(min(begun.decided[group], slot - 1), decided.get(group, 0))
         return begun
 
     def _of(self, held: Contents, known: Contents) -> dict[int, dict[int, tuple[Ballot, bytes]]]:
@@ -127,6 +130,7 @@ class Workload:
             slot = random.choice((end + 1, end + 1, max(now.base.get(group, 0) + 1, end)))
             log.accept(group, slot, ballot, payload)
             slots[slot] = (ballot, payload)
+            self._pending.append((group, slot))
         now.promised[group] = max(ballot, promised)
         through = random.randint(0, max(slots, default=0))
         log.decided(group, through)

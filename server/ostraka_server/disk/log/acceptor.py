@@ -6,7 +6,7 @@ call is running, including a `flush` in an executor.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
@@ -28,6 +28,7 @@ from ostraka_server.disk.log.format import (
     pack_state,
     segment_name,
     segment_numbers,
+    unpack_name,
 )
 from ostraka_server.disk.log.index import Held
 from ostraka_server.disk.log.reader import FaultySlot, Reader
@@ -244,8 +245,7 @@ class AcceptorLog:
         with self._fail_on_error("truncating"):
             self._set(group, state._replace(base=base, decided_through=max(base, state.decided_through)))
             self._reader.drop(group, base)
-            self._records = [*self._entries_to_relocate(), *self._records]  # The last record of a slot wins.
-            self._append_all()
+            self._append_all(self._entries_to_relocate())
             self._reader.drop(group, base)  # Also drop the slots that were pending until now.
             oldest = min(self._reader.segments(), default=self._last.segment)
             if oldest > self._oldest:
@@ -303,12 +303,14 @@ class AcceptorLog:
             self._directory.remove(segment_name(number))
             self._directory.sync()  # Sync each removal, so that a power loss leaves no gap between segments.
 
-    def _append_all(self) -> None:
+    def _append_all(self, relocated: Sequence[Pending] = ()) -> None:
+        rest = [*relocated, *self._records]  # The last record of a slot wins.
         while True:
-            batch, self._records = self._split(self._records)
-            self._append(batch, is_last=not self._records)
-            if not self._records:
+            batch, rest = self._split(rest)
+            self._append(batch, is_last=not rest)
+            if not rest:
                 break
+        self._records = []
         self._has_promise = self._has_decided = False
 
     def _split(self, records: list[Pending]) -> tuple[list[Pending], list[Pending]]:
@@ -332,10 +334,15 @@ class AcceptorLog:
     def _states_so_far(self) -> bytes:
         """Return the encoded state of all Paxos groups, for a log write that covers only some of the pending entries.
 
-        The highest decided slot is not advanced, because it may cover entries that have not been written yet.
+        The highest decided slot advances only up to the first pending entry. It must advance that far, because the
+        promise of a new epoch relies on the seal being recorded as decided.
         """
-        durable = self._last.groups()
-        decided = {group: durable.get(group, _NO_STATE).decided_through for group in self._states}
+        decided = {group: state.decided_through for group, state in self._states.items()}
+        for record in self._records:
+            group, slot = unpack_name(record.name)
+            decided[group] = min(decided[group], slot - 1)
+        for group, durable in self._last.groups().items():
+            decided[group] = max(decided[group], durable.decided_through)
         return b"".join(
             pack_state(group, state._replace(decided_through=max(state.base, decided[group])))
             for group, state in self._states.items()

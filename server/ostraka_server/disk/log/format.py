@@ -167,6 +167,12 @@ def pack_name(group: int, slot: int, ballot: Ballot) -> bytes:
     return _NAME.pack(group, slot, *ballot)
 
 
+def unpack_name(name: bytes) -> tuple[int, int]:
+    """Return the group and the slot of a name that `pack_name` has encoded."""
+    group, slot, *_ = _NAME.unpack(name)
+    return group, slot
+
+
 def pack_header(name: bytes, payload: bytes) -> bytes:
     """Encode the header of a log record."""
     header = _UNSIGNED.pack(ENTRY, len(payload), name, digest(payload))
