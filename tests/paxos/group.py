@@ -21,18 +21,29 @@ DELIVERIES_MAX = 10_000
 
 
 class Group:
-    """Replicas 1 to n of epoch 1. `out` gathers what happens."""
+    """Replicas 1 to n, which vote in epoch 1, and any learners. `out` gathers what happens."""
 
     def __init__(self, size: int, config: PaxosConfig) -> None:
         self.now = 0.0
         self.out: list[str] = []
         self.in_flight: list[Flight] = []
         self.sides: list[frozenset[int]] = []
-        numbers = tuple(range(1, size + 1))
+        self._config = config
+        self._founders = numbers = tuple(range(1, size + 1))
         self.members = {number: Member(number, numbers, config, self._sent) for number in numbers}
         for member in self.members.values():
             member.out = self.out
         self._payloads: dict[int, bytes] = {}
+
+    def add_learner(self, number: int) -> None:
+        """Start a replica with an empty disk, and admit it on all replicas."""
+        self.members[number] = Member(number, self._founders, self._config, self._sent)
+        self.members[number].out = self.out
+        self.members[number].start(self.now)
+        for member in self.members.values():
+            member.peers = tuple(self.members)
+        for member in self._alive():
+            member.up.set_peers(member.peers)
 
     def _sent(self, sender: int, receiver: int, message: Message) -> None:
         self.in_flight.append((sender, receiver, message))

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
 
-from ostraka_server.epochs import Configuration
+from ostraka_server.epochs import Configuration, ends_epoch, next_configuration
 from ostraka_server.paxos import Durable, PaxosConfig, Ready, Replica, ServeDecided
 from ostraka_server.paxos.messages import Decided, Message, Send
 from ostraka_server.values import NO_BALLOT, Ballot, Entry, Faulty
@@ -48,12 +48,14 @@ class Disk:
             for entry in (*ready.entries, *ready.learned):
                 self.records[entry.slot] = entry
                 self.faulty.pop(entry.slot, None)
-            self.marked = mark
+            self.marked = max(self.marked, mark)
 
     def durable(self) -> Durable:
         marked = min(self.marked, *(slot - 1 for slot in self.faulty)) if self.faulty else self.marked
         above = sorted(entry for slot, entry in self.records.items() if slot > marked)
-        return Durable(self.promised, marked, tuple(above), tuple(sorted(self.faulty.values())))
+        last = self.records.get(marked)
+        is_sealed = last is not None and last.ballot.epoch == self.promised.epoch and ends_epoch(last)
+        return Durable(self.promised, marked, tuple(above), tuple(sorted(self.faulty.values())), is_sealed, self.marked)
 
     def damage(self, slot: int) -> None:
         """What was accepted for the slot cannot be read any more."""
@@ -67,12 +69,15 @@ class Member:
         self.number = number
         self.disk = Disk()
         self.held = False
+        self.stalled = False
+        """Whether the state machine lags, so that the replica is not told of the seals that it has decided."""
+        self.peers = members
         self.out: list[str] = []
         self.decided: list[Entry] = []
         self._members = members
         self._config = config
         self._outbox = outbox
-        self._random = SteadyRandom((number - 1) / len(members))
+        self._random = SteadyRandom((number - 1) / max(number, len(members)))
         self._unsynced: list[Ready] = []
         self._own: list[Message] = []
         self._standing = ""
@@ -90,7 +95,18 @@ class Member:
             now=now,
         )
         self.decided = [self.disk.records[slot] for slot in range(1, self.up.decided_through + 1)]
+        self.up.set_peers(self.peers)
         self._standing = self.standing()
+        self.apply(now)
+
+    def apply(self, now: float) -> None:
+        """Configure the replica for the last seal that it has decided, unless the state machine is stalled."""
+        sealed = (next_configuration(entry.ballot.epoch, entry.slot, entry.payload) for entry in reversed(self.decided))
+        configuration = next(filter(None, sealed), self.up.configuration)
+        if not self.stalled and configuration.epoch > self.up.configuration.epoch:
+            self.out.append(f"  {self.number} enters epoch {configuration.epoch}")
+            self.up.configure(configuration, now)
+            self.turn(now)
 
     def crash(self) -> None:
         """Lose the memory and every turn that was not synced."""
@@ -112,7 +128,9 @@ class Member:
             return "serves as leader" if replica.serving else "leads, its barrier is not decided"
         if replica.role == "candidate":
             return "is a candidate"
-        return f"follows {replica.leader}" if replica.leader else "follows nobody"
+        if replica.is_sealed:
+            return "is sealed"
+        return f"{'follows' if replica.is_voter else 'learns from'} {replica.leader or 'nobody'}"
 
     @property
     def up(self) -> Replica:
@@ -144,7 +162,9 @@ class Member:
         """Make every turn durable that waits for it, and do what it releases."""
         while self._unsynced or self._own:
             if self._unsynced:
-                self._release(self._unsynced.pop(0))
+                self._release(ready := self._unsynced.pop(0))
+                if any(map(ends_epoch, ready.decided)):
+                    self.apply(now)
             else:
                 self.step(self.number, self._own.pop(0), now)
 

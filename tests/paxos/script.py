@@ -15,6 +15,7 @@ import json
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from ostraka_server.epochs import encode_seal
 from ostraka_server.paxos import PaxosConfig
 from ostraka_server.paxos.messages import Heartbeat, HeartbeatAck, Message, Prepare, TakeOver
 from ostraka_server.values import Ballot
@@ -23,7 +24,18 @@ from tests.paxos.group import Flight, Group
 
 RULE = "----"
 NOTHING = "(nothing)"
-OUTCOMES = ("decides", "confirms", "fails", "loses", "serves as", "leads", "follows")
+OUTCOMES = (
+    "decides",
+    "confirms",
+    "fails",
+    "loses",
+    "serves as",
+    "leads",
+    "follows",
+    "learns from",
+    "enters",
+    "is sealed",
+)
 
 
 @dataclass
@@ -131,6 +143,33 @@ class Script:
         member.turn(self.group.now)
         return [] if begun else [f"  {words[0]} refuses"]
 
+    # Epochs
+
+    def add_learners(self, words: list[str]) -> None:
+        for number in words:
+            self.group.add_learner(int(number))
+
+    def seal(self, words: list[str]) -> list[str]:
+        """Propose a seal: `1 -> 2 3 4` for the proposer's epoch, or `1 epoch=1 -> 2 3 4`."""
+        member, arrow = self.group.members[int(words[0])], words.index("->")
+        epoch = int(_pair(words[1])[1]) if arrow == 2 else member.up.epoch
+        slot = member.up.propose(encode_seal(epoch, {int(voter): "" for voter in words[arrow + 1 :]}), self.group.now)
+        member.turn(self.group.now)
+        return [] if slot else [f"  {member.number} refuses the seal"]
+
+    def pause(self, words: list[str]) -> None:
+        self.group.members[int(words[0])].up.pause_proposals(True)
+
+    def stall(self, words: list[str]) -> None:
+        for number in words:
+            self.group.members[int(number)].stalled = True
+
+    def apply(self, words: list[str]) -> None:
+        for number in words:
+            member = self.group.members[int(number)]
+            member.stalled = False
+            member.apply(self.group.now)
+
     # The network
 
     def deliver(self, words: list[str]) -> None:
@@ -224,6 +263,11 @@ _COMMANDS: dict[str, Callable[[Script, list[str]], list[str] | None]] = {
     "fill": Script.fill,
     "read": Script.read,
     "transfer": Script.transfer,
+    "learners": Script.add_learners,
+    "seal": Script.seal,
+    "pause": Script.pause,
+    "stall": Script.stall,
+    "apply": Script.apply,
     "deliver": Script.deliver,
     "drop": Script.drop,
     "duplicate": Script.duplicate,

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ostraka_server.epochs import Configuration
+from ostraka_server.epochs import Configuration, encode_seal
 from ostraka_server.paxos import Durable, PaxosConfig, Ready, Replica
 from ostraka_server.paxos.messages import (
     Accept,
@@ -24,6 +24,8 @@ from ostraka_server.paxos.messages import (
     Prepare,
     PrePrepare,
     PrePromise,
+    Probe,
+    Progress,
     Promise,
     Send,
     TakeOver,
@@ -37,7 +39,7 @@ ABSURD = (-(1 << 70), -1, 1 << 31, 1 << 62, (1 << 64) - 1, 1 << 70)
 
 numbers = st.integers(0, 6) | st.sampled_from(ABSURD)
 ballots = st.builds(Ballot, st.sampled_from((1, 1, 1, 1, 0, 2)), numbers, st.sampled_from((1, 2, 3, 9)))
-payloads = st.sampled_from((b"", b"a", b"b"))
+payloads = st.sampled_from((b"", b"a", b"b", encode_seal(1, {2: "n2"})))
 entries = st.lists(st.builds(Entry, numbers, ballots, payloads), max_size=4).map(tuple)
 runs = st.builds(
     lambda first, ballot, of: tuple(Entry(first + place, ballot, payload) for place, payload in enumerate(of)),
@@ -62,6 +64,8 @@ messages: st.SearchStrategy[Message] = st.one_of(
     st.builds(Decided, ballots, numbers, entries, numbers),
     st.builds(lambda run, through: Decided(run[0].ballot, run[0].slot, run, through), runs, numbers),
     st.builds(TakeOver, ballots),
+    st.builds(Probe, ballots, numbers),
+    st.builds(Progress, ballots, numbers, entries | runs),
 )
 arrivals = st.tuples(st.sampled_from((0.0, 0.1, 0.2, 1.5)), st.sampled_from((2, 3, 9)), st.booleans(), messages)
 """Seconds that pass before, a sender, whether it gives fitting answers to what it was sent last, else its message."""

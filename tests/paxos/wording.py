@@ -1,12 +1,13 @@
 """How transcripts write messages and entries.
 
-A ballot is round.replica, in another epoch than the first with "epoch N:" before it; an entry is slot=payload@ballot.
+README.md in transcripts/ explains the notation.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
+from ostraka_server.epochs import SEAL_TAG, round_before
 from ostraka_server.paxos.messages import (
     Accept,
     Accepted,
@@ -19,10 +20,13 @@ from ostraka_server.paxos.messages import (
     Prepare,
     PrePrepare,
     PrePromise,
+    Probe,
+    Progress,
     Promise,
     TakeOver,
 )
 from ostraka_server.values import NO_BALLOT, NO_OP, Ballot, Entry, Faulty
+from ostraka_server.wire import entry_pb2
 
 LISTED_MAX = 8
 """Longer runs of slots are written by their ends."""
@@ -32,7 +36,7 @@ def ballot(of: Ballot) -> str:
     if of == NO_BALLOT:
         return "none"
     epoch = "" if of.epoch == 1 else f"epoch {of.epoch}:"
-    return f"{epoch}{of.round}.{of.replica}"
+    return f"{epoch}{of.round - round_before(max(of.epoch, 1))}.{of.replica}"
 
 
 def slots(of: Iterable[int]) -> str:
@@ -67,6 +71,9 @@ def faulty(of: Iterable[Faulty]) -> str:
 def _payload(payload: bytes) -> str:
     if payload == NO_OP:
         return "no-op"
+    if payload.startswith(SEAL_TAG):
+        seal = entry_pb2.Entry.FromString(payload).seal
+        return f"seal({seal.epoch}>{','.join(str(voter.replica) for voter in seal.voters)})"
     return payload.decode() if len(payload) <= LISTED_MAX else f"({len(payload)} bytes)"
 
 
@@ -82,7 +89,7 @@ def message(of: Message) -> str:
 
 def _body(of: Message) -> str:
     match of:
-        case PrePrepare():
+        case PrePrepare() | Probe():
             return f", decided through {of.decided_through}"
         case PrePromise():
             answer = "yes" if of.granted else f"no, promised {ballot(of.promised)}"
@@ -101,5 +108,7 @@ def _body(of: Message) -> str:
             return f" nonce {of.nonce}, decided through {of.decided_through}"
         case Decided():
             return f": {entries(of.entries)}, of {of.decided_through}"
+        case Progress():
+            return f": decided through {of.decided_through}, accepted {entries(of.accepted)}"
         case TakeOver():
             return ""

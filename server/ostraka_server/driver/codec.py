@@ -164,6 +164,10 @@ _ENCODERS: dict[type, Callable[[wire.Message, Any], object]] = {
     m.Fetch: lambda to, x: to.fetch.CopyFrom(wire.Fetch(first=x.first)),
     m.Decided: _decided,
     m.TakeOver: lambda to, x: to.take_over.SetInParent(),
+    m.Probe: lambda to, x: to.probe.CopyFrom(wire.Probe(decided_through=x.decided_through)),
+    m.Progress: lambda to, x: to.progress.CopyFrom(
+        wire.Progress(decided_through=x.decided_through, accepted=_slots(x.accepted))
+    ),
     s.WantSnapshot: lambda to, x: to.want_snapshot.CopyFrom(wire.WantSnapshot(slot=x.slot)),
     s.OfferSnapshot: _offer,
     s.RequestChunk: lambda to, x: to.request_chunk.CopyFrom(wire.RequestChunk(digest=x.digest, offset=x.offset)),
@@ -189,6 +193,8 @@ _DECODERS: dict[str, Callable[[Ballot, Any], ReplicaMessage]] = {
     "fetch": lambda b, x: m.Fetch(b, x.first),
     "decided": lambda b, x: m.Decided(b, x.first, _read_slots(x.entries), x.decided_through),
     "take_over": lambda b, x: m.TakeOver(b),
+    "probe": lambda b, x: m.Probe(b, x.decided_through),
+    "progress": lambda b, x: m.Progress(b, x.decided_through, _read_slots(x.accepted)),
     "want_snapshot": lambda b, x: s.WantSnapshot(b, x.slot),
     "offer_snapshot": lambda b, x: s.OfferSnapshot(b, x.slot, x.size, x.digest),
     "request_chunk": lambda b, x: s.RequestChunk(b, x.digest, x.offset),

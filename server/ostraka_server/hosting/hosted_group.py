@@ -364,7 +364,7 @@ class HostedGroup:
         # A seal that the store includes needs no mark, because the replica then starts in the next epoch.
         last = acceptor_log.read(number, decided_through, decided_through, 0) if decided_through > covered else ()
         is_sealed = any(entry.ballot.epoch >= recovered.promised.epoch and ends_epoch(entry) for entry in last)
-        return Durable(recovered.promised, decided_through, entries, faulty, is_sealed)
+        return Durable(recovered.promised, decided_through, entries, faulty, is_sealed, recovered.decided_through)
 
 
 def _owner(descriptor: Descriptor, node: NodeParts) -> Owner:

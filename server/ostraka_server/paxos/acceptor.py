@@ -7,6 +7,8 @@ Rule 3: Decided entries are emitted once each, in slot order, with no gaps excep
 snapshot. A decided slot is never accepted again.
 Rule 4: An entry that the disk has lost still counts as accepted. Its slot is faulty until another entry replaces it.
 Rule 5: Once a seal of the promise's epoch is decided, nothing is decided until a later epoch is promised.
+Rule 6: An epoch that this replica has left may never decide a slot again, because it may no longer have a quorum. If a
+faulty slot holds back slots of such an epoch that the log has marked as decided, `recover_marked` decides them.
 
 A call that changes the state also appends to the `Ready` whatever must become durable.
 """
@@ -51,6 +53,8 @@ class Durable:
     """The slots above `decided_through` whose accepted entry the disk has lost."""
     is_sealed: bool = False
     """Whether the entry of slot `decided_through` ends the epoch of `promised` (see `epochs.ends_epoch`)."""
+    marked_through: int = 0
+    """The last slot that the log records as decided. It exceeds `decided_through` if an earlier slot is faulty."""
 
 
 class Acceptor:
@@ -63,6 +67,7 @@ class Acceptor:
         self.decided_through = durable.decided_through
         self.is_sealed = durable.is_sealed
         """Whether the decided prefix ends with the seal of the promise's epoch."""
+        self._marked_through = durable.marked_through
         self.accepted = {entry.slot: entry for entry in durable.entries}
         self._accepted_bytes = sum(len(entry.payload) for entry in durable.entries)
         self.faulty = {each.slot: each for each in durable.faulty}
@@ -193,6 +198,21 @@ class Acceptor:
                 self._hold(entry)
                 ready.learned.append(entry)
             self._decide(entry, ready)
+
+    def recover_marked(self, copies: Iterable[Entry], ready: Ready) -> None:
+        """Extend the decided prefix over the slots of earlier epochs that the log has marked as decided.
+
+        A faulty one is repaired from `copies`, which need not be known to be decided. Within an epoch, every entry at
+        or above the ballot of a decided entry has the same payload.
+        """
+        by_slot = {copy.slot: copy for copy in copies}
+        while (slot := self.decided_through + 1) <= self._marked_through:
+            entry, lost, copy = self.accepted.get(slot), self.faulty.get(slot), by_slot.get(slot)
+            if lost and copy and copy.ballot.epoch == lost.ballot.epoch and copy.ballot >= lost.ballot:
+                entry = copy
+            if entry is None or entry.ballot.epoch >= self.promised.epoch:
+                return
+            self.learn([entry], ready)
 
     def install(self, through: int) -> None:
         """Advance the decided prefix to `through`, because a snapshot of that slot has been durably installed."""

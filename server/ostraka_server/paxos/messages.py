@@ -118,9 +118,29 @@ class TakeOver:
     ballot: Ballot
 
 
+@dataclass(frozen=True, slots=True)
+class Probe:
+    """Announces the epoch and the progress of a replica that knows no leader and cannot start an election."""
+
+    ballot: Ballot
+    decided_through: int
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """The response to a Probe by a replica that has the prober's next slot. It promises nothing.
+
+    `accepted` is empty unless the prober is in a later epoch, and may need copies of entries that its disk has lost.
+    """
+
+    ballot: Ballot
+    decided_through: int
+    accepted: tuple[Entry, ...] = ()
+
+
 Message = (
     PrePrepare | PrePromise | Prepare | Promise | Accept | Accepted | Nack
-    | Heartbeat | HeartbeatAck | Fetch | Decided | TakeOver
+    | Heartbeat | HeartbeatAck | Fetch | Decided | TakeOver | Probe | Progress
 )  # fmt: skip
 
 

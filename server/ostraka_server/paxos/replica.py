@@ -34,12 +34,14 @@ from ostraka_server.paxos.messages import (
     Prepare,
     PrePrepare,
     PrePromise,
+    Probe,
+    Progress,
     Promise,
     Send,
     TakeOver,
 )
 from ostraka_server.paxos.ready import Ready, ServeDecided
-from ostraka_server.values import Ballot, ReplicaId
+from ostraka_server.values import Ballot, Entry, ReplicaId
 
 if TYPE_CHECKING:
     from random import Random
@@ -316,25 +318,52 @@ class Replica:
         epoch = message.ballot.epoch
         if sender not in self._epoch.known:
             self._ignore("unlisted sender")
-        elif epoch >= FIRST_EPOCH and isinstance(message, Fetch):
-            return True
-        elif not FIRST_EPOCH <= epoch <= self.epoch:
+        elif epoch < FIRST_EPOCH:
             self._ignore("other epoch")
-            if epoch > self.epoch and sender != self.id:
-                self._on_later_epoch(sender, _decided_through(message), now)
-        elif epoch < self.epoch or isinstance(message, PrePrepare | PrePromise | Decided | Nack):
+        elif epoch < self.epoch or isinstance(message, Fetch | Probe):
+            return True
+        elif epoch > self.epoch:
+            self._ignore("other epoch")
+            if sender != self.id and isinstance(message, PrePrepare | Accept | Heartbeat):
+                self._on_later_epoch(sender, message.decided_through, now)
+        elif isinstance(message, Decided | Progress | Nack):  # These need no vote of their sender.
             return True
         elif not isinstance(message, HeartbeatAck):  # Learners acknowledge heartbeats, but that confirms nothing.
             self._ignore("not a voter")
         return False
 
-    def _on_later_epoch(self, source: ReplicaId, through: int | None, now: float) -> None:
-        """Stop leading an epoch that has ended, and fetch from a replica that has left it and may be ahead."""
-        self._abandon_ballot(now)
-        if through is None or through > self.decided_through:
+    def _on_later_epoch(self, source: ReplicaId, through: int, now: float) -> None:
+        """Fetch from a replica that has left this epoch.
+
+        That replica may have lost its state, so a candidate, and a leader that can decide the seal itself, continue.
+        """
+        if self.leadership is not None and not self.leadership.is_sealing:
+            self._step_down(now)
+        self._fetch_now(source, through, now)
+
+    def _fetch_now(self, source: ReplicaId, through: int, now: float) -> None:
+        if through > self.decided_through and not self.leads:
             # A Fetch carries the promise, so a replica that has never promised anything needs one.
             self._acceptor.promise(max(self.ballot, self._epoch.opening), self._ready)
-            self._catchup.behind(source, through or self.decided_through + 1, now, urgent=True)
+            self._catchup.behind(source, through, now, urgent=True)
+
+    def _probe(self) -> None:
+        """Compare epochs and progress with all peers. This replica may be the only one that knows of a seal."""
+        for peer in self.peers:
+            self._before_sync(peer, Probe(self._epoch.opening, self.decided_through))
+
+    def _on_probe(self, sender: ReplicaId, message: Probe, now: float) -> None:
+        copies: tuple[Entry, ...] = ()
+        if message.ballot.epoch > self.epoch:
+            self._on_later_epoch(sender, message.decided_through, now)
+            report = self._acceptor.report(message.decided_through + 1)
+            copies = report.accepted if report else ()
+        if copies or self.decided_through > message.decided_through:
+            self._after_sync(sender, Progress(message.ballot, self.decided_through, copies))
+
+    def _on_progress(self, sender: ReplicaId, message: Progress, now: float) -> None:
+        self._acceptor.recover_marked(message.accepted, self._ready)
+        self._fetch_now(sender, message.decided_through, now)
 
     def _on_sealed(self, now: float) -> None:
         """Give up every role in an epoch whose seal is decided. A leader first announces the seal to all replicas."""
@@ -358,15 +387,13 @@ class Replica:
         """Whether this replica is a voter of an open epoch, has a state machine, and has decided all earlier epochs."""
         epoch = self._epoch
         is_current = epoch.is_configured and self.decided_through >= epoch.configuration.began
-        return self.may_lead and epoch.is_voter and is_current and not self._acceptor.is_sealed
+        return self.may_lead and epoch.is_voter and is_current and not self.is_sealed and not self._needs_learners
 
-    def _probe(self) -> None:
-        """Compare epochs and progress with all peers, because nobody else may know what this replica knows or lacks.
-
-        The probe is a pre-vote for a ballot that no candidate uses.
-        """
-        for peer in self.peers:
-            self._before_sync(peer, PrePrepare(self._epoch.opening, self.decided_through))
+    @property
+    def _needs_learners(self) -> bool:
+        """Whether this replica is the only voter, and has lost an entry that its learners may have applied."""
+        is_alone = bool(self.peers) and not self.others
+        return is_alone and any(lost.ballot.epoch == self.epoch for lost in self._acceptor.faulty.values())
 
     # Follower: accepting, acknowledging, learning decisions, and fetching or serving entries
 
@@ -439,6 +466,7 @@ class Replica:
 
     def _catch_up(self, now: float) -> None:
         """Handle a decided prefix that has grown by a fetch or a snapshot. A waiting candidate resumes recovery."""
+        self._acceptor.recover_marked((), self._ready)
         self._catchup.reached(self.decided_through)
         if self._acceptor.is_sealed:
             self._on_sealed(now)
@@ -453,7 +481,7 @@ class Replica:
         self._leader = None
         self._restart_election_timer(now)
         if not self._may_campaign:
-            if self.epoch > FIRST_EPOCH or not self.is_voter:
+            if self.epoch > FIRST_EPOCH or not self.is_voter or self._needs_learners:
                 self._probe()
             return
         if now < self._hurry_until and self.ballot == self._epoch.opening:  # Other voters may still be entering.
@@ -480,7 +508,7 @@ class Replica:
             self._catchup.behind(sender, message.decided_through, now)
         if campaign is None or campaign.phase is not Phase.PRE_VOTING or message.ballot != campaign.ballot:
             return self._ignore("late pre-promise")
-        if message.granted and sender in self._epoch.voters and campaign.granted(sender):
+        if message.granted and campaign.granted(sender):
             self._prepare(now)
 
     def _prepare(self, now: float) -> None:
@@ -589,7 +617,7 @@ class Replica:
         self._epoch.note_round(message.promised)
         lead, campaign = self.leadership, self._campaign
         if message.promised.epoch > self.epoch:
-            self._on_later_epoch(sender, None, now)
+            self._on_later_epoch(sender, self.decided_through + 1, now)
         elif lead is not None and message.ballot == lead.ballot < message.promised:
             self._step_down(now)
         elif campaign is not None and message.ballot == campaign.ballot < message.promised:
@@ -622,11 +650,6 @@ class Replica:
         self._restart_election_timer(now)
 
 
-def _decided_through(message: Message) -> int | None:
-    """Return the end of the sender's decided prefix if the message reports it."""
-    return message.decided_through if isinstance(message, PrePrepare | Accept | Heartbeat) else None
-
-
 _HANDLERS: dict[type, Callable[[Replica, ReplicaId, Any, float], None]] = {
     PrePrepare: Replica._on_pre_prepare,
     PrePromise: Replica._on_pre_promise,
@@ -640,4 +663,6 @@ _HANDLERS: dict[type, Callable[[Replica, ReplicaId, Any, float], None]] = {
     Fetch: Replica._on_fetch,
     Decided: Replica._on_decided,
     TakeOver: Replica._on_take_over,
+    Probe: Replica._on_probe,
+    Progress: Replica._on_progress,
 }

@@ -360,6 +360,50 @@ class TakeOver(_message.Message):
 Global___TakeOver: _TypeAlias = TakeOver  # noqa: Y015
 
 @_typing.final
+class Probe(_message.Message):
+    """The next two messages are sent only in a group that has had a learner, which requires feature level 10."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DECIDED_THROUGH_FIELD_NUMBER: _builtins.int
+    decided_through: _builtins.int
+    def __init__(
+        self,
+        *,
+        decided_through: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["decided_through", b"decided_through"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Probe: _TypeAlias = Probe  # noqa: Y015
+
+@_typing.final
+class Progress(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DECIDED_THROUGH_FIELD_NUMBER: _builtins.int
+    ACCEPTED_FIELD_NUMBER: _builtins.int
+    decided_through: _builtins.int
+    @_builtins.property
+    def accepted(self) -> _containers.RepeatedCompositeFieldContainer[Global___Slot]: ...
+    def __init__(
+        self,
+        *,
+        decided_through: _builtins.int = ...,
+        accepted: _abc.Iterable[Global___Slot] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "decided_through", b"decided_through"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Progress: _TypeAlias = Progress  # noqa: Y015
+
+@_typing.final
 class WantSnapshot(_message.Message):
     """The next four messages transfer snapshots. See shard/snapshots/messages.py."""
 
@@ -678,6 +722,8 @@ class Message(_message.Message):
     ERRAND_DONE_FIELD_NUMBER: _builtins.int
     ASK_HIGHEST_FIELD_NUMBER: _builtins.int
     HIGHEST_FIELD_NUMBER: _builtins.int
+    PROBE_FIELD_NUMBER: _builtins.int
+    PROGRESS_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     sender: _builtins.int
     receiver: _builtins.int
@@ -731,6 +777,10 @@ class Message(_message.Message):
     def ask_highest(self) -> Global___AskHighest: ...
     @_builtins.property
     def highest(self) -> Global___Highest: ...
+    @_builtins.property
+    def probe(self) -> Global___Probe: ...
+    @_builtins.property
+    def progress(self) -> Global___Progress: ...
     def __init__(
         self,
         *,
@@ -761,12 +811,14 @@ class Message(_message.Message):
         errand_done: Global___ErrandDone | None = ...,
         ask_highest: Global___AskHighest | None = ...,
         highest: Global___Highest | None = ...,
+        probe: Global___Probe | None = ...,
+        progress: Global___Progress | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["accept", b"accept", "accepted", b"accepted", "ask_highest", b"ask_highest", "ask_read_point", b"ask_read_point", "ballot", b"ballot", "beats", b"beats", "body", b"body", "chunk", b"chunk", "decided", b"decided", "errand", b"errand", "errand_done", b"errand_done", "fetch", b"fetch", "heartbeat", b"heartbeat", "heartbeat_ack", b"heartbeat_ack", "highest", b"highest", "nack", b"nack", "offer_snapshot", b"offer_snapshot", "pre_prepare", b"pre_prepare", "pre_promise", b"pre_promise", "prepare", b"prepare", "promise", b"promise", "read_point", b"read_point", "request_chunk", b"request_chunk", "take_over", b"take_over", "want_snapshot", b"want_snapshot"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["accept", b"accept", "accepted", b"accepted", "ask_highest", b"ask_highest", "ask_read_point", b"ask_read_point", "ballot", b"ballot", "beats", b"beats", "body", b"body", "chunk", b"chunk", "decided", b"decided", "errand", b"errand", "errand_done", b"errand_done", "fetch", b"fetch", "heartbeat", b"heartbeat", "heartbeat_ack", b"heartbeat_ack", "highest", b"highest", "nack", b"nack", "offer_snapshot", b"offer_snapshot", "pre_prepare", b"pre_prepare", "pre_promise", b"pre_promise", "prepare", b"prepare", "probe", b"probe", "progress", b"progress", "promise", b"promise", "read_point", b"read_point", "request_chunk", b"request_chunk", "take_over", b"take_over", "want_snapshot", b"want_snapshot"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept", b"accept", "accepted", b"accepted", "ask_highest", b"ask_highest", "ask_read_point", b"ask_read_point", "ballot", b"ballot", "beats", b"beats", "body", b"body", "chunk", b"chunk", "decided", b"decided", "errand", b"errand", "errand_done", b"errand_done", "fetch", b"fetch", "group", b"group", "heartbeat", b"heartbeat", "heartbeat_ack", b"heartbeat_ack", "highest", b"highest", "nack", b"nack", "offer_snapshot", b"offer_snapshot", "pre_prepare", b"pre_prepare", "pre_promise", b"pre_promise", "prepare", b"prepare", "promise", b"promise", "read_point", b"read_point", "receiver", b"receiver", "request_chunk", b"request_chunk", "sender", b"sender", "take_over", b"take_over", "want_snapshot", b"want_snapshot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept", b"accept", "accepted", b"accepted", "ask_highest", b"ask_highest", "ask_read_point", b"ask_read_point", "ballot", b"ballot", "beats", b"beats", "body", b"body", "chunk", b"chunk", "decided", b"decided", "errand", b"errand", "errand_done", b"errand_done", "fetch", b"fetch", "group", b"group", "heartbeat", b"heartbeat", "heartbeat_ack", b"heartbeat_ack", "highest", b"highest", "nack", b"nack", "offer_snapshot", b"offer_snapshot", "pre_prepare", b"pre_prepare", "pre_promise", b"pre_promise", "prepare", b"prepare", "probe", b"probe", "progress", b"progress", "promise", b"promise", "read_point", b"read_point", "receiver", b"receiver", "request_chunk", b"request_chunk", "sender", b"sender", "take_over", b"take_over", "want_snapshot", b"want_snapshot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["pre_prepare", "pre_promise", "prepare", "promise", "accept", "accepted", "nack", "heartbeat", "heartbeat_ack", "fetch", "decided", "take_over", "want_snapshot", "offer_snapshot", "request_chunk", "chunk", "ask_read_point", "read_point", "beats", "errand", "errand_done", "ask_highest", "highest"]  # noqa: Y015
+    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["pre_prepare", "pre_promise", "prepare", "promise", "accept", "accepted", "nack", "heartbeat", "heartbeat_ack", "fetch", "decided", "take_over", "want_snapshot", "offer_snapshot", "request_chunk", "chunk", "ask_read_point", "read_point", "beats", "errand", "errand_done", "ask_highest", "highest", "probe", "progress"]  # noqa: Y015
     _WhichOneofArgType_body: _TypeAlias = _typing.Literal["body", b"body"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_body) -> _WhichOneofReturnType_body | None: ...
 
