@@ -17,6 +17,7 @@ from tests.simulation.mutants import (
     keeping,
     locking,
     retrying,
+    sealing,
     serving,
     splitting,
     surroundings,
@@ -28,6 +29,11 @@ def _mutant(number: int | None, invariants: str, faults: set[Fault], *bugs: Call
     return Mutant(
         frozenset(invariants.split()), lambda: [each for bug in bugs for each in bug()], frozenset(faults), number
     )
+
+
+def _sealing(invariants: str, bug: Callable[[], Patches], *faults: Fault, number: int | None = None) -> Mutant:
+    """A bug that appears only when the voters change."""
+    return _mutant(number, invariants, {Fault.MEMBERSHIP, *faults}, bug)
 
 
 def _around(number: int | None, invariants: str, faults: set[Fault], bug: Callable[[], Patches]) -> Mutant:
@@ -75,6 +81,28 @@ MUTANTS: dict[str, Mutant] = {
     "hole not filled": _mutant(9, "P14", {Fault.FLICKER, Fault.PAUSE}, agreeing.hole_not_filled),
     "reads before barrier": _mutant(10, "P10", {Fault.TRANSFER}, serving.reads_before_barrier),
     "nonce constant": _mutant(11, "P10", {Fault.PAUSE}, serving.nonce_constant),
+    "enters when accepted": _sealing("P15", sealing.enters_when_accepted, number=18),
+    "leader passes seal": _sealing("P8", sealing.leader_passes_seal),
+    "adopted seal ignored": _sealing("P8", sealing.adopted_seal_ignored, Fault.CRASH),
+    "fetch not cut": _sealing("P14", sealing.fetch_not_cut),
+    "seal forgotten at restart": _sealing("P8", sealing.seal_forgotten_at_restart, Fault.CRASH_ALL),
+    "snapshot hides seal": _sealing("P8 P14", sealing.snapshot_hides_seal, Fault.SHORT_LOG),
+    "stale seal ends epoch": _sealing("P14", sealing.stale_seal_ends_epoch),
+    "campaigns behind its epoch": _sealing("P15", sealing.campaigns_behind_its_epoch, Fault.CRASH_ALL),
+    "mark ignored in ended epoch": _sealing("P14", sealing.mark_ignored_in_ended_epoch, Fault.DECAY),
+    "old quorum size": _sealing("P5 P8", sealing.old_quorum_size),
+    "learners vote": _sealing("P15", sealing.learners_vote),
+    "learner confirms reads": _sealing("P10", sealing.learner_confirms_reads, Fault.PARTITION, Fault.LEARNER),
+    "learner gets read index without round": _sealing(
+        "P10", sealing.learner_gets_read_index_without_round, Fault.PARTITION, Fault.DRIFT
+    ),
+    "rounds restart": _sealing("P16", sealing.rounds_restart),
+    "rounds continue": _sealing("P16", sealing.rounds_continue, Fault.PARTITION),
+    "fetch only in own epoch": _sealing("P14", sealing.fetch_only_in_own_epoch),
+    "later epoch ignored": _sealing("P14", sealing.later_epoch_ignored),
+    "probes ignored": _sealing("P14", sealing.probes_ignored, Fault.CRASH_ALL),
+    "sealed leader serves reads": _sealing("P10", sealing.sealed_leader_serves_reads),
+    "adopter serves reads": _sealing("P10", sealing.adopter_serves_reads, Fault.CRASH),
     "promise told before sync": _mutant(None, "Ready", set(), lambda: durability.sent_before_sync(Promise)),
     "accept told before sync": _mutant(None, "Ready", set(), lambda: durability.sent_before_sync(Accepted)),
     "promise not durable": _mutant(None, "Ready", set(), durability.promise_not_durable),
@@ -157,6 +185,5 @@ MUTANTS: dict[str, Mutant] = {
 PENDING: dict[int, str] = {
     12: "leader leases are not built",
     13: "leader leases are not built",
-    18: "membership does not change yet",
 }
 """Of the table of goals, and why not yet."""

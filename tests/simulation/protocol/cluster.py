@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ostraka_server.paxos.messages import Message
 from tests.simulation.nemesis import Nemesis
 from tests.simulation.network import Network
-from tests.simulation.protocol.host import Host
 from tests.simulation.protocol.injectors import Injectors
 from tests.simulation.protocol.load import Load
+from tests.simulation.protocol.machine import Packet
+from tests.simulation.protocol.membership import Membership
 from tests.simulation.protocol.plan import ProtocolPlan
 from tests.simulation.protocol.watch import Watch
 from tests.simulation.protocol.world import World
@@ -31,12 +31,13 @@ class Cluster:
         self.timeline = Timeline()
         self.trace = Trace(self.timeline, recorder)
         self.watch = Watch(self.trace, plan.members)
-        network: Network[Message] = Network(
+        network: Network[Packet] = Network(
             self.timeline, plan.random("network"), self.trace, plan.conditions, self._deliver
         )
-        world = World(plan, self.timeline, self.watch, network.send)
-        self.hosts = [Host(me, world) for me in range(1, plan.members + 1)]
-        self._injectors = Injectors(world, network, self.hosts)
+        world = World(plan, self.timeline, self.watch, network.send, set(range(1, plan.members + 1)))
+        self._membership = Membership(world)
+        self.hosts = self._membership.hosts
+        self._injectors = Injectors(world, network, self._membership)
         self._nemesis = Nemesis(plan, self.timeline, self.trace, self._injectors.by_fault)
         self._load = Load(plan, self.timeline, self.hosts)
 
@@ -60,15 +61,16 @@ class Cluster:
         through = self.watch.agreement.chosen_through
         self._must("all replicas are level", LEVEL_WITHIN_S, lambda: self._level(through))
 
-    def _deliver(self, source: int, target: int, message: Message) -> None:
-        self.hosts[target - 1].receive(source, message)
+    def _deliver(self, source: int, target: int, message: Packet) -> None:
+        self._membership.by_id[target].receive(source, message)
 
     def _must(self, what: str, within_s: float, done: Callable[[], bool]) -> None:
         if not self.timeline.run_until(self.timeline.now + within_s, done):
             raise Violation("P14", f"healed at {self.plan.duration_s:.3f}, but not within {within_s:.1f} s: {what}")
 
     def _serves(self) -> bool:
-        return any(host.life is not None and host.life.replica.serving for host in self.hosts)
+        replicas = (host.life.replica for host in self.hosts if host.life is not None)
+        return any(replica.serving and replica.epoch == self.watch.agreement.epoch.number for replica in replicas)
 
     def _level(self, through: int) -> bool:
-        return all(host.life is not None and host.life.replica.decided_through >= through for host in self.hosts)
+        return all(host.life is not None and host.life.state.slot >= through for host in self.hosts)

@@ -10,15 +10,18 @@ from dataclasses import dataclass
 from enum import Enum
 from random import Random
 
+from ostraka_server.epochs import ends_epoch
 from ostraka_server.paxos import Durable
 from ostraka_server.values import NO_BALLOT, Ballot, Entry, Faulty
+from tests.simulation.protocol.machine import Snapshot
 
 
 @dataclass(frozen=True, slots=True)
 class Promised:
-    """The replica promised `ballot`."""
+    """The replica promised `ballot`. After the first epoch, this record is also a `Mark`."""
 
     ballot: Ballot
+    decided_through: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,13 +63,17 @@ class Loss(Enum):
     TAIL = "tail"
     """The power failed: some prefix survives."""
     ANY = "any"
-    """The power failed: any subset survives."""
+    """The power failed: any subset survives that includes the promises that are also marks."""
 
 
 class Disk:
     """Calls `on_durable` with each record, in log order, at the moment from which it will survive everything."""
 
-    def __init__(self, on_durable: Callable[[Record], None]) -> None:
+    def __init__(self, on_durable: Callable[[Record], None], store: Snapshot, base: int = 0) -> None:
+        self.store = store
+        """The last checkpoint of the state machine. It is written atomically."""
+        self.base = base
+        """The log is truncated through this slot."""
         self.synced = 0
         """Records [0, synced) survive a crash."""
         self._records: list[Record] = []
@@ -77,6 +84,11 @@ class Disk:
     def end(self) -> int:
         """How many records were appended."""
         return len(self._records)
+
+    @property
+    def lacks_store(self) -> bool:
+        """Whether the store is older than the log's first entry, so that only a snapshot can restore the state."""
+        return self.store.slot < self.base
 
     def append(self, records: Iterable[Record]) -> None:
         """Write behind the last record; nothing is durable yet."""
@@ -102,7 +114,7 @@ class Disk:
         elif loss is Loss.TAIL:
             kept = unsynced[: random.randint(0, len(unsynced))]
         else:
-            kept = [record for record in unsynced if random.random() < 0.5]
+            kept = [record for record in unsynced if random.random() < 0.5 or _is_entering(record)]
         survived = self._records[: self.synced] + kept
         self._records.clear()
         self._last.clear()
@@ -111,30 +123,43 @@ class Disk:
         return len(unsynced) - len(kept)
 
     def recover(self) -> Durable:
-        """What a replica starts from: the highest promise, the last mark, the last record of each slot above it."""
-        promised, decided_through = NO_BALLOT, 0
+        """Return the highest promise, the last mark, and the last record of each slot above the mark.
+
+        As in the server, damaged entries that the store has applied are truncated.
+        """
+        self.base = max([self.base] + [each.slot for each in self.faulty if each.slot <= self.store.slot])
+        promised, decided_through = NO_BALLOT, max(self.base, self.store.slot)
         for record in self._records:
             if isinstance(record, Promised):
                 promised = max(promised, record.ballot)
+                decided_through = max(decided_through, record.decided_through)
             elif isinstance(record, Accepted):
                 promised = max(promised, record.entry.ballot)
             elif isinstance(record, Mark):
                 decided_through = max(decided_through, record.decided_through)
-        faulty = self.faulty
+        marked, faulty = decided_through, self.faulty
         if faulty:
             decided_through = min(decided_through, faulty[0].slot - 1)
         above = [self._last[slot] for slot in sorted(self._last) if slot > decided_through]
-        return Durable(promised, decided_through, tuple(e for e in above if isinstance(e, Entry)), faulty)
+        last = self.entries(decided_through, decided_through) if decided_through > self.base else ()
+        is_sealed = any(entry.ballot.epoch == promised.epoch and ends_epoch(entry) for entry in last)
+        readable = tuple(each for each in above if isinstance(each, Entry))
+        return Durable(promised, decided_through, readable, faulty, is_sealed, marked)
 
     @property
     def faulty(self) -> tuple[Faulty, ...]:
         """The slots whose last entry is damaged, ascending."""
-        return tuple(each for slot in sorted(self._last) if isinstance(each := self._last[slot], Faulty))
+        return tuple(sorted(each for each in self._last.values() if isinstance(each, Faulty) and each.slot > self.base))
 
     @property
     def readable(self) -> list[int]:
         """The slots whose last entry is not."""
-        return [slot for slot in sorted(self._last) if isinstance(self._last[slot], Entry)]
+        return [slot for slot in sorted(self._last) if slot > self.base and isinstance(self._last[slot], Entry)]
+
+    def holds(self, slot: int, payload: bytes) -> bool:
+        """Return whether the store has applied the slot, or the log has a readable entry with this payload for it."""
+        last = self._last.get(slot)
+        return slot <= self.store.slot or (slot > self.base and isinstance(last, Entry) and last.payload == payload)
 
     def damage(self, slot: int) -> None:
         """A sector decays: the slot's last record, which is durable, cannot be read any more."""
@@ -148,8 +173,14 @@ class Disk:
 
     def entries(self, first: int, through: int) -> tuple[Entry, ...]:
         """The last record of each slot of [first, through]; KeyError where there is none that can be read."""
+        assert first > self.base, "the entry is truncated"
         slots = range(first, through + 1)
         found = tuple(entry for slot in slots if isinstance(entry := self._last[slot], Entry))
         if len(found) < len(slots):
             raise KeyError(f"a damaged entry in {first} to {through}")
         return found
+
+
+def _is_entering(record: Record) -> bool:
+    """The real log writes its promise and its mark together, so no vote of a new epoch survives without the mark."""
+    return isinstance(record, Promised) and record.decided_through > 0

@@ -14,22 +14,24 @@ from math import inf
 from random import Random
 from typing import TypeVarTuple
 
-from ostraka_server.epochs import Configuration
+from ostraka_server.epochs import FIRST_EPOCH
 from ostraka_server.paxos import Ready, Replica, ServeDecided
-from ostraka_server.paxos.messages import Decided, Message, Send
+from ostraka_server.paxos.messages import Decided, Send
 from ostraka_server.values import Entry
 from tests.simulation.clock import NANOSECOND, Clock
-from tests.simulation.execution import EMPTY_DIGEST, next_digest
 from tests.simulation.faults import Fault
 from tests.simulation.inbox import Inbox
 from tests.simulation.protocol.claims import check_at_once
 from tests.simulation.protocol.disk import Accepted, Disk, Learned, Mark, Promised, Record
+from tests.simulation.protocol.machine import Packet, Snapshot, WantReadIndex, WantSnapshot
 from tests.simulation.protocol.words import text
 from tests.simulation.protocol.world import World
 from tests.simulation.recorder import State
 from tests.simulation.violation import Violation
 
 Ts = TypeVarTuple("Ts")
+
+SNAPSHOT_RETRY_S = 0.1
 
 
 class Boundary(Enum):
@@ -39,6 +41,7 @@ class Boundary(Enum):
     BEFORE_SYNC = "crash between append and sync"
     BEFORE_SEND = "crash between sync and send"
     BEFORE_APPLY = "crash between send and apply"
+    BEFORE_ENTER = "crash between applying a seal and entering the next epoch"
 
 
 class Life:
@@ -69,25 +72,31 @@ class Life:
         self._reads_begun = 0
         self._led = False
         durable = disk.recover()
-        self._applied = self._marked = durable.decided_through
-        self._digest = EMPTY_DIGEST
-        for entry in disk.entries(1, self._applied):
-            self._digest = next_digest(self._digest, entry.payload)
-        self._execution.restarted(me, self._applied, self._digest)
+        self.state = disk.store
+        self._decided = self._marked = durable.decided_through
+        self._unapplied = deque(disk.entries(max(disk.base, self.state.slot) + 1, self._decided))
+        self._confirmed: deque[tuple[int, int]] = deque()
+        self._is_replaying = bool(self._unapplied)
+        self._execution.restarted(me, self.state.slot, self.state.digest)
         self._alarm_at = self._alarm_for = inf
         self.replica = Replica(
             replica=me,
-            configuration=Configuration(1, dict.fromkeys(range(1, world.plan.members + 1), "")),
+            configuration=self.state.configuration,
             config=world.plan.config,
             random=random,
             durable=durable,
             now=clock.now(),
         )
+        self.replica.set_peers(world.admitted)
+        self.replica.may_lead = not disk.lacks_store
+        self._after(0.0, self._turn)
+        self._after(random.uniform(0, world.plan.apply_s), self._replay)
+        self._request_snapshot()
         self.set_alarm()
 
     # Input
 
-    def receive(self, sender: int, message: Message) -> None:
+    def receive(self, sender: int, message: Packet) -> None:
         """A message arrives."""
         self._happen(sender, self._step, sender, message)
 
@@ -98,6 +107,10 @@ class Life:
     def read(self) -> None:
         """A client wants to read."""
         self._happen("clients", self._read, self._world.watch.history.floor)
+
+    def request_read_index(self) -> None:
+        """A client reads at a replica that does not lead."""
+        self._happen("clients", self._request_read_index, self._world.watch.history.floor)
 
     def transfer(self, target: int) -> None:
         """An operator wants `target` to lead."""
@@ -121,13 +134,23 @@ class Life:
         elif not self.over:
             act(*args)
 
+    def _after(self, delay_s: float, act: Callable[[], None]) -> None:
+        self._world.timeline.after(delay_s, partial(self._happen, "timers", act))
+
     def _unless_over(self, call: Callable[[], None]) -> None:
         if not self.over:
             call()
 
-    def _step(self, sender: int, message: Message) -> None:
+    def _step(self, sender: int, message: Packet) -> None:
         self._trace.note(f"{self.me} from {sender}: {text(message)}")
-        self.replica.step(sender, message, self._clock.now())
+        if isinstance(message, Snapshot):
+            self._install(message)
+        elif isinstance(message, WantSnapshot):
+            self._send_snapshot(sender, message.slot)
+        elif isinstance(message, WantReadIndex):
+            self._check_read_index(sender, message)
+        else:
+            self.replica.step(sender, message, self._clock.now())
         self._turn()
 
     def _write(self, payload: bytes) -> None:
@@ -143,6 +166,17 @@ class Life:
         self._note(f"begins read {self._reads_begun} at or above {floor}")
         self.replica.read(self._reads_begun, self._clock.now())
         self._turn()
+
+    def _request_read_index(self, floor: int) -> None:
+        if (leader := self.replica.leader) is not None and leader != self.me:
+            self._world.transmit(self.me, leader, WantReadIndex(self.replica.ballot, floor))
+
+    def _check_read_index(self, sender: int, request: WantReadIndex) -> None:
+        """Check the read index that a leader would return without a round of heartbeats."""
+        lead = self.replica.leadership
+        index = None if lead is None else lead.read_index_for(sender, request.ballot)
+        if index is not None and index < request.floor:
+            raise Violation("P10", f"read index {index} for replica {sender}; {request.floor} had been seen")
 
     def _transfer(self, target: int) -> None:
         if self.replica.transfer(target, self._clock.now()):
@@ -204,7 +238,7 @@ class Life:
         if self.doomed is Boundary.BEFORE_APPEND:
             return self._end()
         if ready.must_sync():
-            self._disk.append(_records(ready))
+            self._disk.append(_records(ready, self._decided))
             self._needed = self._disk.end
         if self.doomed is Boundary.BEFORE_SYNC:
             return self._end()
@@ -239,17 +273,17 @@ class Life:
             self._send(send)
         if self.doomed is Boundary.BEFORE_APPLY:
             return self._end()
-        for entry in ready.decided:
-            self._apply(entry)
+        if ready.decided or ready.confirmed:
+            self._decided = max([self._decided] + [entry.slot for entry in ready.decided])
+            self._unapplied.extend(ready.decided)
+            self._confirmed.extend(ready.confirmed)
+            self._apply_decided()
         for serve in ready.serve:
             self._serve(serve)
-        for read, read_point in ready.confirmed:
-            self._note(f"answers read {read} at {read_point}")
-            self._world.watch.history.answered(self._reads.pop(read), read_point, self._applied)
         for read in ready.failed_reads:
             del self._reads[read]
-        if self._applied >= self._marked + self._world.plan.mark_entries:
-            self._marked = self._applied
+        if self._decided >= self._marked + self._world.plan.mark_entries:
+            self._marked = self._decided
             self._disk.append([Mark(self._marked)])
 
     def _end(self) -> None:
@@ -264,15 +298,69 @@ class Life:
         else:
             self._world.transmit(self.me, send.to, send.message)
 
+    # The state machine, which may lag behind consensus
+
+    def _replay(self) -> None:
+        self._is_replaying = False
+        self._apply_decided()
+
+    def _apply_decided(self) -> None:
+        disk, plan = self._disk, self._world.plan
+        if self._is_replaying or disk.lacks_store:
+            return
+        while self._unapplied:
+            if (entry := self._unapplied.popleft()).slot > disk.base:  # Otherwise a snapshot has covered it.
+                self._apply(entry)
+        while self._confirmed:
+            read, read_index = self._confirmed.popleft()
+            self._note(f"answers read {read} at {read_index}")
+            self._world.watch.history.answered(self._reads.pop(read), read_index, self.state.slot)
+        if self.state.slot >= disk.store.slot + plan.checkpoint_entries:
+            disk.store = self.state
+            if Fault.SHORT_LOG in plan.lasting:
+                self._trace.count(Fault.SHORT_LOG)
+                disk.base = self.state.slot
+
     def _apply(self, entry: Entry) -> None:
-        self._digest = next_digest(self._digest, entry.payload)
-        self._applied = entry.slot
+        before, self.state = self.state, self.state.after(entry.slot, entry.payload)
+        if self.state.configuration is not before.configuration:
+            self._after(self._random.uniform(0, self._world.plan.apply_s), self._configure)
         self._note(f"applied slot {entry.slot}: {entry.payload!r}")
-        self._execution.applied(self.me, entry.slot, self._digest)
+        self._execution.applied(self.me, entry.slot, self.state.digest)
         if self._writes.pop(entry.slot, None) == entry.payload:
             self._world.watch.history.wrote(entry.slot, entry.payload)
 
+    def _configure(self) -> None:
+        if self.doomed is Boundary.BEFORE_ENTER:
+            return self._end()
+        self._note(f"configures {self.state.configuration}")
+        self.replica.configure(self.state.configuration, self._clock.now())
+        self._turn()
+
+    def _request_snapshot(self) -> None:
+        if self._disk.lacks_store:
+            for peer in self._random.sample(self.replica.peers, min(2, len(self.replica.peers))):
+                self._world.transmit(self.me, peer, WantSnapshot(self._disk.base))
+            self._after(SNAPSHOT_RETRY_S, self._request_snapshot)
+
+    def _send_snapshot(self, to: int, slot: int) -> None:
+        if self.state.slot >= slot:
+            self._world.transmit(self.me, to, self.state)
+
+    def _install(self, snapshot: Snapshot) -> None:
+        disk, replica = self._disk, self.replica
+        if not replica.leads and snapshot.slot >= (disk.base if disk.lacks_store else replica.decided_through + 1):
+            self._trace.count("snapshot installed")
+            self.state = disk.store = snapshot
+            disk.base, self._decided = snapshot.slot, max(self._decided, snapshot.slot)
+            self._execution.restarted(self.me, snapshot.slot, snapshot.digest)
+            replica.may_lead = True
+            replica.install(snapshot.slot, snapshot.configuration, self._clock.now())
+            self._apply_decided()
+
     def _serve(self, serve: ServeDecided) -> None:
+        if serve.first <= self._disk.base:
+            return self._send_snapshot(serve.to, serve.first)
         last = min(serve.through, serve.first + self._world.plan.decided_entries_max - 1)
         entries = self._disk.entries(serve.first, last)
         self._send(Send(serve.to, Decided(serve.ballot, serve.first, entries, serve.through)))
@@ -281,7 +369,9 @@ class Life:
         self._trace.note(f"{self.me} {what}")
 
 
-def _records(ready: Ready) -> list[Record]:
+def _records(ready: Ready, decided_through: int) -> list[Record]:
     """What a turn appends: the promise first, since votes rely on it."""
-    promise: list[Record] = [] if ready.promise is None else [Promised(ready.promise)]
+    promise: list[Record] = []
+    if ready.promise is not None:
+        promise.append(Promised(ready.promise, decided_through if ready.promise.epoch > FIRST_EPOCH else 0))
     return [*promise, *map(Accepted, ready.entries), *map(Learned, ready.learned)]

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from random import Random
 
-from ostraka_server.paxos.messages import Message
 from tests.simulation.clock import Clock
 from tests.simulation.faults import Fault
 from tests.simulation.protocol.disk import Disk
 from tests.simulation.protocol.driver import Life
+from tests.simulation.protocol.machine import Packet, Snapshot
 from tests.simulation.protocol.world import World
 from tests.simulation.recorder import State
 
@@ -16,19 +16,21 @@ from tests.simulation.recorder import State
 class Host:
     """Starts up; every later life begins from what the disk kept."""
 
-    def __init__(self, me: int, world: World) -> None:
+    def __init__(self, me: int, world: World, base: int = 0) -> None:
+        """Create a host. If its log is truncated through a slot `base`, it needs a snapshot."""
         self.me = me
-        self.disk = Disk(world.watch.durable(me))
+        self.disk = Disk(world.watch.durable(me), Snapshot.empty(world.plan.members), base)
         self.clock = Clock(world.timeline)
         self._world = world
         self._random = world.plan.random(f"host {me}")
         self._lives = 0
+        self._is_destroyed = False
         self.life: Life | None = None
         self.start()
 
     def start(self) -> None:
         """Start, unless up: as a new incarnation with randomness of its own."""
-        if self.life is None:
+        if self.life is None and not self._is_destroyed:
             self._lives += 1
             self._world.watch.trace.note(f"{self.me} starts, life {self._lives}")
             self._world.watch.trace.state(self.me, State.DOWN, False)
@@ -48,7 +50,17 @@ class Host:
             trace.count(Fault.POWER_LOSS)
         return True
 
-    def receive(self, sender: int, message: Message) -> None:
+    def destroy(self) -> None:
+        """Stop and never start again."""
+        self.crash()
+        self._is_destroyed = True
+
+    def update_peers(self) -> None:
+        """Learn which hosts are admitted now. A host that is down learns it when it starts."""
+        if self.life is not None:
+            self.life.replica.set_peers(self._world.admitted)
+
+    def receive(self, sender: int, message: Packet) -> None:
         """A message arrives; nobody hears it while down."""
         if self.life is not None:
             self.life.receive(sender, message)

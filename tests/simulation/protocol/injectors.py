@@ -7,12 +7,13 @@ from functools import partial
 from itertools import pairwise
 from random import Random
 
-from ostraka_server.paxos.messages import Message
 from tests.simulation.faults import Fault
 from tests.simulation.nemesis import Injector
 from tests.simulation.network import Network
 from tests.simulation.protocol.driver import Boundary
 from tests.simulation.protocol.host import Host
+from tests.simulation.protocol.machine import Packet, Snapshot
+from tests.simulation.protocol.membership import Membership
 from tests.simulation.protocol.world import World
 from tests.simulation.recorder import Link
 
@@ -25,10 +26,11 @@ def _lasting(random: Random) -> float:
 class Injectors:
     """`by_fault` holds them all. What they begin ends by itself in time, or at once with `calm`."""
 
-    def __init__(self, world: World, network: Network[Message], hosts: Sequence[Host]) -> None:
+    def __init__(self, world: World, network: Network[Packet], membership: Membership) -> None:
         self._world = world
         self._network = network
-        self._hosts = hosts
+        self._membership = membership
+        self._hosts = membership.hosts
         self._calm = False
         self.by_fault: dict[Fault, Injector] = {
             Fault.REPLAY: self._replay,
@@ -46,11 +48,16 @@ class Injectors:
             Fault.SLOW_SYNC: self._slow_sync,
             Fault.TRANSFER: self._transfer,
             Fault.DECAY: self._decay,
+            Fault.LOST_STORE: self._lose_store,
+            Fault.MEMBERSHIP: self._move,
+            Fault.LEARNER: self._add_learner,
+            Fault.WIPED_DISK: self._wipe,
         }
 
     def calm(self) -> None:
         """Every fault off, everybody up and awake."""
         self._calm = True
+        self._membership.active = False
         self._network.calm()
         for host in self._hosts:
             host.start()
@@ -174,13 +181,42 @@ class Injectors:
             return
         host = random.choice(self._hosts)
         host.crash()
-        damaged = {each.slot for other in self._hosts if other is not host for each in other.disk.faulty}
-        candidates = [slot for slot in host.disk.readable[-50:] if slot not in damaged]
+        candidates = self._membership.expendable(host, host.disk.readable[-50:])
         lost = random.sample(candidates, min(len(candidates), random.choice((1, 1, 3, 20))))
         for slot in lost:
             host.disk.damage(slot)
         self._fired(Fault.DECAY, len(lost))
         self._world.timeline.after(_lasting(random), host.start)
+
+    def _lose_store(self, random: Random) -> None:
+        host = self._target(random)
+        if self._membership.may_lose_store(host):
+            self._down(host, random)
+            self._fired(Fault.LOST_STORE, host.disk.store.slot > 0)
+            host.disk.store = Snapshot.empty(self._world.plan.members)
+
+    # Membership
+
+    def _move(self, random: Random) -> None:
+        """Change the voters. A seal takes milliseconds, so some of the plan's other faults are timed to hit it."""
+        others = sorted(self._world.plan.faults & self.by_fault.keys() - {Fault.MEMBERSHIP})
+
+        def inject(fault: Fault) -> None:
+            if not self._calm:
+                self.by_fault[fault](random)
+
+        def on_proposed() -> None:
+            for _ in range(random.randrange(4) if others else 0):
+                delay_s = random.choice((0.0, 0.01, 0.1)) * random.random()
+                self._world.timeline.after(delay_s, partial(inject, random.choice(others)))
+
+        self._membership.move(random, on_proposed)
+
+    def _add_learner(self, random: Random) -> None:
+        self._membership.add_learner(random)
+
+    def _wipe(self, random: Random) -> None:
+        self._membership.wipe(self._target(random), random)
 
     # Choices
 

@@ -27,6 +27,7 @@ class Load:
         self._commands = 0
         self._repeat(plan.commands_per_s * plan.load, self._write)
         self._repeat(plan.reads_per_s * plan.load, Life.read)
+        self._repeat(plan.reads_per_s * plan.load / 2, self._read_at_a_follower)
 
     def insist(self, every_s: float) -> None:
         """From now on also one command and one read in each such time, so that progress is not left to chance."""
@@ -39,6 +40,10 @@ class Load:
     def _write(self, life: Life) -> None:
         self._commands += 1
         life.write(b"command %d" % self._commands)
+
+    def _read_at_a_follower(self, _: Life) -> None:
+        if (life := self._random.choice(self._hosts).life) is not None:
+            life.request_read_index()
 
     def _repeat(self, rate: float, ask: Callable[[Life], None]) -> None:
         def once() -> None:

@@ -11,19 +11,23 @@ from tests.simulation.network import Conditions, draw_conditions
 from tests.simulation.plan import Plan, draw_faults, draw_injections
 from tests.simulation.protocol.disk import Loss
 
-LASTING = frozenset({Fault.LOSS, Fault.DELAY, Fault.REORDER, Fault.DUPLICATE, Fault.POWER_LOSS})
+LASTING = frozenset({Fault.LOSS, Fault.DELAY, Fault.REORDER, Fault.DUPLICATE, Fault.POWER_LOSS, Fault.SHORT_LOG})
 """Conditions that hold for the whole run; the others come at moments."""
 
 SUDDEN = frozenset({
     Fault.FLICKER, Fault.REPLAY, Fault.PARTITION, Fault.ASYMMETRIC, Fault.RING, Fault.CLOG,
     Fault.CRASH, Fault.CRASH_ALL, Fault.CRASH_AT_BOUNDARY, Fault.PAUSE, Fault.DRIFT, Fault.JUMP,
-    Fault.SLOW_SYNC, Fault.TRANSFER, Fault.DECAY,
+    Fault.SLOW_SYNC, Fault.TRANSFER, Fault.DECAY, Fault.LOST_STORE,
+    Fault.MEMBERSHIP, Fault.LEARNER, Fault.WIPED_DISK,
 })  # fmt: skip
+
+MEMBERSHIP_SHARE = 0.4
+"""The share of seeds that change membership in addition to the fault classes that they draw."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProtocolPlan(Plan):
-    """A run of a group of `members` replicas."""
+    """A run of a group that is founded by `members` replicas."""
 
     config: PaxosConfig
     rough: Conditions
@@ -38,6 +42,10 @@ class ProtocolPlan(Plan):
     """Entries in one `Decided`."""
     commands_per_s: float
     reads_per_s: float
+    checkpoint_entries: int
+    """The store is written once this number of entries has been applied since the last checkpoint."""
+    apply_s: float
+    """The longest delay before a replica replays its log after a restart, or enters an epoch after its seal."""
 
     @property
     def conditions(self) -> Conditions:
@@ -54,6 +62,8 @@ def draw(seed: int, always: frozenset[Fault] = frozenset()) -> ProtocolPlan:
     """The plan of a seed: a random subset of the fault classes, and those of `always`."""
     random = Random(f"{seed} plan")
     faults = draw_faults(random, LASTING | SUDDEN, always)
+    if Random(f"{seed} membership").random() < MEMBERSHIP_SHARE:
+        faults |= {Fault.MEMBERSHIP}
     duration_s = random.uniform(20, 60)
     mean_interval_s = 0.5 * 16 ** random.random()
     return ProtocolPlan(
@@ -70,6 +80,8 @@ def draw(seed: int, always: frozenset[Fault] = frozenset()) -> ProtocolPlan:
         decided_entries_max=random.choice((1, 8, 64)),
         commands_per_s=random.uniform(5, 15),
         reads_per_s=random.uniform(1, 8),
+        checkpoint_entries=random.choice((1, 10, 100, 10_000, 10_000)),
+        apply_s=random.choice((0.001, 0.02, 1.0)),
     )
 
 

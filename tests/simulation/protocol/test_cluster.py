@@ -14,7 +14,10 @@ pytestmark = [pytest.mark.simulation, pytest.mark.long]
 
 SUBJECT = Subject("protocol")
 CPU_MINUTES = 3.0
-EVENTS = ("election", "nack", "catch-up", "no-op fill", "take-over")
+EVENTS = (
+    "election", "nack", "catch-up", "no-op fill", "take-over", "snapshot installed",
+    "seal adopted", "host removed", "all voters replaced", "1 to 3 voters", "3 to 5 voters", "5 to 3 voters",
+)  # fmt: skip
 
 
 @pytest.fixture(scope="module")

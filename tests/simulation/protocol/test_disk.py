@@ -9,6 +9,7 @@ import pytest
 from ostraka_server.paxos import Durable
 from ostraka_server.values import NO_BALLOT, Ballot, Entry, Faulty
 from tests.simulation.protocol.disk import Accepted, Disk, Learned, Loss, Mark, Promised, Record
+from tests.simulation.protocol.machine import Snapshot
 
 LOW, HIGH = Ballot(1, 1, 1), Ballot(1, 2, 2)
 
@@ -19,7 +20,7 @@ def entry(slot: int, ballot: Ballot = LOW) -> Entry:
 
 def disk_of(*records: Record, synced: int = 0) -> tuple[Disk, list[Record]]:
     durable: list[Record] = []
-    disk = Disk(durable.append)
+    disk = Disk(durable.append, Snapshot.empty(founders=3))
     disk.append(records)
     disk.sync(synced)
     return disk, durable
@@ -44,7 +45,7 @@ def test_recovery_takes_the_highest_promise_the_last_mark_and_the_last_record_of
         Promised(LOW), Accepted(entry(1)), Accepted(entry(3)), Accepted(entry(2)), Mark(1), Promised(HIGH),
         Accepted(entry(3, HIGH)), Learned(entry(2)),
     )  # fmt: skip
-    assert disk.recover() == Durable(HIGH, 1, (entry(2), entry(3, HIGH)))
+    assert disk.recover() == Durable(HIGH, 1, (entry(2), entry(3, HIGH)), marked_through=1)
 
 
 def test_a_vote_implies_its_promise() -> None:
@@ -88,7 +89,7 @@ def test_the_log_serves_the_last_record_of_each_slot() -> None:
 def test_a_damaged_entry_is_faulty_and_what_is_decided_ends_before_it() -> None:
     disk = disk_of(*(Accepted(entry(slot)) for slot in (1, 2, 3, 4)), Mark(3), synced=5)[0]
     disk.damage(2)
-    assert disk.recover() == Durable(LOW, 1, (entry(3), entry(4)), (Faulty(2, LOW),))
+    assert disk.recover() == Durable(LOW, 1, (entry(3), entry(4)), (Faulty(2, LOW),), marked_through=3)
     assert disk.readable == [1, 3, 4]
     with pytest.raises(KeyError):
         disk.entries(1, 2)

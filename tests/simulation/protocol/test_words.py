@@ -25,6 +25,8 @@ MESSAGES: tuple[m.Message, ...] = (
     m.Fetch(LOW, 7),
     m.Decided(LOW, 7, ENTRIES, 8),
     m.TakeOver(LOW),
+    m.Probe(LOW, 3),
+    m.Progress(LOW, 3),
 )
 
 

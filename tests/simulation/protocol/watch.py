@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from ostraka_server.epochs import SEAL_TAG
 from ostraka_server.paxos.messages import Accept, Decided, Nack, Promise, Send, TakeOver
+from ostraka_server.values import Ballot, Entry
 from tests.simulation.agreement import Agreement
 from tests.simulation.execution import Execution
+from tests.simulation.faults import Fault
 from tests.simulation.history import History
 from tests.simulation.protocol.claims import check_sent
 from tests.simulation.protocol.disk import Accepted, Learned, Promised, Record
@@ -23,6 +26,7 @@ class Watch:
         self.agreement = Agreement(range(1, members + 1))
         self.execution = Execution(self.agreement)
         self.history = History(self.agreement)
+        self._seal_ballots: dict[bytes, Ballot] = {}
 
     def durable(self, replica: int) -> Callable[[Record], None]:
         """What that replica's disk calls with each record that became durable."""
@@ -32,11 +36,25 @@ class Watch:
                 case Promised(ballot):
                     self.agreement.promised(replica, ballot)
                 case Accepted(entry):
-                    self.agreement.voted(replica, entry.slot, entry.ballot, entry.payload)
+                    self._voted(replica, entry)
                 case Learned(entry):
                     self.execution.learned(replica, entry.slot, entry.payload)
 
         return judge
+
+    def _voted(self, replica: int, entry: Entry) -> None:
+        """Count a vote, and the membership change that it completes."""
+        agreement, before = self.agreement, self.agreement.epoch
+        agreement.voted(replica, entry.slot, entry.ballot, entry.payload)
+        if (
+            entry.payload.startswith(SEAL_TAG)
+            and self._seal_ballots.setdefault(entry.payload, entry.ballot) < entry.ballot
+        ):
+            self.trace.count("seal adopted")
+        if agreement.epoch is not before:
+            self.trace.count(Fault.MEMBERSHIP)
+            self.trace.count(f"{len(before.voters)} to {len(agreement.epoch.voters)} voters")
+            self.trace.count("all voters replaced", set(before.voters).isdisjoint(agreement.epoch.voters))
 
     def sent(self, replica: int, send: Send) -> None:
         """A message leaves `replica`."""

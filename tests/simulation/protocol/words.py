@@ -6,11 +6,12 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
-from ostraka_server.paxos.messages import Accept, Accepted, Heartbeat, HeartbeatAck, Message
+from ostraka_server.paxos.messages import Accept, Accepted, Heartbeat, HeartbeatAck
 from ostraka_server.values import Ballot
+from tests.simulation.protocol.machine import Packet
 
 
-def text(message: Message) -> str:
+def text(message: Packet) -> str:
     """The same as `str(message)`."""
     return _TEXTS.get(type(message), str)(message)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from ostraka_server.paxos.messages import Message
+from tests.simulation.protocol.machine import Packet
 from tests.simulation.protocol.plan import ProtocolPlan
 from tests.simulation.protocol.watch import Watch
 from tests.simulation.timeline import Timeline
@@ -18,5 +18,7 @@ class World:
     plan: ProtocolPlan
     timeline: Timeline
     watch: Watch
-    transmit: Callable[[int, int, Message], None]
+    transmit: Callable[[int, int, Packet], None]
     """(source, target, message) into the network."""
+    admitted: set[int]
+    """The IDs of the hosts that exist. Each host learns of a change with its own delay."""
