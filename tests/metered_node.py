@@ -28,7 +28,8 @@ from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.metrics.registry import Metrics
 from ostraka_server.node import metric_definitions
 from ostraka_server.paxos.formation import Announcement, Identity, Stage
-from ostraka_server.peers.connections import Handler, Peers
+from ostraka_server.peers.connection import Handler
+from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.handshake import Handshake
 from ostraka_server.peers.links import Links
 from ostraka_server.status.node_status import NodeStatus

@@ -319,3 +319,36 @@ def test_plain_text_is_for_this_machine_alone_where_tls_is_required(file: Path) 
 def test_a_certificate_comes_with_its_key_and_an_authority(file: Path, missing: str) -> None:
     lines = [line for line in CERTIFICATES.splitlines() if not line.startswith(missing)]
     assert "incomplete: set tls.cert, tls.key and tls.ca" in refusal(extended(file, "\n".join(lines)))
+
+
+JOINING = {"cluster": "dev", "node": "n4", "data_dir": "/d/n4"}
+
+
+@pytest.mark.parametrize(
+    "value", ['"db1, db2:9 [::1];db1:7501"', '["db1", "tcp://db2:9/", "[::1]:7501"]', '["db1,db2:9", "[::1]"]']
+)
+def test_join_accepts_lists_and_a_missing_port_and_needs_no_members(tmp_path: Path, value: str) -> None:
+    (file := tmp_path / "node.toml").write_text(f"join = {value}")
+    config = Config.from_sources(file, {}, JOINING)
+    assert config.join == (Address("db1", 7501), Address("db2", 9), Address("::1", 7501))
+
+
+@pytest.mark.parametrize(
+    ("flags", "said"),
+    [
+        ({}, "members is required to form a new cluster, or join"),
+        ({"join": ""}, "members is required to form a new cluster, or join"),
+        ({"join": "n1=db1:7501/db1:7401"}, "has the form of members"),
+        ({"join": "0.0.0.0:7501"}, "cannot connect to"),
+        ({"join": "db1:0"}, "cannot connect to"),
+        ({"join": "7501"}, "host:port"),
+        ({"join": "db1", "listen_replica": "127.0.0.1:0"}, "use fixed replica and client ports"),
+        ({"join": "db1", "placement.admit": "auto"}, "set tls.cert"),
+    ],
+)
+def test_settings_that_cannot_join_are_rejected(flags: dict[str, str], said: str) -> None:
+    assert said in refusal(None, None, **JOINING, **flags)
+
+
+def test_with_join_members_need_not_list_this_node() -> None:
+    assert Config.from_sources(None, {}, FLAGS | {"node": "n4", "join": "db1"}).node == "n4"

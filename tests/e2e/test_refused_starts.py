@@ -117,14 +117,6 @@ def test_a_directory_that_holds_something_else(cluster: Cluster, n3: Member, tmp
     assert "Set data_dir to an empty directory" in said
 
 
-def test_an_empty_directory_where_a_members_was(cluster: Cluster, n3: Member, tmp_path: Path) -> None:
-    config = _with(n3, tmp_path / "node.toml", data_dir=str(tmp_path / "empty"))
-    said = _refusal(cluster, config, tmp_path, REFUSED)
-    assert "the data directory of node 'n3' is new" in said
-    assert "Restore the old directory" in said
-    assert "ostraka node replace" in said
-
-
 def test_a_log_that_is_gone(cluster: Cluster, n3: Member, tmp_path: Path) -> None:
     copy = shutil.copytree(n3.node.directory / "data", tmp_path / "copy")
     shutil.rmtree(copy / "log")

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from contextlib import suppress
 from hashlib import sha256
-from pathlib import Path
 from random import Random
-from typing import Any, NoReturn, cast
+from typing import NoReturn, cast
 from unittest.mock import Mock
 
 import grpc
@@ -14,23 +13,13 @@ import grpc
 from ostraka.v1 import cluster_pb2
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server import values
-from ostraka_server.config import Address, Config, Limits, Member
-from ostraka_server.disk.directory.storage import Storage
-from ostraka_server.disk.log import MemoryDirectory
+from ostraka_server.config import Limits
 from ostraka_server.disk.store import MemoryFactory, Owner, Store, StoreError, complete
 from ostraka_server.driver import codec
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.routing import FIRST_LAYOUT, SHARDS, Layout, MalformedLayout, Shard
+from ostraka_server.gateway.routing import FIRST_LAYOUT, Layout, MalformedLayout, Shard
 from ostraka_server.machine import Machine, UnknownEntry
-from ostraka_server.paxos.formation import (
-    Announcement,
-    Identity,
-    PeerRejected,
-    Stage,
-    members_of,
-)
 from ostraka_server.peers.frames import HEADER_BYTES, FrameReader, MalformedFrame, seal
-from ostraka_server.peers.handshake import WIRE_FORMAT, Handshake
 from ostraka_server.peers.legacy import LegacyAdapter
 from ostraka_server.peers.rpc import RpcClient
 from ostraka_server.shard import budgets
@@ -42,6 +31,7 @@ from ostraka_server.wire.entry_pb2 import Entry
 from tests.api.cluster import Cluster, ManualClock
 from tests.api.cluster_node import ClusterNode
 from tests.client.virtual_time import VirtualClock, virtual_time
+from tests.fuzz import from_hellos
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.traffic import Traffic
 from tests.gateway.wiring import connect, hosting
@@ -49,13 +39,11 @@ from tests.machine.bases import DictBase, apply, empty, flush
 from tests.machine.commands import delete, entry, put
 from tests.shard.receiving import answers
 
-_HELLO_TAG = replica_pb2.Frame(hello=replica_pb2.Hello()).SerializeToString()[:1]
 OWNER = Owner("cluster", "n1", 1)
 
 
 def decoders(traffic: Traffic) -> list[Decoder]:
     frames = traffic.samples("frame")
-    hellos = [_hello_of(1, stage).SerializeToString() for stage in Stage]
     entries = [*traffic.samples("entry"), entry(put(b"a", b"v", prev_kv=True), delete(b"a", b"c", prev_kv=True))]
     transfers = [cluster_pb2.TransferLeaderResponse().SerializeToString(), *traffic.samples("response")]
     pass_on = ("cluster.admin:Admin._forward",)
@@ -81,7 +69,7 @@ def decoders(traffic: Traffic) -> list[Decoder]:
             "errand", ("peers.legacy:LegacyAdapter._handle_errand",), _errand,
             traffic.samples("replica"), shape=replica_pb2.Message,
         ),
-        Decoder("hello", (), _hello, hellos, (MalformedFrame, PeerRejected), replica_pb2.Hello),
+        *from_hellos.decoders(),
         Decoder(
             "entry", ("machine.entry:decode_entry", "machine.machine:Machine._execute"), _entry,
             entries, (UnknownEntry,), Entry,
@@ -142,80 +130,6 @@ def _replica_message(data: bytes) -> None:
     decoded = codec.decode_all(data)
     for each in decoded:
         assert codec.decode(codec.encode(*each)) == each, "it is not what it was any more"
-
-
-_NODES = ("n1", "n2", "n3")
-_IDENTITIES = tuple(Identity(node, ((0, 10 + place), (1, 20 + place))) for place, node in enumerate(_NODES))
-_CONFIG = Config(
-    cluster="fuzz",
-    node="n1",
-    data_dir=Path("n1"),
-    members=tuple(Member(node, Address(node, 7501), Address(node, 7401)) for node in _NODES),
-    listen_client=Address("n1", 7401),
-    listen_replica=Address("n1", 7501),
-)
-
-
-def _hello_of(node: int, stage: Stage) -> replica_pb2.Hello:
-    members = _IDENTITIES if stage else ()
-    return replica_pb2.Hello(
-        format=WIRE_FORMAT,
-        cluster_name="fuzz",
-        self=_wire(_IDENTITIES[node]),
-        stage=replica_pb2.Stage.Value(stage.name),
-        members=[_wire(member) for member in members],
-        seen=[replica_pb2.Seen(node="n1", sequence=7)],
-    )
-
-
-def _wire(identity: Identity) -> replica_pb2.Identity:
-    replicas = [replica_pb2.GroupReplica(group=group, replica=replica) for group, replica in identity.replicas]
-    return replica_pb2.Identity(node=identity.node, replicas=replicas)
-
-
-class _Directory:
-    """As much of a `Storage` and its `Record` as handshake use; in memory, and new."""
-
-    path = Path("n1")
-    announcement = Announcement(_IDENTITIES[0], Stage.FORMATTED)
-
-    def record(self, *given: Any) -> Any:
-        """Open the record, or write it."""
-        if len(given) == 1:
-            (self.announcement,) = given
-        return self
-
-    def log(self) -> MemoryDirectory:
-        return MemoryDirectory()
-
-    def known_peers(self) -> str:
-        return ""
-
-    def seen_logs(self) -> dict[str, int]:
-        return {}
-
-
-def _hello(data: bytes) -> None:
-    """Heard from n2 while n1's directory is new; n3 follows. Whatever is recorded then is a cluster."""
-    hello = _read(_HELLO_TAG + replica_pb2.Frame(messages=[data]).SerializeToString()[1:]).hello
-    handshake = Handshake(
-        _CONFIG,
-        cast(Storage, _Directory()),
-        ManualClock(),
-        Random(1),
-        on_refused=lambda why: None,
-        on_waiting=lambda nodes: None,
-        say_hello=lambda: None,
-        hears=lambda node: False,
-    )
-    try:
-        handshake.on_hello(hello)
-    finally:
-        handshake.on_hello(_hello_of(2, Stage.FORMATTED))
-        members = handshake.announcement.members
-        for group in SHARDS if members else ():
-            assert sorted(members_of(members, group).values()) == list(_NODES), "not a replica for each node"
-        assert handshake.hello().SerializeToString()
 
 
 def _entry(payload: bytes) -> None:

@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
+import pytest
+
 from ostraka.clock import BootClock
 from ostraka_server.config import Address
 from ostraka_server.membership.directory import NodeRecord
@@ -315,3 +317,39 @@ async def test_a_frame_is_what_a_reader_reads() -> None:
     await one_peers.close()
     server.close()
     await asyncio.gather(*tasks)
+
+
+@pytest.mark.parametrize(
+    ("response", "why"),
+    [
+        (b"\0\0\x06\x04\0\0\0\0\0\0\x04\0\x40\0\0", r"client \(gRPC\) port"),
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "HTTP port: use"),
+        (b"", "no response to a Hello"),
+    ],
+)
+def test_a_probe_names_the_protocol_of_a_wrong_port(response: bytes, why: str) -> None:
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(1 << 16)
+        writer.write(response)
+        writer.close()
+
+    async def main() -> None:
+        async with await asyncio.start_server(serve, *HERE) as server:
+            with pytest.raises(PeerRejected, match=why):
+                await Peers(Handler("n1"), no_requests, {}, CLOCK).probe(Address(*server.sockets[0].getsockname()))
+
+    asyncio.run(main())
+
+
+@on_loop
+async def test_only_a_release_that_reads_responses_gets_one() -> None:
+    two, two_peers, address = await listening("n2")
+    for level in (0, 9, 10):
+        _, writer = await asyncio.open_connection(*address)
+        hello = Hello(self=Identity(node="n1"), feature_level=level, receiver="n2" if level == 10 else "")
+        writer.write(encode(Frame(hello=hello, messages=[b"a"], sequence=7)))
+        await two.until(lambda: bool(two.messages))
+        two.messages.clear()
+        assert two_peers.frames_sent == (level == 10)
+        writer.close()
+    await two_peers.close()

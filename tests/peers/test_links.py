@@ -65,3 +65,11 @@ def test_relays_exist_only_to_a_running_node_that_this_node_is_not_linked_to() -
     assert relays(n2_reaches_n3=True) == [[], [], ["n2"], ["n2"]], "a link needs both directions"
     connections.incoming.add("n3")
     assert relays(n2_reaches_n3=True) == [[], [], [], []]
+
+
+def test_only_voters_count_and_every_group_needs_its_majority() -> None:
+    links = Links("n1", ("n2", "n3", "n4", "n5"), 7, Connections({"n4", "n5"}, {"n4", "n5"}), ManualClock())
+    links.quorums = [frozenset(("n1", "n4", "n5")), frozenset(("n2", "n3", "n4"))]
+    assert links.problems() == ["this node has no connection to n2", "this node has no connection to n3"]
+    links.quorums = [frozenset(("n1", "n2", "n4")), frozenset(("n3", "n4", "n5"))]
+    assert links.problems() == []

@@ -94,8 +94,8 @@ class Dialer:
             link.check_name(node)
             link.say_hello()
             self._links[node] = link
-            while link.peer is None and not await within(clock, clock.now() + RESPONSE_TIMEOUT_S, link.ended.wait()):
-                if link.peer is None and self._owner.handler.must_identify(node):
+            while not await within(clock, clock.now() + RESPONSE_TIMEOUT_S, link.ended.wait()) and link.peer is None:
+                if self._owner.handler.must_identify(node):
                     raise TimeoutError(f"no response to a Hello: {_NOT_A_REPLICA_PORT}")
             await link.ended.wait()
         finally:

@@ -56,7 +56,7 @@ class Discovery:
         self._in_flight: set[Hashable] = set()
         self._resolved: dict[Address, list[Address]] = {}
         self._news = asyncio.Event()
-        handshake.on_stranger.append(self._news.set)
+        handshake.applicant_listeners.append(self._news.set)
 
     async def run(self) -> None:
         """Probe until cancelled."""
@@ -66,7 +66,7 @@ class Discovery:
                 self._news.clear()
                 self._start_round()
                 if self._standing.application is None:
-                    await self._clock.sleep(FIRST_INTERVAL_S)  # This limits the rate of rounds that strangers cause.
+                    await self._clock.sleep(FIRST_INTERVAL_S)  # This limits the rate of rounds that applicants cause.
                     await within(self._clock, self._clock.now() + INTERVAL_S, self._news.wait())
                 else:
                     await self._clock.sleep(pause_s)

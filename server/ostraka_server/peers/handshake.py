@@ -84,7 +84,7 @@ class Handshake:
             self.roster.with_join.add(self.roster.own.id)
         self.applicants = Applicants(self.roster, self.levels, hears, clock)
         self.roster.listeners.append(self.applicants.refresh)
-        self.on_stranger: list[Callable[[], object]] = []
+        self.applicant_listeners: list[Callable[[], object]] = []
         """Called when a new applicant has appeared, or when this node has become one."""
         self.formed = asyncio.Event()
         """Set once this node has formed or joined a cluster."""
@@ -241,7 +241,7 @@ class Handshake:
         standing.hear(greeting)
         if (standing.announcement, standing.application) != (announcement, application):
             self.book.refresh(has_changed=True)
-            for listener in self.on_stranger if standing.application else ():
+            for listener in self.applicant_listeners if standing.application else ():
                 listener()
         self._report_progress()
 
@@ -268,7 +268,7 @@ class Handshake:
         if not rejection and (before is None or before.record != sender):
             if self._log_limiter.is_due(sender.name):
                 log.info("a node asks to join", extra=fields(node=sender.name, address=sender.contact.replica_address))
-            for listener in self.on_stranger:
+            for listener in self.applicant_listeners:
                 listener()
         return problem
 

@@ -1,0 +1,95 @@
+"""What a node takes from a Hello, at each point of its life, and from its saved copy of what it has learned."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+
+from google.protobuf.message import DecodeError
+
+from ostraka_server.membership.directory import Directory
+from ostraka_server.paxos.formation import PeerRejected, Stage
+from ostraka_server.peers import hellos, known_peers
+from ostraka_server.wire import membership_pb2
+from ostraka_server.wire.replica_pb2 import Hello
+from tests.fuzz.decoder import Decoder
+from tests.peers.hellos import DIRECTORY, FOUNDERS, Greeter, founder, hello_of, identity, joiner
+
+_REFUSALS = (DecodeError, PeerRejected)
+
+
+def decoders() -> list[Decoder]:
+    passed_on = [{"node": "n3", "replica_address": "[::1]:7501"}]
+    samples = [
+        hello.SerializeToString()
+        for hello in (
+            hello_of(FOUNDERS[1], (), seen=[{"node": "n1", "sequence": 7}]),
+            hello_of(FOUNDERS[1], directory=DIRECTORY.encode(), addresses=passed_on, zone="a", http_address="h:1"),
+            hello_of(identity(5), (), joins=True, problem="none", free_bytes=5),
+        )
+    ]
+    saved = founder()
+    saved.roster.adopt(DIRECTORY)
+    saved.handshake.close()
+    return [
+        Decoder("hello while forming", (), _while_forming, samples, _REFUSALS, Hello, share=4),
+        Decoder("hello at a member", (), lambda data: _hear(founder(), data), samples, _REFUSALS, Hello, share=4),
+        Decoder("hello at a pending node", (), lambda data: _hear(joiner(), data), samples, _REFUSALS, Hello, share=4),
+        Decoder(
+            "directory in a hello", ("membership.directory:Directory.decode",), _directory,
+            [DIRECTORY.encode()], _REFUSALS, membership_pb2.Directory, share=4,
+        ),
+        Decoder(
+            "known peers", ("peers.known_peers:restore",), _known_peers,
+            [saved.disk.peers.encode()], share=3,
+        ),
+    ]  # fmt: skip
+
+
+def _hear(node: Greeter, data: bytes) -> None:
+    """Whatever a node has taken from a Hello, the other nodes must still accept its own Hello."""
+    hello = Hello.FromString(data)
+    try:
+        node.handshake.on_hello(hello)
+    finally:
+        _check(node)
+
+
+def _check(node: Greeter) -> None:
+    try:
+        hellos.parse(Hello.FromString(node.handshake.hello().SerializeToString()))
+    except PeerRejected as error:
+        raise AssertionError(f"the node's own Hello is invalid: {error}") from error
+    application = node.handshake.standing.application
+    texts = [application.waits_for if application else "", *(each.problem for each in node.roster.applicants.values())]
+    assert all(text.isprintable() and len(text) < 2000 for text in texts)
+
+
+def _while_forming(data: bytes) -> None:
+    """The Hello arrives at n1, and that of n3 follows. Whatever is then recorded is a valid cluster."""
+    node = Greeter(FOUNDERS[0], Stage.FORMATTED)
+    try:
+        _hear(node, data)
+    finally:
+        with suppress(PeerRejected):
+            node.handshake.on_hello(hello_of(FOUNDERS[2], ()))
+        _check(node)
+
+
+def _directory(data: bytes) -> None:
+    node = founder()
+    _hear(node, hello_of(FOUNDERS[1], directory=data).SerializeToString())
+    assert Directory.decode(node.roster.directory.encode()) == node.roster.directory
+
+
+def _known_peers(data: bytes) -> None:
+    """The checksum is corrected where possible, so that the rest of the file is parsed too."""
+    disk = founder().disk
+    disk.peers = data.decode(errors="replace")
+    with suppress(ValueError, RecursionError):
+        if isinstance(content := json.loads(disk.peers), dict):
+            content.pop("checksum", None)
+            disk.peers = json.dumps(content | {"checksum": known_peers._checksum(content)})
+    node = founder(disk=disk)
+    node.handshake.close()
+    assert node.roster.directory.nodes
