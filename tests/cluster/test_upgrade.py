@@ -20,6 +20,7 @@ from tests.rosters import roster_of
 from tests.shard.script import Script
 
 DAY_S = 24 * 3600.0
+ABSENT = "is not connected (if it is permanently down, use `ostraka upgrade --finish --without {}`)"
 OLD = Hello()
 NEW = Hello(feature_level=HIGHEST)
 
@@ -172,8 +173,10 @@ def test_what_a_group_waits_for_is_said_by_name(connected: bool) -> None:
         node = Node(clock, NEW, OLD)
         if not connected:
             node.connections.heard.clear()
-        old, gone = "n3 supports only feature levels up to 4", "n2 is not connected"
-        assert node.upgrade.waits_for(node.group) == ([old] if connected else [gone, old])
+        old, gone = "n3 supports only feature levels up to 4", "n2 " + ABSENT.format("n2")
+        assert node.upgrade.waits_for(node.group) == (
+            [old] if connected else [gone, f"{old} and {ABSENT.format('n3')}"]
+        )
         node.levels.hear("n3", NEW)
         node.connections.heard = {"n2", "n3"}
         assert node.upgrade.waits_for(node.group) == ["`ostraka upgrade --finish`, or 86400 s"]
@@ -223,7 +226,7 @@ def test_an_exclusion_holds_only_for_its_level_and_while_the_node_is_down(
         ({"n2", "n3"}, ["n3"], "n3 is running, so it cannot be excluded"),
         ({"n2", "n3"}, ["n1"], "n1 is running, so it cannot be excluded"),
         (set(), ["n2", "n3"], "only 1 of 3 nodes would remain, which is not a majority"),
-        (set(), ["n3"], "n2 is not connected"),
+        (set(), ["n3"], "n2 " + ABSENT.format("n2")),
     ],
 )
 def test_only_a_minority_of_dead_nodes_can_be_excluded(heard: set[str], without: list[str], problem: str) -> None:

@@ -147,9 +147,13 @@ class Upgrade:
         return node == self._own or self._peers.hears(node)
 
     def _obstacle(self, node: str) -> str:
-        if (known := self._levels.known.get(node)) is not None and known.level < self.goal:
-            return f"supports only feature levels up to {known.level}"
-        return "" if self._is_connected(node) else "is not connected"
+        known = self._levels.known.get(node)
+        found = [f"supports only feature levels up to {known.level}"] if known and known.level < self.goal else []
+        if not self._is_connected(node):
+            found.append(
+                f"is not connected (if it is permanently down, use `ostraka upgrade --finish --without {node}`)"
+            )
+        return " and ".join(found)
 
     def _raise_if_due(self, group: Group) -> None:
         """Raise the feature level of a group that this node leads, if all nodes are connected and support the level.
