@@ -105,11 +105,11 @@ class Config:
     members: Annotated[
         tuple[Member, ...],
         About(
-            "The nodes that form a new cluster, including this one. Required unless join is set. Write "
+            "The nodes that form a new cluster, including this one. Optional if join is set. Write "
             "NODE=REPLICA_ADDRESS/CLIENT_ADDRESS,... or, in the file, one [[members]] table per node with the keys "
             "node, replica_address and client_address. Once the cluster is formed, this only provides addresses.",
             parse=parse_members,
-            default="none",
+            default="required",
         ),
     ] = ()
     join: Annotated[

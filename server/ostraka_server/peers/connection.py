@@ -147,7 +147,7 @@ class _Connection(asyncio.Protocol, ABC):
         if certificate is not None and node not in (names := names_in(certificate)):
             raise PeerRejected(
                 f"the peer's certificate is for {', '.join(sorted(names)) or 'no name'}, not for {printable(node)}: "
-                "install a certificate that includes the node's name"
+                f"install a certificate that includes the node's name on {printable(node)}"
             )
 
 

@@ -1,6 +1,6 @@
 """Probes addresses at which the node is not known in advance. A probe exchanges Hellos and nothing else.
 
-- A pending node probes `join` and every node of the cluster, which keeps it listed there and tells it of its admission.
+- A pending node probes `join` and every node of the cluster, to stay listed there and to detect its admission.
 - An admitted node probes `join` while a peer is unreachable, because that peer's address may have changed.
 - An admitted node probes each applicant's advertised address, because a node that it cannot reach must not be admitted.
 """

@@ -278,7 +278,7 @@ class Handshake:
         except UnknownLevel as error:
             self._fail(error)
         except PeerRejected as error:
-            raise NotAdmitted(str(error)) from error  # This node's Hello tells the peer that it must stop.
+            raise NotAdmitted(str(error)) from error  # The peer stops when it receives this node's Hello.
 
     def _check_logs(self, greeting: hellos.Greeting) -> None:
         founders = self.announcement.members

@@ -1,4 +1,4 @@
-"""What a pending node has found out about the cluster that it wants to join, and what it is waiting for."""
+"""Tracks a pending node's view of the cluster, and explains why the node has not been admitted."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ class Application:
 
     @property
     def waits_for(self) -> str:
-        """What this node is waiting for, with the remedy."""
+        """The reason why this node is still pending, with the remedy."""
         if problem := self.problem:
             return problem
         node, cluster = self._node, next(iter(self._current().values()), None)
