@@ -22,12 +22,14 @@ from tests.e2e.member import DIES_WITH_US, STOP_SECONDS_MAX, environment
 
 
 @asynccontextmanager
-async def _dev(directory: Path) -> AsyncIterator[subprocess.Popen[bytes]]:
+async def _dev(directory: Path, **variables: str) -> AsyncIterator[subprocess.Popen[bytes]]:
     """`ostraka dev`, ready; killed at the end where it still runs."""
     command = [*DIES_WITH_US, OSTRAKA, "dev", "--nodes=3", f"--data-dir={directory}", "--base-port=0"]
     printed = directory.with_suffix(".log")
     with printed.open("wb") as log:
-        process = subprocess.Popen(command, env=environment(), stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        process = subprocess.Popen(
+            command, env=environment() | variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+        )
 
     async def ready() -> bool:
         assert process.poll() is None, printed.read_text()
@@ -74,5 +76,37 @@ def test_a_dead_node_is_restarted_and_all_nodes_exit_with_the_command(tmp_path: 
             process.send_signal(signal.SIGTERM)
             assert process.wait(STOP_SECONDS_MAX) == 0
             assert not [pid for pid in pids if Path(f"/proc/{pid}").exists()]
+
+    asyncio.run(run())
+
+
+@pytest.mark.e2e
+def test_nodes_are_replaced_while_the_cluster_runs_and_it_restarts_with_them(tmp_path: Path) -> None:
+    directory = tmp_path / "data"
+
+    async def change(*options: str) -> None:
+        command = await asyncio.create_subprocess_exec(
+            OSTRAKA, "dev", f"--data-dir={directory}", *options, env=environment()
+        )
+        assert await command.wait() == 0
+
+    async def forgotten() -> bool:
+        return [node["node"] for node in _nodes(directory)] == ["n2", "n3", "n4"]
+
+    async def run() -> None:
+        async with (
+            _dev(directory, OSTRAKA_PLACEMENT_REMOVED_LINGER_MS="0") as process,
+            Client(_nodes(directory)[0]["client_address"], timeout=20) as client,
+        ):
+            await client.put("key", "value")
+            await change("--replace-node=n2")
+            await change("--add-node", "--pending")
+            await client.replace_node("n1", "n4", wait_timeout=60)
+            await until(forgotten, "the removed node has left cluster.json")
+            process.send_signal(signal.SIGTERM)
+            assert process.wait(STOP_SECONDS_MAX) == 0
+        async with _dev(directory), Client(_nodes(directory)[-1]["client_address"], timeout=20) as client:
+            assert await client.get("key") is not None
+            assert {member.node for member in (await client.members()).members} == {"n2", "n3", "n4"}
 
     asyncio.run(run())

@@ -1,7 +1,7 @@
 """Follows a change of the cluster's nodes until it is complete.
 
-The cluster carries out a recorded change by itself, so the client only polls `Cluster.Nodes`. Any node can respond, and
-the wait therefore survives leader changes and the removal of the nodes that the client was configured with.
+The cluster executes a recorded change, and the client only polls `Cluster.Nodes`. Any node can respond, so the wait
+survives leader changes and the removal of the nodes that the client was configured with.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ def remaining_steps(change: ChangeResponse, report: NodesResponse) -> list[str]:
             steps.append(f"{node.node} has copied {node.copies} of {report.groups} groups{contact}")
     if report.moves:
         steps.append(f"the voters of {len(report.moves)} of {report.groups} groups have yet to move")
-        steps += [f"shard {move.shard}: {move.waits_for}" for move in report.moves if move.waits_for][:1]
+        steps += [f"waiting in group {move.shard}: {move.waits_for}" for move in report.moves if move.waits_for][:1]
     leaving = (node for node in report.nodes if node.id in change.leaving and node.state != Node.REMOVED)
     return steps + [f"{node.node} is not removed yet" for node in leaving]
 

@@ -111,7 +111,7 @@ def test_list_says_what_each_node_waits_for(node: NodeCommand, cluster: Changing
         "waits for `ostraka node add n6`",
         "cannot be admitted: its release is too old\\x1b",
     ]
-    assert lines[-2:] == ["  shard 1: n2 -> n5", "  shard 1 waits for node n5 to catch up"]
+    assert lines[-2:] == ["  shard 1: n2 -> n5", "  waiting in shard 1: node n5 to catch up"]
     listed = json.loads(node("list", "--json").out)["nodes"]
     assert [(each["state"], each["successor"]) for each in listed[:2]] == [("active", None), ("leaving", f"{5:016x}")]
 

@@ -32,10 +32,10 @@ def test_progress_shows_the_copy_then_the_moves_then_the_removal() -> None:
 
     assert progress(is_stalled=True)[1].startswith("n4 is unreachable")
     assert progress(is_stalled=False) == (0.45, "n4 has 1 of 4 groups (1.0 of 2.0 MiB); voters moved in 0 of 4 groups")
-    new.copies, report.moves[3].waits_for = 4, "shard 3 is electing a leader"
+    new.copies, report.moves[3].waits_for = 4, "an election"
     del report.moves[:2]
     assert progress(is_stalled=False) == (pytest.approx(0.95), "voters moved in 2 of 4 groups")
-    assert progress(is_stalled=True)[1] == "voters moved in 2 of 4 groups; shard 3 is electing a leader"
+    assert progress(is_stalled=True)[1] == "voters moved in 2 of 4 groups; waiting in shard 3: an election"
     del report.moves[:]
     assert progress(is_stalled=False) == (1.0, "waiting for every group to confirm the removal of n3")
 

@@ -6,6 +6,7 @@ import asyncio
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -13,7 +14,7 @@ import pytest
 from ostraka import errors
 from ostraka.aio import Client
 from ostraka.errors import Status
-from ostraka.transport import DETAIL_KEY, TransportError
+from ostraka.transport import CONNECT_ATTEMPT_S, DETAIL_KEY, STATUS, TransportError
 from ostraka.transport.grpc import GrpcTransport
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Error, ExchangeRequest, ExchangeResponse
@@ -239,5 +240,24 @@ def test_a_message_over_the_limit_fails_alone() -> None:
             )
             assert isinstance(large, errors.TooLarge)
             assert not isinstance(small, BaseException)
+
+    with_server(answer, test)
+
+
+def test_the_channel_to_a_removed_node_is_dropped_and_a_connected_one_is_kept() -> None:
+    async def test(address: str, server: grpc.aio.Server) -> None:
+        clock = Mock(now=Mock(return_value=0.0))
+        transport = GrpcTransport(clock)
+        with socket.socket() as closed:
+            closed.bind(("127.0.0.1", 0))
+            removed = f"127.0.0.1:{closed.getsockname()[1]}"
+            for each in (removed, address):
+                await error_of(transport.unary(each, STATUS.path, b"", 5.0))
+            before = dict(transport._channels)
+            clock.now.return_value = CONNECT_ATTEMPT_S + 1
+            await error_of(transport.unary(address, STATUS.path, b"", 5.0))
+            assert before.keys() == {removed, address}
+            assert transport._channels == {address: before[address]}
+        await transport.close()
 
     with_server(answer, test)

@@ -144,7 +144,7 @@ def replace(session: Session, old: str, new: str | None, **options: Any) -> None
 def remove(session: Session, names: tuple[str, ...], cancel: bool, **options: Any) -> None:
     """Remove nodes, after moving their votes to the other nodes.
 
-    A removed node stops by itself. Its data directory cannot be used again, and can be deleted. The command is rejected
+    A removed node stops. Its data directory cannot be used again, and can be deleted. The command is rejected
     if fewer nodes than the replication factor would remain; use `ostraka node replace` in that case.
 
     \b

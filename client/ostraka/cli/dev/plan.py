@@ -55,7 +55,7 @@ class Node:
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """What cluster.json says about the nodes of a development cluster."""
+    """The nodes of a development cluster, as recorded in cluster.json."""
 
     names: Sequence[str]
     endpoints: Sequence[str]

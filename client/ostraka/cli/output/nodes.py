@@ -70,7 +70,7 @@ def notes(report: NodesResponse) -> Iterator[str]:
     """Yield a sentence for each node that is pending, leaving or catching up, and for the remaining moves."""
     yield from (f"{node.node} {note}." for node in report.nodes if (note := note_on(node, report)))
     yield from (f"Voters have yet to move in {line}." for line in move_lines(report.moves))
-    yield from (f"Waiting: {obstacle}." for obstacle in obstacles(report.moves)[:1])
+    yield from (f"The change is {obstacle}." for obstacle in obstacles(report.moves)[:1])
 
 
 def voter_change(move: ShardMove) -> str:
@@ -89,9 +89,9 @@ def move_lines(moves: Sequence[ShardMove]) -> list[str]:
 
 
 def obstacles(moves: Sequence[ShardMove]) -> list[str]:
-    """Describe what each move waits for, omitting the moves that are making progress."""
-    waiting = ((groups_named([move.shard]), move.waits_for) for move in moves if move.waits_for)
-    return [reason if reason.startswith(group) else f"{group} waits for {reason}" for group, reason in waiting]
+    """Describe what the moves wait for, with one line for all the groups that wait for the same thing."""
+    reasons = dict.fromkeys(move.waits_for for move in moves if move.waits_for)
+    return [f"waiting in {groups_named([m.shard for m in moves if m.waits_for == each])}: {each}" for each in reasons]
 
 
 def groups_named(shards: Sequence[int]) -> str:
