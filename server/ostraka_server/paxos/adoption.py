@@ -8,7 +8,7 @@ is damaged on disk, it can report only the ballot. The leader may fill such a sl
 1. A quorum of replicas has promised without reporting the slot as faulty. The other replicas then do not matter.
 2. A promise has an entry with the faulty slot's ballot or a higher one. The highest ballot and its payload are then
 known, because a slot has only one payload per ballot.
-3. Every member has promised. A chosen entry was accepted by a quorum and not every copy of it is lost, so if any entry
+3. Every voter has promised. A chosen entry was accepted by a quorum and not every copy of it is lost, so if any entry
 was chosen, it is the highest one reported.
 
 Until one of these holds, the candidate keeps collecting promises.

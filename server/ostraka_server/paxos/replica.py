@@ -4,7 +4,7 @@ Every call changes the state and adds to one `Ready`. The driver takes it, and p
 
 A replica is always an acceptor, and may also be a candidate (`_campaign`) or the leader (`leadership`). A handler first
 drops an irrelevant message and counts the reason, then changes the state and emits messages. This module routes
-messages and changes roles. The rules of each role are in the component that holds its state.
+messages, and changes roles and epochs. The rules of each role are in the component that holds its state.
 """
 
 from __future__ import annotations
@@ -481,7 +481,7 @@ class Replica:
         self._leader = None
         self._restart_election_timer(now)
         if not self._may_campaign:
-            if self.epoch > FIRST_EPOCH or not self.is_voter or self._needs_learners:
+            if self.epoch > FIRST_EPOCH or not self.is_voter or self._needs_learners:  # Older releases get no probe.
                 self._probe()
             return
         if now < self._hurry_until and self.ballot == self._epoch.opening:  # Other voters may still be entering.
@@ -617,7 +617,7 @@ class Replica:
         self._epoch.note_round(message.promised)
         lead, campaign = self.leadership, self._campaign
         if message.promised.epoch > self.epoch:
-            self._on_later_epoch(sender, self.decided_through + 1, now)
+            self._on_later_epoch(sender, self.decided_through + 1, now)  # It has decided at least the seal.
         elif lead is not None and message.ballot == lead.ballot < message.promised:
             self._step_down(now)
         elif campaign is not None and message.ballot == campaign.ballot < message.promised:

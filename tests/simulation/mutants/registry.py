@@ -85,7 +85,9 @@ MUTANTS: dict[str, Mutant] = {
     "leader passes seal": _sealing("P8", sealing.leader_passes_seal),
     "adopted seal ignored": _sealing("P8", sealing.adopted_seal_ignored, Fault.CRASH),
     "fetch not cut": _sealing("P14", sealing.fetch_not_cut),
-    "seal forgotten at restart": _sealing("P8", sealing.seal_forgotten_at_restart, Fault.CRASH_ALL),
+    "seal forgotten at restart": _sealing(
+        "P8", sealing.seal_forgotten_at_restart, Fault.CRASH_AT_BOUNDARY, Fault.CRASH
+    ),
     "snapshot hides seal": _sealing("P8 P14", sealing.snapshot_hides_seal, Fault.SHORT_LOG),
     "stale seal ends epoch": _sealing("P14", sealing.stale_seal_ends_epoch),
     "campaigns behind its epoch": _sealing("P15", sealing.campaigns_behind_its_epoch, Fault.CRASH_ALL),
@@ -94,7 +96,7 @@ MUTANTS: dict[str, Mutant] = {
     "learners vote": _sealing("P15", sealing.learners_vote),
     "learner confirms reads": _sealing("P10", sealing.learner_confirms_reads, Fault.PARTITION, Fault.LEARNER),
     "learner gets read index without round": _sealing(
-        "P10", sealing.learner_gets_read_index_without_round, Fault.PARTITION, Fault.DRIFT
+        "P10", sealing.learner_gets_read_index_without_round, Fault.PARTITION, Fault.PAUSE, Fault.LEARNER
     ),
     "rounds restart": _sealing("P16", sealing.rounds_restart),
     "rounds continue": _sealing("P16", sealing.rounds_continue, Fault.PARTITION),

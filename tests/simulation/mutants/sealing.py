@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
-from ostraka_server.epochs import Configuration, ends_epoch
+from ostraka_server.epochs import Configuration, ends_epoch, next_configuration
 from ostraka_server.paxos import acceptor, epoch, leadership, replica
-from ostraka_server.paxos.acceptor import Acceptor, Durable
+from ostraka_server.paxos.acceptor import Acceptor
 from ostraka_server.paxos.epoch import Epoch
 from ostraka_server.paxos.leadership import Leadership
 from ostraka_server.paxos.messages import Fetch, HeartbeatAck, Message, Probe
@@ -81,7 +81,7 @@ def enters_when_accepted() -> Patches:
     def step(self: Replica, sender: int, message: Message, now: float) -> None:
         original(self, sender, message, now)
         for entry in () if self.leads else self._ready.entries:
-            if configuration := replica.next_configuration(entry.ballot.epoch, entry.slot, entry.payload):
+            if configuration := next_configuration(entry.ballot.epoch, entry.slot, entry.payload):
                 self.configure(configuration, now)
 
     return [patch.object(Replica, "step", step)]
@@ -94,7 +94,7 @@ def campaigns_behind_its_epoch() -> Patches:
 
 def mark_ignored_in_ended_epoch() -> Patches:
     """A replica forgets that the slots above a faulty one are decided, although it has left their epoch."""
-    original: Callable[[Acceptor, Durable], None] = Acceptor.__init__
+    original = Acceptor.__init__
     return [
         patch.object(Acceptor, "__init__", lambda self, durable: original(self, replace(durable, marked_through=0)))
     ]

@@ -14,7 +14,7 @@ from math import inf
 from random import Random
 from typing import TypeVarTuple
 
-from ostraka_server.epochs import FIRST_EPOCH
+from ostraka_server.epochs import FIRST_EPOCH, ends_epoch
 from ostraka_server.paxos import Ready, Replica, ServeDecided
 from ostraka_server.paxos.messages import Decided, Send
 from ostraka_server.values import Entry
@@ -90,7 +90,7 @@ class Life:
         self.replica.set_peers(world.admitted)
         self.replica.may_lead = not disk.lacks_store
         self._after(0.0, self._turn)
-        self._after(random.uniform(0, world.plan.apply_s), self._replay)
+        self._after(self._apply_delay_s(), self._replay)
         self._request_snapshot()
         self.set_alarm()
 
@@ -168,7 +168,8 @@ class Life:
         self._turn()
 
     def _request_read_index(self, floor: int) -> None:
-        if (leader := self.replica.leader) is not None and leader != self.me:
+        """Ask the last known leader, even if it has been silent for long."""
+        if (leader := self.replica.ballot.replica) not in (0, self.me):
             self._world.transmit(self.me, leader, WantReadIndex(self.replica.ballot, floor))
 
     def _check_read_index(self, sender: int, request: WantReadIndex) -> None:
@@ -282,7 +283,8 @@ class Life:
             self._serve(serve)
         for read in ready.failed_reads:
             del self._reads[read]
-        if self._decided >= self._marked + self._world.plan.mark_entries:
+        marks_seal = any(map(ends_epoch, ready.decided)) and self._random.random() < 0.5
+        if marks_seal or self._decided >= self._marked + self._world.plan.mark_entries:
             self._marked = self._decided
             self._disk.append([Mark(self._marked)])
 
@@ -299,6 +301,11 @@ class Life:
             self._world.transmit(self.me, send.to, send.message)
 
     # The state machine, which may lag behind consensus
+
+    def _apply_delay_s(self) -> float:
+        """Draw a delay of the state machine. Like a fault, it ends when the cluster is healed."""
+        plan = self._world.plan
+        return min(self._random.uniform(0, plan.apply_s), max(0.0, plan.duration_s - self._world.timeline.now))
 
     def _replay(self) -> None:
         self._is_replaying = False
@@ -324,7 +331,7 @@ class Life:
     def _apply(self, entry: Entry) -> None:
         before, self.state = self.state, self.state.after(entry.slot, entry.payload)
         if self.state.configuration is not before.configuration:
-            self._after(self._random.uniform(0, self._world.plan.apply_s), self._configure)
+            self._after(self._apply_delay_s(), self._configure)
         self._note(f"applied slot {entry.slot}: {entry.payload!r}")
         self._execution.applied(self.me, entry.slot, self.state.digest)
         if self._writes.pop(entry.slot, None) == entry.payload:

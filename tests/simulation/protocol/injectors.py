@@ -76,8 +76,11 @@ class Injectors:
         self._network.replay(random.randint(1, 30))
 
     def _partition(self, random: Random) -> None:
-        """A side with the target on it, at most half of all, and the rest."""
+        """Separate the target from the rest, together with up to half of all hosts or with all learners."""
         others = random.sample(self._members(), random.randrange((len(self._hosts) + 1) // 2))
+        learners = [me for me in self._members() if me not in self._world.watch.agreement.epoch.voters]
+        if learners and random.random() < 0.5:
+            others = learners
         side = {self._target(random).me, *others}
         self._block(Fault.PARTITION, random, (link for link in self._links() if (link[0] in side) != (link[1] in side)))
 

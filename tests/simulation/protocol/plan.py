@@ -81,7 +81,7 @@ def draw(seed: int, always: frozenset[Fault] = frozenset()) -> ProtocolPlan:
         commands_per_s=random.uniform(5, 15),
         reads_per_s=random.uniform(1, 8),
         checkpoint_entries=random.choice((1, 10, 100, 10_000, 10_000)),
-        apply_s=random.choice((0.001, 0.02, 1.0)),
+        apply_s=random.choice((0.001, 0.02, 0.5, 5.0)),
     )
 
 
