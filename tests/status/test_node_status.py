@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import count
 
 from ostraka.v1.transaction_pb2 import Attempt
 from ostraka_server.machine.txn.staging import Commit
+from ostraka_server.membership.directory import NodeRecord, State
 from ostraka_server.status.node_status import STARTUP_S
 from tests.metered_node import MeteredNode
 
@@ -27,6 +29,18 @@ def test_a_starting_node_waits_for_its_shards_for_a_limited_time() -> None:
     assert not node.status.is_healthy()
     node.clock.advance(STARTUP_S)
     assert node.status.is_healthy()
+
+
+def test_a_replacement_is_not_ready_until_the_node_that_it_replaces_is_removed() -> None:
+    node = MeteredNode()
+    node.serve()
+    roster = node.status.roster
+    old = NodeRecord(98, 99, roster.own.name, state=State.LEAVING, successor=roster.own.id)
+    roster.directory = roster.directory.with_nodes(old)
+    assert not node.status.ready
+    assert f"taking over the votes of the former {old.name}" in node.status.peer_problems()[0]
+    roster.directory = roster.directory.with_nodes(replace(old, state=State.REMOVED))
+    assert node.status.ready
 
 
 def test_members_include_the_replicas_of_shards_that_splits_created() -> None:

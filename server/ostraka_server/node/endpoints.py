@@ -56,7 +56,7 @@ class MachinePorts:
         if certificates is not None:
             metric_definitions.show_certificates(self._metrics, certificates)
         self._overview = Overview(node.status, node.surroundings.clients, clock)
-        handlers = pages(self._metrics.exposition, partial(node_problems, node.gateway, node.links.problems))
+        handlers = pages(self._metrics.exposition, partial(node_problems, node.gateway, node.status.peer_problems))
         if config.status_page:
             handlers |= status_page(self._overview.document)
         self._http = HttpServer(handlers, clock, certificates.http if certificates else None)

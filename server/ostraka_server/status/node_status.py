@@ -20,7 +20,7 @@ from ostraka_server.peers.handshake import Handshake
 from ostraka_server.peers.links import Links
 from ostraka_server.shard.group import Group
 from ostraka_server.status.nodes import VoterCount, count_voters, report_nodes
-from ostraka_server.status.readiness import shard_problems
+from ostraka_server.status.readiness import replacement_problems, shard_problems
 from ostraka_server.status.serving import Serving
 
 STARTUP_S = 60.0
@@ -79,7 +79,11 @@ class NodeStatus:
     @property
     def ready(self) -> bool:
         """Whether this node can serve every group and its connections to other nodes work. /readyz lists problems."""
-        return bool(self.groups) and not shard_problems(self.groups) and not self._links.problems()
+        return bool(self.groups) and not shard_problems(self.groups) and not self.peer_problems()
+
+    def peer_problems(self) -> list[str]:
+        """Return the reasons why the other nodes cannot rely on this one if one of them stops."""
+        return [*self._links.problems(), *replacement_problems(self.roster)]
 
     def is_healthy(self) -> bool:
         """Return whether gRPC health checks may report the node as serving.
