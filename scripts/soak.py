@@ -39,6 +39,10 @@ PARTS = (
     _scenario("compaction", "Compacts 1,000,000 revisions under load. Checks latency and reclaimed space."),
     _scenario("upgrade", "Upgrades and downgrades a cluster node by node under load, then finishes the upgrade."),
     _scenario(
+        "replace-nodes",
+        "Replaces a dead, a wiped and a running node under load, five times. Checks linearizability and atomicity.",
+    ),
+    _scenario(
         "splits", "Splits real data into eight shards under load, then kills nodes. Checks linearizability and a dump."
     ),
     _scenario(

@@ -22,6 +22,7 @@ from tests.e2e.compaction import compacts_under_load
 from tests.e2e.idle import idle
 from tests.e2e.kills import Victims, kill_rounds
 from tests.e2e.many_keys import holds_many_keys
+from tests.e2e.membership import replace_every_node
 from tests.e2e.overload import bear_overload
 from tests.e2e.power_loss import survives_power_losses
 from tests.e2e.real_data import load_kill_dump
@@ -48,6 +49,7 @@ PARTS = {
     "compaction": partial(compacts_under_load, revisions=1_000_000),
     "overload": partial(bear_overload, seconds=60),
     "upgrade": partial(rolls, old_level=releases.RELEASED[-1], rounds=3, callers=100),
+    "replace-nodes": partial(replace_every_node, rounds=5, callers=100),
     "splits": partial(splits_and_kills, callers=100, seconds=240, seed=SEED),
     "txns": partial(die_between_steps, callers=30, deaths=80, seed=SEED),
     "clean-clone": partial(clean_clone),

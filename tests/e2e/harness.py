@@ -16,6 +16,7 @@ import socket
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from dataclasses import replace
 from pathlib import Path
 from time import perf_counter
 from typing import Any
@@ -23,7 +24,7 @@ from typing import Any
 import pytest
 
 from ostraka.aio import Client
-from ostraka.cli.dev.plan import HTTP_PORTS, REPLICA_PORTS, node_toml, plan
+from ostraka.cli.dev.plan import HTTP_PORTS, REPLICA_PORTS, Node, node_toml, plan
 from ostraka.cli.dev.ports import HOST
 from ostraka.errors import OstrakaError
 from ostraka.v1.cluster_pb2 import ReplicaStatus, StatusResponse
@@ -34,6 +35,8 @@ GROUP = SHARD = 1
 """The data group and its shard."""
 READY_SECONDS_MAX = 30.0
 POLL_SECONDS = 0.05
+_PORT_DISTANCES = (0, REPLICA_PORTS, HTTP_PORTS, HTTP_PORTS - REPLICA_PORTS)
+"""Two sets of nodes share a port if their base ports differ by one of these."""
 
 
 def tool(name: str) -> str:
@@ -57,14 +60,58 @@ class Cluster:
     """Nodes that know each other. Made by `running`, or by `configured` where a test starts them itself."""
 
     def __init__(self, directory: Path, size: int, wrapper: Wrapper, settings: str, certs: Path | None) -> None:
-        nodes = plan(size, directory, _free_base_port(size), certs)
-        for node in nodes:
-            node.directory.mkdir(parents=True)
-            node.config_file.write_text(f"{node_toml(node, nodes, CLUSTER)}\n{settings}")
         self.directory = directory
-        self.members = {node.name: Member(node, wrapper) for node in nodes}
-        self.endpoints = [node.endpoint for node in nodes]
+        self.members: dict[str, Member] = {}
+        self.former: list[Member] = []
+        """The nodes that are no longer expected to serve. They may still be running."""
         self.ca = None if certs is None else certs / "ca.crt"
+        self._wrapper = wrapper
+        self._settings = settings
+        self._certs = certs
+        self._base_ports: set[int] = set()
+        nodes = self._plan(size)
+        for node in nodes:
+            self._configure(node, node_toml(node, nodes, CLUSTER))
+
+    @property
+    def endpoints(self) -> list[str]:
+        """The client address of each node."""
+        return [member.endpoint for member in self]
+
+    def join(self, name: str, through: Member) -> Member:
+        """Start a node with new ports, and with the address of `through` as its `join` setting.
+
+        The node uses the data directory of that name, which is empty unless `retire` has left one.
+        """
+        member = self.prepare_join(name, through)
+        member.start()
+        return member
+
+    def prepare_join(self, name: str, through: Member | None) -> Member:
+        """Configure a node as `join` does, without starting it. Without `through`, it has only its own address."""
+        (planned,) = self._plan(1)
+        node = replace(planned, name=name, directory=self.directory / name)
+        address = f"{HOST}:{(through.node if through else node).replica_port}"
+        return self._configure(node, f'join = ["{address}"]\n{node_toml(node, (), CLUSTER)}')
+
+    def retire(self, name: str) -> Member:
+        """Stop counting a node as part of the cluster, and return it. Its process and files are left alone."""
+        self.former.append(self.members.pop(name))
+        return self.former[-1]
+
+    def _plan(self, size: int) -> list[Node]:
+        """Plan nodes on ports that this cluster has never used."""
+        while (base_port := _free_base_port(size)) in self._base_ports:
+            pass
+        self._base_ports |= {base_port + sign * offset for sign in (-1, 1) for offset in _PORT_DISTANCES}
+        return plan(size, self.directory, base_port, self._certs)
+
+    def _configure(self, node: Node, text: str) -> Member:
+        assert node.name not in self.members, f"the cluster already has a node named {node.name}"
+        node.directory.mkdir(parents=True, exist_ok=True)
+        node.config_file.write_text(f"{text}\n{self._settings}")
+        self.members[node.name] = Member(node, self._wrapper)
+        return self.members[node.name]
 
     def __getitem__(self, name: str) -> Member:
         return self.members[name]
@@ -151,11 +198,11 @@ def configured(
     try:
         yield cluster
     except BaseException as error:
-        for member in cluster:
+        for member in (*cluster.former, *cluster):
             error.add_note(member.log_tail())
         raise
     finally:
-        for member in cluster:
+        for member in (*cluster.former, *cluster):
             member.kill()
 
 

@@ -48,16 +48,16 @@ async def rolls(directory, old_level, rounds, callers, records_max=None, *, shor
             mixed.ostraka(old, "load", str(directory / "cities.jsonl"))
             for number, release in enumerate((TODAY, old) * rounds):
                 before = mixed.snapshots()
-                async with _callers(cluster, str(number), callers, old, told):
+                async with callers_of_both_releases(cluster, str(number), callers, old, told):
                     await mixed.become(release)
                     mixed.hold_the_cities(release)
-                await mixed.agree()
+                await replicas_agree(cluster, client)
                 assert mixed.snapshots() > before or not short_log, "nobody took a snapshot"
-            async with _callers(cluster, "last", callers, old, told):
+            async with callers_of_both_releases(cluster, "last", callers, old, told):
                 await mixed.become(TODAY)
                 await mixed.finish(old, old_level)
                 mixed.hold_the_cities(old)
-            await mixed.agree()
+            await replicas_agree(cluster, client)
     assert set(told[-1]["completed"]) == FEATURES
     if old_level > Level.FIRST:
         assert all(set(each["completed"]) == FEATURES and not each["rejected"] for each in told)
@@ -82,7 +82,7 @@ class _Mixed:
         """Replace one by one, the leader last. The first is killed, the others are stopped."""
         leader = await self._cluster.leader(self._client)
         for number, member in enumerate(sorted(self._cluster, key=lambda each: each is leader)):
-            await _end_node(member, signal.SIGTERM if number else signal.SIGKILL)
+            await end_node(member, signal.SIGTERM if number else signal.SIGKILL)
             await self._start(member, release)
 
     async def finish(self, old, old_level):
@@ -97,7 +97,7 @@ class _Mixed:
         await until(raised, f"the highest feature level on {member.name}")
         if old_level == HIGHEST:
             return
-        await _end_node(member, signal.SIGTERM)
+        await end_node(member, signal.SIGTERM)
         before = _stores(member)
         refusal = run(*old, sys.executable, "-m", "ostraka_server", "--config", str(member.node.config_file))
         assert refusal.returncode == REFUSED, refusal.stderr
@@ -125,19 +125,21 @@ class _Mixed:
         self.ostraka(release, "dump", "--prefix=city/", str(dumped))
         assert filecmp.cmp(loaded, dumped, shallow=False), f"{dumped} differs from {loaded}"
 
-    async def agree(self):
-        """Whoever applied the entries, the replicas of each group come to the same state."""
 
-        async def same():
-            statuses = [await self._client.status(member.endpoint) for member in self._cluster]
-            replicas = [replica for status in statuses for replica in status.replicas]
-            states = {(replica.group, replica.applied_slot, replica.state_digest) for replica in replicas}
-            return len(states) == len(statuses[0].replicas)
+async def replicas_agree(cluster, client):
+    """Wait until all replicas of each group have applied the same entries and have the same state digest."""
 
-        await until(same, "all replicas in the same state")
+    async def same():
+        statuses = [await client.status(member.endpoint) for member in cluster]
+        replicas = [replica for status in statuses for replica in status.replicas]
+        states = {(replica.group, replica.applied_slot, replica.state_digest) for replica in replicas}
+        return all(len(states) == len(status.replicas) for status in statuses)
+
+    await until(same, "all replicas in the same state")
 
 
-async def _end_node(member, how):
+async def end_node(member, how):
+    """Send SIGTERM or SIGKILL to a node, and check its exit code."""
     member.signal(how)
 
     async def ended():
@@ -154,7 +156,7 @@ def _stores(member):
 
 
 @asynccontextmanager
-async def _callers(cluster, name, count, old, told):
+async def callers_of_both_releases(cluster, name, count, old, told):
     """Callers with the SDKs of both releases, while this is entered. What came of their calls is added to `told`."""
     sdks = {f"{name} old": old, f"{name} today": TODAY}
     started = [await _start_callers(cluster, each, count // 2, release) for each, release in sdks.items()]
