@@ -93,6 +93,11 @@ class Cluster:
         """Return the command line of a load generator for this cluster."""
         return [*self.system.load, f"--endpoints={self.endpoints}", *options]
 
+    def fill(self, keys: int) -> None:
+        """Put each key of a load once."""
+        load = ("--mix=get", f"--keys={keys}", "--callers=500", "--processes=2", "--seconds=0.1", "--json")
+        subprocess.run(self.load_command(*load), cwd=self.system.root, stdout=subprocess.DEVNULL, check=True)
+
     def run(self, trial: Trial, *options: str) -> Figures:
         """Run a load, with extra `options` for the generator. Raises CalledProcessError if no request succeeded."""
         command = self.load_command(*trial.options(), *options)

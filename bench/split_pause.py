@@ -11,7 +11,6 @@ import asyncio
 import json
 import shutil
 import statistics
-import subprocess
 import sys
 import tempfile
 from collections.abc import Coroutine
@@ -81,7 +80,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="ostraka-split-") as temporary, asyncio.Runner() as runner:
         filled, copy = Path(temporary) / "filled", Path(temporary) / "copy"
         with clusters.running(clusters.ostraka(), filled) as cluster:
-            _fill(cluster, options.keys)
+            cluster.fill(options.keys)
         for _ in range(options.rounds):
             shutil.copytree(filled, copy)
             with clusters.running(clusters.ostraka(), copy) as cluster:
@@ -98,12 +97,6 @@ def main() -> None:
         "splits took ms": took,
     }
     print(json.dumps(figures))
-
-
-def _fill(cluster: Cluster, keys: int) -> None:
-    """Put each key once."""
-    load = ("--mix=get", f"--keys={keys}", "--callers=500", "--processes=2", "--seconds=0.1", "--json")
-    subprocess.run(cluster.load_command(*load), cwd=cluster.system.root, stdout=subprocess.DEVNULL, check=True)
 
 
 if __name__ == "__main__":

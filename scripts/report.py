@@ -36,6 +36,7 @@ PARTS = (
     Part("cost", "bench.cost", "Measures the CPU time per request."),
     Part("shards", "bench.shards_compare", "Compares the throughput of four shards with that of one."),
     Part("split-pause", "bench.split_pause", "Measures how long a split pauses writes."),
+    Part("replace-node", "bench.replace_node", "Measures the replacement of a node that holds 1,000,000 keys."),
     Part("txns-speed", "bench.txns_compare", "Compares cross-shard with single-shard transactions."),
     Part("locks", "bench.locks_compare --json", "Compares locks with those of redis-py."),
     Part("leases", "bench.leases --json", "Measures the cost of 100,000 leases."),
