@@ -5,7 +5,7 @@ x-hardened: &hardened
   read_only: true
   cap_drop: [ALL]
   security_opt: [no-new-privileges:true]
-  # Restarts are limited because a node that exits with code 2 or 4 needs an operator. After a reboot, run `docker compose up` again.
+  # Restarts are limited because a node that exits with code 2 or 4 is misconfigured or was removed. After a reboot, run `docker compose up` again.
   restart: on-failure:5
   logging: {driver: json-file, options: {max-size: 10m, max-file: "3"}}
 
@@ -24,6 +24,7 @@ x-node: &node
 x-cluster: &cluster
   OSTRAKA_CLUSTER: compose
   OSTRAKA_MEMBERS: n1=n1:7501/n1:7401, n2=n2:7501/n2:7401, n3=n3:7501/n3:7401
+  OSTRAKA_PLACEMENT_ADMIT: auto # A node whose volume was removed rejoins as its own replacement.
 
 services:
   # Issues new certificates on each `up`, which running nodes reload automatically. The CA keys stay in a separate volume.

@@ -40,7 +40,7 @@ metadata: {name: ostraka-client-ca}
 spec:
   ca: {secretName: ostraka-client-ca}
 ---
-# All pods share one certificate. They use the same template, so with one Secret per node, every pod would still mount all three keys.
+# All pods share one certificate. They use the same template, so with one Secret per node, every pod would still mount all keys.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata: {name: ostraka-node}
@@ -51,10 +51,16 @@ spec:
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
   usages: [digital signature, server auth, client auth]
   dnsNames:
-    # Nodes authenticate each other by these names.
+    # Nodes authenticate each other by these names. The unused ones allow the StatefulSet to grow; add more if you need them.
     - ostraka-0
     - ostraka-1
     - ostraka-2
+    - ostraka-3
+    - ostraka-4
+    - ostraka-5
+    - ostraka-6
+    - ostraka-7
+    - ostraka-8
     # Clients connect by these names, to a pod or to the client Service. Prometheus verifies ostraka-client.
     - "*.ostraka.ostraka.svc"
     - ostraka-client.ostraka.svc

@@ -1,4 +1,4 @@
-# A headless Service, which gives each pod a stable DNS name.
+# A headless Service, which gives each pod a stable DNS name. Its own name resolves to all pods, and new pods join through it.
 apiVersion: v1
 kind: Service
 metadata: {name: ostraka, labels: {app.kubernetes.io/name: ostraka}}

@@ -3,7 +3,7 @@ kind: StatefulSet
 metadata: {name: ostraka, labels: {app.kubernetes.io/name: ostraka}}
 spec:
   serviceName: ostraka
-  replicas: 3 # Do not change this. Membership is fixed by OSTRAKA_MEMBERS.
+  replicas: 3 # The first start needs 3. To change the number later, see "Change the number of pods" in ../README.md.
   # A pod is not ready without a quorum, so OrderedReady would wait forever for the first pod.
   podManagementPolicy: Parallel
   # With Parallel, RollingUpdate can delete a pod while another is down, and it ignores the PodDisruptionBudget. That loses the quorum.
@@ -46,6 +46,11 @@ spec:
             - {name: OSTRAKA_ADVERTISE_CLIENT, value: $(OSTRAKA_NODE).ostraka.$(NAMESPACE).svc:7401}
             - {name: OSTRAKA_ADVERTISE_REPLICA, value: $(OSTRAKA_NODE).ostraka.$(NAMESPACE).svc:7501}
             - {name: OSTRAKA_ADVERTISE_HTTP, value: $(OSTRAKA_NODE).ostraka.$(NAMESPACE).svc:9401}
+            # A pod with an empty volume is admitted automatically. It replaces the former node of the same name, if there is one.
+            - {name: OSTRAKA_PLACEMENT_ADMIT, value: auto}
+            # Create this ConfigMap after the first start. From then on, pods with empty volumes never form a new cluster.
+            - {name: OSTRAKA_JOIN, valueFrom: {configMapKeyRef: {name: ostraka-formed, key: join, optional: true}}}
+            # The pods that form the cluster at the first start. Do not list further pods here.
             - name: OSTRAKA_MEMBERS
               value: >-
                 ostraka-0=ostraka-0.ostraka.$(NAMESPACE).svc:7501/ostraka-0.ostraka.$(NAMESPACE).svc:7401,
@@ -55,6 +60,8 @@ spec:
             - {name: client, containerPort: 7401}
             - {name: replica, containerPort: 7501}
             - {name: http, containerPort: 9401}
+          # A pod that is joining or copying data is alive but not ready. It is not restarted, however long the copy takes, and it
+          # reaches the other pods through the headless Service, which includes pods that are not ready.
           readinessProbe:
             httpGet: {path: /readyz, port: http, scheme: HTTPS}
             periodSeconds: 5

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -10,6 +11,7 @@ from dataclasses import dataclass
 from tests.deploy.container import Container
 from tests.e2e.harness import until
 
+READY_SECONDS_MAX = 60
 STOP_SECONDS_MAX = 20
 
 
@@ -24,22 +26,47 @@ class Node:
     """A command of `asking` that succeeds once the node is ready."""
 
 
+class Running:
+    """The processes of a cluster. Any that remain are killed when `stack` is closed."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        self._stack = stack
+        self._nodes: list[tuple[Node, subprocess.Popen[bytes]]] = []
+
+    def start(self, *nodes: Node) -> None:
+        self._nodes += [(node, self._stack.enter_context(node.container.running(*node.start))) for node in nodes]
+
+    def kill(self, node: Node) -> None:
+        (process,) = (process for each, process in self._nodes if each is node)
+        self._nodes.remove((node, process))
+        process.kill()
+        process.wait()
+
+    def until_ready(self) -> None:
+        """Wait until every node is ready. Raises AssertionError if one exits."""
+
+        async def are_ready() -> bool:
+            ended = sum(process.poll() is not None for _, process in self._nodes)
+            assert not ended, f"{ended} of {len(self._nodes)} nodes ended before all were ready"
+            return all(node.asking.run(*node.ready).returncode == 0 for node, _ in self._nodes)
+
+        asyncio.run(until(are_ready, "every node is ready", READY_SECONDS_MAX))
+
+    def stop(self) -> None:
+        """Send SIGTERM to every node. Raises AssertionError unless all exit with code 0."""
+        for _, process in self._nodes:
+            process.terminate()
+        assert [process.wait(STOP_SECONDS_MAX) for _, process in self._nodes] == [0] * len(self._nodes)
+
+
 @contextmanager
-def serving(nodes: Sequence[Node], client: Container) -> Iterator[None]:
-    """A cluster of them, once it has kept what `client` put. AssertionError where it does not get there, or where a
-    node does not end with exit code 0 on SIGTERM afterwards."""
-
-    async def ready() -> bool:
-        ended = sum(process.poll() is not None for process in processes)
-        assert not ended, f"{ended} of {len(nodes)} nodes ended before all were ready"
-        return all(node.asking.run(*node.ready).returncode == 0 for node in nodes)
-
-    with ExitStack() as running:
-        processes = [running.enter_context(node.container.running(*node.start)) for node in nodes]
-        asyncio.run(until(ready, "every node is ready"))
+def serving(nodes: Sequence[Node], client: Container) -> Iterator[Running]:
+    """Start a cluster, and yield it once it has stored the key `greeting` from `client`. Stop it afterwards."""
+    with ExitStack() as stack:
+        running = Running(stack)
+        running.start(*nodes)
+        running.until_ready()
         client.output("ostraka", "put", "greeting", "hello")
         assert client.output("ostraka", "get", "greeting") == "hello\n"
-        yield
-        for process in processes:
-            process.terminate()
-        assert [process.wait(STOP_SECONDS_MAX) for process in processes] == [0] * len(nodes)
+        yield running
+        running.stop()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -75,15 +76,25 @@ class Pods:
         self._image = image
         self._directory = directory
         self.secrets = Secrets(directory / "secrets")
+        self.config_maps: dict[str, Mapping[str, str]] = {}
+        """The ConfigMaps that an operator has created. As in Kubernetes, a container reads them when it is created."""
 
     def names(self) -> list[str]:
         return [f"ostraka-{number}" for number in range(self.spec["replicas"])]
 
-    def domain(self, pod: str) -> str:
-        """The name that the headless Service gives a pod."""
+    def service_domain(self) -> str:
+        """The name of the headless Service, which resolves to every pod, whether it is ready or not."""
         service = named("Service", self.spec["serviceName"])
         assert service["spec"]["clusterIP"] == "None"
-        return f"{pod}.{service['metadata']['name']}.{kustomization()['namespace']}.svc"
+        assert service["spec"]["publishNotReadyAddresses"]
+        return f"{service['metadata']['name']}.{kustomization()['namespace']}.svc"
+
+    def domain(self, pod: str) -> str:
+        """The name that the headless Service gives a pod."""
+        return f"{pod}.{self.service_domain()}"
+
+    def delete_volumes(self, pod: str) -> None:
+        shutil.rmtree(self._directory / pod)
 
     def container(self, pod: str, host: Host) -> Container:
         """With the pod's volumes; new ones where it has had none before."""
@@ -100,6 +111,10 @@ class Pods:
         fields = {"metadata.name": pod, "metadata.namespace": kustomization()["namespace"]}
         found: dict[str, str] = {}
         for each in self.main["env"]:
+            if (key := each.get("valueFrom", {}).get("configMapKeyRef")) is not None:
+                if key["name"] in self.config_maps or not key.get("optional"):
+                    found[each["name"]] = self.config_maps[key["name"]][key["key"]]
+                continue
             text = each.get("value") or fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
             found[each["name"]] = re.sub(r"\$\((\w+)\)", lambda match: found[match[1]], text)
         return found

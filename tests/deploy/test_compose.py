@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -24,11 +25,16 @@ PROMETHEUS = ("--config.file=/etc/prometheus/prometheus.yml", "--storage.tsdb.pa
 """The command of its image, which the file leaves as it is."""
 
 
-def test_its_services_become_a_cluster_that_prometheus_watches(image: Image, tmp_path: Path) -> None:
+def test_its_services_form_a_monitored_cluster_that_survives_a_lost_volume(image: Image, tmp_path: Path) -> None:
     with network(tmp_path, *([name] for name in SERVICES)) as hosts:
         project = compose.Project(image, tmp_path, dict(zip(SERVICES, hosts, strict=True)))
         project.container("certs").output(*project.command("certs"))
-        with serving([_node(project, name) for name in NODES], client=project.container("n1")):
+        nodes = [_node(project, name) for name in NODES]
+        with serving(nodes, client=project.container("n1")) as running:
+            running.kill(nodes[1])
+            shutil.rmtree(tmp_path / "n2")
+            running.start(_node(project, "n2"))
+            running.until_ready()
             project.container("n1").output(*image.healthcheck)
             _watch(project, tmp_path)
 

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import re
 import subprocess
+from contextlib import ExitStack
 from pathlib import Path
 
 import kubernetes_validate
@@ -52,6 +55,70 @@ def test_its_pods_become_a_cluster_that_prometheus_scrapes(image: Image, tmp_pat
             assert containers[0].run(*_probe(pods, names[2], "livenessProbe")).returncode == 0
             assert containers[0].run(*READY_CHECK).returncode == 0
             _scrape(pods, hosts[0], tmp_path)
+
+
+@pytest.mark.e2e
+def test_a_pod_without_its_volume_replaces_itself_and_a_further_pod_joins(image: Image, tmp_path: Path) -> None:
+    pods = kubernetes.Pods(image, tmp_path)
+    names = [*pods.names(), "ostraka-3"]
+    with network(tmp_path, *([name, pods.domain(name), pods.service_domain()] for name in names)) as hosts:
+
+        def create(number: int) -> Node:
+            container = pods.container(names[number], hosts[number])
+            return Node(container, pods.command(), container, _probe(pods, names[number]))
+
+        def listed() -> list[tuple[str, str, int]]:
+            report = json.loads(client.output("ostraka", "node", "list", "--json"))
+            return sorted((node["node"], node["state"], node["votes"]) for node in report["nodes"])
+
+        founders = [create(number) for number in range(3)]
+        client = founders[2].container
+        with serving(founders, client) as running:
+            running.kill(founders[0])  # The ConfigMap does not exist yet.
+            pods.delete_volumes(names[0])
+            running.start(create(0))
+            running.until_ready()
+            # The disruption budget now permits an eviction, so the replacement must already have all votes.
+            running.kill(founders[1])
+            assert client.output("ostraka", "--timeout=20", "get", "greeting") == "hello\n"
+
+            pods.config_maps.update(_documented_config_map())
+            pods.delete_volumes(names[1])
+            running.start(create(1), create(3))
+            running.until_ready()
+            assert [each for each in listed() if each[1] == "active"] == [
+                (name, "active", votes) for name, votes in zip(names, (2, 2, 2, 0), strict=True)
+            ]
+
+
+@pytest.mark.e2e
+def test_pods_without_volumes_stay_alive_and_form_no_second_cluster(image: Image, tmp_path: Path) -> None:
+    pods = kubernetes.Pods(image, tmp_path)
+    pods.config_maps.update(_documented_config_map())
+    names = pods.names()
+    with (
+        network(tmp_path, *([name, pods.domain(name), pods.service_domain()] for name in names)) as hosts,
+        ExitStack() as stack,
+    ):
+        containers = [pods.container(name, host) for name, host in zip(names, hosts, strict=True)]
+        for container in containers:
+            stack.enter_context(container.running(*pods.command()))
+
+        async def has_met_the_others() -> bool:
+            reason = containers[0].run(*READY_CHECK).stderr
+            return all(f"node {name} does not belong to a running cluster" in reason for name in names[1:])
+
+        asyncio.run(until(has_met_the_others, "the first pod reports that the others have no cluster either"))
+        for name in names:
+            assert containers[0].run(*_probe(pods, name, "livenessProbe")).returncode == 0
+            assert containers[0].run(*_probe(pods, name)).returncode != 0
+
+
+def _documented_config_map() -> dict[str, dict[str, str]]:
+    """Return the ConfigMap that the README tells an operator to create after the first start."""
+    readme = (kubernetes.DIRECTORY.parent / "README.md").read_text()
+    ((name, key, value),) = re.findall(r"--namespace ostraka create configmap (\S+) --from-literal (\w+)=(\S+)", readme)
+    return {name: {key: value}}
 
 
 def test_the_pod_monitor_matches_the_scrape_configuration() -> None:
