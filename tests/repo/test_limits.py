@@ -18,6 +18,8 @@ from ostraka_server.machine import sessions
 from ostraka_server.machine.lease import leases, locks
 from ostraka_server.machine.mvcc import deleting
 from ostraka_server.machine.txn import evaluation as transaction
+from ostraka_server.peers import applicants
+from ostraka_server.placement import moves
 from ostraka_server.shard import proposals
 from tests.repo import sources
 
@@ -39,6 +41,8 @@ FIXED_LIMITS = {
     "SESSIONS_MAX": sessions.SESSIONS_MAX,
     "SESSIONS_BYTES_MAX": sessions.SESSIONS_BYTES_MAX,
     "SESSION_ANSWER_BYTES_MAX": sessions.SESSION_ANSWER_BYTES_MAX,
+    "APPLICANTS_MAX": applicants.APPLICANTS_MAX,
+    "CONCURRENT_MOVES_MAX": moves.CONCURRENT_MOVES_MAX,
     "UNANSWERED_CALLS_MAX": connection.UNANSWERED_CALLS_MAX,
     "QUEUED_BYTES_MAX": connection.QUEUED_BYTES_MAX,
     "COMMAND_BYTES_MAX": connection.COMMAND_BYTES_MAX,
