@@ -24,6 +24,8 @@ BAD_REQUESTS: list[tuple[Request, Cause, str]] = [
     (lambda c: c.replace("", "n4"), Cause.INVALID, "a node name is missing"),
     (lambda c: c.remove([]), Cause.INVALID, "a node name is missing"),
     (lambda c: c.remove(["n1", "n1"]), Cause.INVALID, "more than once"),
+    (lambda c: c.add("n" * 100_000), Cause.INVALID, "is not a valid node name"),
+    (lambda c: c.replace("n1", "n4\n"), Cause.INVALID, "is not a valid node name"),
     (lambda c: c.add("n9"), Cause.NOT_READY, "`ostraka serve --node n9 --join n1:7501`"),
     (lambda c: c.add("n1"), Cause.CONFLICT, "the name n1 is taken"),
     (lambda c: c.add("n2"), Cause.CONFLICT, "run `ostraka node replace n2`"),
@@ -50,7 +52,7 @@ def test_a_bad_request_is_rejected_with_its_remedy(request_: Request, cause: Cau
     model.start("small", free_bytes=2999)
     rejected = rejection(model, request_)
     assert rejected.cause is cause
-    assert text in str(rejected)
+    assert text in str(rejected)[:500]
 
 
 def test_the_last_node_cannot_be_removed_but_the_learner_of_two_nodes_can() -> None:

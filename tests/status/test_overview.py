@@ -11,6 +11,7 @@ import pytest
 from ostraka.v1 import kv_pb2, lock_pb2
 from ostraka.v1.cluster_pb2 import CallSample, StatusResponse
 from ostraka.v1.exchange_pb2 import Command, Error
+from ostraka_server.cluster.survey import STARTING_S
 from ostraka_server.levels import HIGHEST
 from ostraka_server.membership.directory import Contact, NodeRecord
 from ostraka_server.membership.roster import Applicant
@@ -52,7 +53,11 @@ def test_the_first_request_after_a_pause_reports_the_current_state() -> None:
         for response, state, problems in [
             (StatusResponse(ready=True).SerializeToString(), "serving", []),
             (Error(code=4, message="timed out"), "silent", ["n2 is not responding."]),
-            (StatusResponse(ready=False).SerializeToString(), "starting", ["n2 is not ready."]),
+            (
+                StatusResponse(ready=False).SerializeToString(),
+                "starting",
+                ["n2 is not ready, because it is copying data."],
+            ),
         ]:
             wire.answer = response
             found = await overview.document()
@@ -85,6 +90,8 @@ def test_pending_nodes_voters_and_blocked_moves_are_shown_and_counted() -> None:
     node.serve()
     node.roster.adopt(node.roster.directory.with_nodes(NodeRecord(21, 20, "n2"), NodeRecord(31, 30, "n3")))
     node.roster.applicants["n4"] = Applicant(NodeRecord(41, 40, "n4"), "its release is too old")
+    assert document(node)["moves"][1]["waits_for"].startswith("node n2 is starting")
+    node.clock.advance(STARTING_S)
     found = document(node)
     assert [(each["membership"], each["votes"]) for each in found["nodes"]] == [("active", 2), *[("active", 0)] * 2]
     assert [(each["node"], each["problem"]) for each in found["pending"]] == [("n4", "its release is too old")]
@@ -94,6 +101,15 @@ def test_pending_nodes_voters_and_blocked_moves_are_shown_and_counted() -> None:
     assert [node.value("ostraka_nodes", state=state) for state in ("pending", "active", "leaving")] == [1, 3, 0]
     assert (node.value("ostraka_moves"), node.value("ostraka_moves_blocked")) == (2, 2)
     assert node.of_group("ostraka_group_", "voters", "live_voters") == {"voters": 1, "live_voters": 1}
+
+
+def test_a_connected_node_that_stays_silent_after_its_start_is_unreachable() -> None:
+    node = MeteredNode()
+    node.serve()
+    with_a_second_node(node, Wire())
+    assert (node.status.nodes().nodes[1].reachable, node.status.nodes().settled) == (True, False)
+    node.clock.advance(STARTING_S)
+    assert not node.status.nodes().nodes[1].reachable
 
 
 def test_a_cluster_that_is_not_formed_says_so() -> None:

@@ -15,7 +15,7 @@ from ostraka_server.cluster.leader_tasks import Task, run_while_leading
 from ostraka_server.cluster.node_changes import NodeChanges
 from ostraka_server.cluster.placer import Placer
 from ostraka_server.cluster.splitter import Splitter
-from ostraka_server.cluster.survey import survey
+from ostraka_server.cluster.survey import Survey
 from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.config import Config
 from ostraka_server.gateway.routing import SYSTEM_GROUP
@@ -46,7 +46,7 @@ class ControlPlane:
         `clients` connects to the client ports of the other nodes.
         """
         system = replicas.groups[SYSTEM_GROUP]
-        self.view = partial(survey, roster, board, replicas.notices, peers.is_reachable)
+        self.view = Survey(roster, board, replicas.notices, peers.is_reachable, clock).view
         """Returns this node's current view of all nodes and groups."""
         store = DirectoryStore(system, roster, clock)
         changes = NodeChanges(store, roster, self.view, clock)

@@ -1,4 +1,4 @@
-"""Carries out what the node directory asks for: requests the moves that are due, and then removes the leaving nodes."""
+"""Executes the changes in the node directory: requests the moves that are due, and then removes the leaving nodes."""
 
 from __future__ import annotations
 

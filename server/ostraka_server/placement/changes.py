@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 
+from ostraka_server.config.parsers import parse_name
 from ostraka_server.membership.directory import Directory, NodeId, NodeRecord, State
 from ostraka_server.membership.roster import Applicant
 from ostraka_server.placement.moves import PlannedMove, lack_of_space, no_quorum, plan
@@ -94,8 +95,8 @@ class Changes:
 
     def replace(self, old_name: str, new_name: str = "") -> Change:
         """Admit the pending node `new_name`, which defaults to `old_name`, as the successor of the node `old_name`."""
-        _require_names([old_name])
         new_name = new_name or old_name
+        _require_names([old_name] if new_name == old_name else [old_name, new_name])
         if (recorded := self._recorded_replacement(old_name, new_name)) is not None:
             return recorded
         old = self._member(old_name)
@@ -155,7 +156,7 @@ class Changes:
             if node.id not in self._view.nodes:
                 free_bytes = self._applicants[node.name].free_bytes
                 notices[node.id] = Notices(free_bytes=_UNKNOWN_SPACE if free_bytes is None else free_bytes)
-        view = View(directory, notices)
+        view = View(directory, notices, self._view.starting)
         moves = plan(view)
         if records:
             warnings = [*warnings, *_resilience_warnings(view, moves)]
@@ -222,7 +223,7 @@ class Changes:
         return replace(applicant.record, state=State.ACTIVE, successor=0)
 
     def _require_no_other_change(self, nodes: Iterable[NodeRecord]) -> None:
-        """Reject a change while a node is leaving, unless it only gives up on the successor of such a node."""
+        """Reject a change while a node is leaving, unless it only replaces or removes the successor of such a node."""
         leaving = self._leaving
         if not leaving or all(n.state is State.ACTIVE and any(n.id == o.successor for o in leaving) for n in nodes):
             return
@@ -280,9 +281,19 @@ def _cannot_move(group: int, obstacle: str) -> Rejection:
 def _require_names(names: Sequence[str]) -> None:
     if not names or not all(names):
         raise Rejection(Cause.INVALID, "a node name is missing: pass the name of each node")
+    for name in names:
+        if not _is_valid(name):  # The message has only the start of the name, because gRPC limits the size of errors.
+            raise Rejection(Cause.INVALID, f"{name[:80]!r} is not a valid node name: see `ostraka node list`")
     name, count = Counter(names).most_common(1)[0]
     if count > 1:
         raise Rejection(Cause.INVALID, f"node {name!r} is named more than once: name each node once")
+
+
+def _is_valid(name: str) -> bool:
+    try:
+        return parse_name(name) == name
+    except ValueError:
+        return False
 
 
 def _resilience_warnings(view: View, moves: Sequence[PlannedMove]) -> list[str]:

@@ -42,7 +42,9 @@ class PlannedMove:
         """Why the move is not making progress, or "" if it is. The text does not name the group."""
         if self.obstacle:
             return self.obstacle
-        return self.group.newest.move_waits_for or ("the election of a leader" if self.group.leader is None else "")
+        if awaited := self.group.newest.move_waits_for:
+            return f"the leader is waiting for {awaited}"
+        return "a leader is being elected" if self.group.leader is None else ""
 
 
 def plan(view: View) -> list[PlannedMove]:
@@ -52,7 +54,7 @@ def plan(view: View) -> list[PlannedMove]:
 
 
 def due_moves(view: View, planned: Iterable[PlannedMove]) -> list[Move]:
-    """Return the requests for those planned moves that the leaders of their groups can carry out now.
+    """Return the requests for those planned moves that the leaders of their groups can perform now.
 
     A move that waits at its leader does not count towards the limit, so that it cannot hold up other groups.
     """
@@ -83,7 +85,7 @@ def due_removals(view: View) -> list[NodeRecord]:
 
 def is_settled(view: View, planned: Iterable[PlannedMove]) -> bool:
     """Return whether no node is leaving, no move remains, and every live node has a current copy of every group."""
-    if any(planned) or view.directory.in_state(State.LEAVING) or not view.is_complete:
+    if any(planned) or view.starting or view.directory.in_state(State.LEAVING) or not view.is_complete:
         return False
     return all(group.is_current(node) for group in view.groups.values() for node in view.live)
 
@@ -151,6 +153,8 @@ class _Planner:
 
     def _why_unusable(self, node: NodeRecord) -> str:
         """Return why a node cannot take over a vote now, or "" if it can."""
+        if node.id in self._view.starting:
+            return f"node {node.name} is starting, which takes a few seconds"
         if node.id not in self._view.live:
             return f"node {node.name} is unreachable: start that node, or replace it"
         missing = sum(group.newest.store_bytes for group in self._view.groups.values() if _lacks(group, node.id))

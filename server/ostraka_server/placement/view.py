@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from ostraka_server.membership.directory import Directory, NodeId, NodeRecord
@@ -54,14 +54,21 @@ class GroupView:
 class View:
     """The state of the cluster as one node sees it at one point in time."""
 
-    def __init__(self, directory: Directory, notices: Mapping[NodeId, Notices]) -> None:
-        """Combine a directory with the current notices of each node that is in contact with this one."""
+    def __init__(
+        self, directory: Directory, notices: Mapping[NodeId, Notices], recent: Collection[NodeId] = ()
+    ) -> None:
+        """Combine a directory with the current notices of each node that is in contact with this one.
+
+        `recent` has the nodes that were admitted only moments ago.
+        """
         self.directory = directory
         self.nodes = {node.id: node for node in directory.nodes}
         self.occupants = {node.name: node for node in directory.admitted}
         """The node that uses each name. A node whose name has passed to its replacement can no longer connect."""
         self.live = {node.id: notices[node.id] for node in self.occupants.values() if node.id in notices}
         """The notices of the live nodes."""
+        self.starting = {node.id for node in self.occupants.values() if node.id in recent} - self.live.keys()
+        """The new nodes that are not expected to send notices yet."""
         by_group: defaultdict[int, dict[NodeId, Notice]] = defaultdict(dict)
         for node, posted in self.live.items():
             for notice in posted.replicas:

@@ -49,8 +49,6 @@ def report_nodes(view: View, applicants: Iterable[Applicant], is_reachable: Call
         node.votes = votes[record.id]
         node.copies = sum(group.is_current(record.id) for group in view.groups.values())
         node.copied_bytes, node.total_bytes = view.progress(record.id)
-        if node.reachable and directory.version and node.copies < len(view.groups):
-            response.settled = False  # A node that has just been admitted is connected before it sends notices.
         response.nodes.append(node)
     for applicant in applicants:
         if applicant.record.id not in view.nodes:
@@ -64,8 +62,13 @@ def report_nodes(view: View, applicants: Iterable[Applicant], is_reachable: Call
 
 
 def _reachable(view: View, is_reachable: Callable[[str], bool]) -> set[NodeId]:
-    """Return the connected nodes. Unlike `View.live`, they include nodes of earlier releases, which send no notices."""
-    return {node.id for name, node in view.occupants.items() if is_reachable(name)}
+    """Return the nodes that are in contact with this one.
+
+    A frozen node keeps its connections, so a node must also send notices, unless it is starting or may run an earlier
+    release.
+    """
+    connected = {node.id for name, node in view.occupants.items() if is_reachable(name)}
+    return connected & {*view.live, *view.starting} if view.directory.version else connected
 
 
 def _describe(record: NodeRecord, state: pb.Node.State.ValueType) -> pb.Node:

@@ -60,7 +60,7 @@ class Overview:
         return {
             "cluster": self._status.cluster_name,
             "node": self._status.name,
-            "problems": list(self._problems(members, responses, shards)),
+            "problems": list(self._problems(members, responses, shards, report)),
             "nodes": [self._node(each, responses[each.node]) | _membership(each.node, report) for each in members],
             "pending": [_pending(node) for node in report.nodes if node.state == Node.PENDING],
             "moves": [_move(move) for move in report.moves],
@@ -92,7 +92,7 @@ class Overview:
         return entry | {"state": "silent" if member.reachable else "unreachable", "samples": []}
 
     def _problems(
-        self, members: Iterable[Member], responses: Statuses, shards: Iterable[dict[str, Any]]
+        self, members: Iterable[Member], responses: Statuses, shards: Iterable[dict[str, Any]], report: NodesResponse
     ) -> Iterator[str]:
         """Yield a sentence for each problem that needs an operator's attention."""
         for member in members:
@@ -102,7 +102,8 @@ class Overview:
             elif status is None:
                 yield f"{member.node} is not responding."
             elif not status.ready:
-                yield f"{member.node} is not ready."
+                cause = ", because it is copying data" if _membership(member.node, report).get("copying") else ""
+                yield f"{member.node} is not ready{cause}."
         for shard in shards:
             if not shard["leader"]:
                 yield f"Shard {shard['shard']} has no leader, so its keys cannot be written."

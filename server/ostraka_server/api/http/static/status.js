@@ -144,7 +144,8 @@ function behind(shard) {
 }
 
 function showChanges({ nodes, pending, moves }) {
-  const admit = (name) => `Run: ostraka node ${nodes.some((node) => node.node === name) ? "replace" : "add"} ${name}`;
+  const admit = (name) => (nodes.some((node) => node.node === name)
+    ? `Run "ostraka node replace ${name}".` : `Run "ostraka node add ${name}" or "ostraka node replace OLD ${name}".`);
   rows("pending", pending, (node) => node.node, (node) => [
     [node.node, "name"], [node.address, "name"], [node.zone, "name"], node.problem ? [`Rejected: ${node.problem}`, "prose bad"] : [admit(node.node), "prose"],
   ]);
