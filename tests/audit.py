@@ -28,7 +28,7 @@ PASSING: Mapping[str, Set[str]] = {
     "Lease": {"due_ms"},
     "Locks": {"_touched", "changes"},
     "Reader": {"_directory", "_opened"},
-    "Acceptor": {"promised_durably"},
+    "Acceptor": {"promised_durably", "_marked_through"},
 }
 """Fields by class: what has changed since something was written or told, what was counted since the process began,
 places in a queue that may be out of date, and open files."""

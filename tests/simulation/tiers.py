@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from tests.simulation.protocol.tier import ProtocolTier
+from tests.simulation.stack.members_tier import MembersTier
 from tests.simulation.stack.spread import SpreadTier
 from tests.simulation.stack.tier import LeasesTier, LocksTier, ShardsTier, StackTier, TxnsTier
 from tests.simulation.stack.withholding import Withholding
@@ -19,6 +20,7 @@ TIERS: dict[str, Tier[Any]] = {
         Withholding(TxnsTier()),
         LocksTier(),
         Withholding(LeasesTier()),
+        MembersTier(),
         SpreadTier(),
     )
 }

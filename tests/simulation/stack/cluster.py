@@ -21,6 +21,7 @@ from typing import Any
 from ostraka.aio import Client
 from ostraka.v1.lock_pb2 import LockClient
 from ostraka_server.config import Address, Config, History, Limits, Log, Member, Paxos, Store
+from ostraka_server.membership.directory import State
 from ostraka_server.shard.group import Group
 from tests.simulation.clock import Clock
 from tests.simulation.network import Conditions
@@ -144,6 +145,7 @@ class Cluster:
         """Called with each host that is added after the founders, before it starts."""
         of = tuple(of)
         self.watch = Watch(trace)
+        self._founders = len(of)
         self._timeline = timeline
         self._seed = seed
         self._observer = self._process("observer")
@@ -169,6 +171,20 @@ class Cluster:
         return [node for node in self.nodes if node.life is not None]
 
     @property
+    def admitted(self) -> list[Host]:
+        """The hosts in use whose nodes are active or leaving, whether or not they run."""
+        membership = self.watch.membership
+        if not membership.directory.version:
+            return [node for node in self.nodes if node.number <= self._founders]
+        return [node for node in self.nodes if membership.state(node.id) in (State.ACTIVE, State.LEAVING)]
+
+    @property
+    def pending(self) -> list[Host]:
+        """The hosts in use whose nodes have never been admitted."""
+        joined = [node for node in self.nodes if node.number > self._founders]
+        return [node for node in joined if self.watch.membership.state(node.id) is None]
+
+    @property
     def serving(self) -> Iterator[bool]:
         """Of each node, whether its groups are there."""
         return (node.serves for node in self.nodes)
@@ -192,8 +208,8 @@ class Cluster:
         return [node for node in self.nodes if node.serves and node is not self.must_lead]
 
     def groups(self, number: int) -> list[Group]:
-        """A group's replicas on all nodes that serve."""
-        served = [node.up.replicas.groups for node in self.nodes if node.serves]
+        """A group's replicas on all admitted nodes that serve."""
+        served = [node.up.replicas.groups for node in self.admitted if node.serves]
         return [groups[number] for groups in served if number in groups]
 
     @property
@@ -206,6 +222,10 @@ class Cluster:
     async def sleep(self, seconds: float) -> None:
         """Let time pass."""
         await self._observer.clock.sleep(seconds)
+
+    def after(self, seconds: float, call: Callable[[], object]) -> None:
+        """Schedule a call outside of any process."""
+        self._timeline.after(seconds, call)
 
     async def until(self, done: Callable[[], bool], within_s: float) -> None:
         """Let time pass until `done` holds, which must be within so many seconds."""
@@ -223,7 +243,7 @@ class Cluster:
 
     async def until_level(self, within_s: float = 10.0) -> None:
         """Let time pass until all replicas have applied the same slots, to the same state."""
-        await self.until(lambda: all(node.serves for node in self.alive), within_s)
+        await self.until(lambda: all(node.serves for node in self.admitted if node.life is not None), within_s)
         for number in self.group_numbers:
             await self.until(lambda n=number: len({g.machine.applied_slot for g in self.groups(n)}) == 1, within_s)  # type: ignore[misc]
             assert len({group.machine.digest for group in self.groups(number)}) == 1
@@ -236,7 +256,7 @@ class Cluster:
         process = self._process(f"client {number}")
         wire = ClientWire(number, process, self.wires)
         random = Random(f"{self._seed} client {number}")
-        known = endpoints or [node.address for node in self.nodes]
+        known = endpoints or [node.address for node in self.admitted]
         client = SimulatedClient(number, process, wire, known, random, **options)
         self.clients.append(client)
         self.on_client(client)

@@ -31,6 +31,7 @@ class Lasting:
         if Fault.SLUGGISH in plan.lasting:
             trace.count(Fault.SLUGGISH)
             self._slow_down(plan.sluggish_s)
+            self._cluster.host_listeners.append(lambda host: host.slow_down(plan.sluggish_s * self._going))
         if Fault.FEW_HEAR in plan.lasting:
             self._choose_hearers()
         for fault in (Fault.SHORT_LOG, Fault.TINY_LIMITS):
@@ -43,7 +44,7 @@ class Lasting:
         self._slow_down(0.0)
 
     def _slow_down(self, busy_s: float) -> None:
-        for host in self._cluster.nodes:
+        for host in (*self._cluster.nodes, *self._cluster.retired):
             host.slow_down(busy_s)
 
     def _choose_hearers(self) -> None:

@@ -11,6 +11,8 @@ from random import Random
 
 SOMETHING_NEW = ""
 """In place of a moment's name."""
+ANYTHING = "*"
+"""Matches every crash point."""
 NEW = 0.25
 """The share of those who die at a moment that the machine has not met before."""
 AGAIN = 0.5
@@ -25,6 +27,8 @@ class Doom:
         """Whether what is not synced is lost with the process."""
         self.met: dict[str, None] = {}
         """All moments that there were."""
+        self.reached = 0
+        """How often any crash point was reached."""
         self._at: str | None = None
         self._passes = 0
         self._again: Random | None = None
@@ -35,9 +39,9 @@ class Doom:
         self._choose(random)
         self._again = random if random.random() < AGAIN else None
 
-    def set(self, moment: str, random: Random, *, loses_power: bool) -> None:
-        """A process is to die when this moment comes, and the next one soon after."""
-        self.loses_power, self._at, self._passes, self._again = loses_power, moment, 1, random
+    def set(self, moment: str, random: Random, *, loses_power: bool, passes: int = 1) -> None:
+        """Crash a process when it reaches this crash point for the Nth time, and the next process soon after."""
+        self.loses_power, self._at, self._passes, self._again = loses_power, moment, passes, random
 
     def spare(self) -> None:
         """Nobody is to die."""
@@ -47,7 +51,8 @@ class Doom:
         """The moment has come; whether the process dies."""
         is_new = moment not in self.met
         self.met[moment] = None
-        if self._at is None or (moment != self._at and not (is_new and self._at == SOMETHING_NEW)):
+        self.reached += 1
+        if self._at not in (moment, ANYTHING) and not (is_new and self._at == SOMETHING_NEW):
             return False
         self._passes -= 1
         if self._passes > 0:

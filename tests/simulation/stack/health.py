@@ -5,16 +5,20 @@ down, frozen, or cut off from all of them in at least one direction. One link wi
 both directions, if a third node can relay and the nodes have had `DETECTION_S` to notice. There is no healthy majority
 during a gray failure, such as a slow node or a lossy network, because no short bound on latency holds then.
 
+The majority includes a quorum of every set of voters that a group needs. Its other nodes, such as learners and pending
+nodes, need not have any data.
+
 The answer comes from the state of the simulator, not from the product's own failure detectors.
 """
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
-from dataclasses import dataclass
+from collections.abc import Hashable, Sequence, Set
+from dataclasses import dataclass, field
 from itertools import combinations, permutations
 from math import inf
 
+from ostraka_server.membership.directory import NodeId
 from tests.simulation.faults import Fault
 from tests.simulation.network import Conditions
 from tests.simulation.recorder import Link
@@ -30,7 +34,7 @@ VISIBLE = frozenset({
     Fault.PAUSE, Fault.SLOW_NODE, Fault.POWER_LOSS, Fault.TORN_WRITE, Fault.DECAY, Fault.STORE_DECAY, Fault.STRAY_WRITE,
     Fault.TRUNCATION, Fault.IO_ERROR, Fault.DISK_FULL, Fault.SLOW_SYNC, Fault.WIPED_DISK, Fault.STALE_DISK, Fault.JUMP,
     Fault.DRIFT, Fault.STROBE, Fault.SUSPEND, Fault.TRANSFER, Fault.LOST_STORE, Fault.SHORT_LOG, Fault.SPLIT,
-    Fault.OLDER_RELEASE, Fault.CLIENT_CRASH, Fault.MALFORMED, Fault.SLUGGISH, Fault.FEW_HEAR,
+    Fault.OLDER_RELEASE, Fault.CLIENT_CRASH, Fault.MALFORMED, Fault.SLUGGISH, Fault.FEW_HEAR, Fault.MEMBERSHIP,
 })  # fmt: skip
 """The fault classes that `Health` takes into account. Tiny limits are not among them: they make requests queue."""
 
@@ -52,6 +56,8 @@ class Majority:
     incarnations: tuple[Hashable, ...]
     broken_links: frozenset[Link]
     """The blocked directions of the one link that may be down."""
+    voters: tuple[Host, ...] = field(compare=False)
+    """The nodes among `nodes` that vote in some group. A seal changes them, but does not count as a disturbance."""
 
 
 class Health:
@@ -60,7 +66,6 @@ class Health:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._lines, self._frames = cluster.wires.lines, cluster.wires.frames
-        self._links = list(permutations([node.number for node in cluster.nodes], 2))
         self._gray_until = 0.0
         self._latest: Majority | None = None
         self._latest_since = 0.0
@@ -78,13 +83,19 @@ class Health:
         self._gray_until = max(self._gray_until, self._network_recovers_at(), *map(self._recovers_at, running), 0.0)
         if self._cluster.now <= self._gray_until:
             return None
-        for size in range(len(running), len(nodes) // 2, -1):
+        needed = self._cluster.watch.membership.needed_voters
+        voters = frozenset().union(*needed)
+        for size in range(len(running), max(map(len, needed)) // 2, -1):
             for members in combinations(running, size):
+                ids = {node.id for node in members}
+                if any(2 * len(each & ids) <= len(each) for each in needed):
+                    continue
                 broken = frozenset(filter(self._lines.blocked, permutations([node.number for node in members], 2)))
-                can_relay = size > 2 and len(set(map(frozenset, broken))) == 1
+                can_relay = len(ids & voters) > 2 and len(set(map(frozenset, broken))) == 1
                 others = [node for node in running if node not in members]
-                if (not broken or can_relay) and self._is_healthy(members, others):
-                    return Majority(members, tuple((node.process, node.process.disturbed) for node in members), broken)
+                if (not broken or can_relay) and self._is_healthy(members, others, voters):
+                    incarnations = tuple((node.process, node.process.disturbed) for node in members)
+                    return Majority(members, incarnations, broken, tuple(n for n in members if n.id in voters))
         return None
 
     def reaches(self, client: SimulatedClient, majority: Majority) -> bool:
@@ -92,23 +103,23 @@ class Health:
         if not client.process.alive or not all(each._reads.is_set() for each in client.wire._open):
             return False
         known = client._caller._nodes._all
-        return any(node.address in known for node in majority.nodes) and not any(
+        return any(node.address in known for node in majority.voters) and not any(
             self._lines.blocked((client.number, node.number)) or self._lines.blocked((node.number, client.number))
             for node in majority.nodes
         )
 
     def has_leaders(self, majority: Majority) -> bool:
         """Return whether a node of the majority serves as the leader of each shard."""
-        groups = [group for node in majority.nodes for group in node.up.replicas.groups.values()]
+        groups = [group for node in majority.nodes if node.serves for group in node.up.replicas.groups.values()]
         return {group.id for group in groups} == {group.id for group in groups if group.replica.serving}
 
-    def _is_healthy(self, members: Sequence[Host], others: Sequence[Host]) -> bool:
+    def _is_healthy(self, members: Sequence[Host], others: Sequence[Host], voters: Set[NodeId]) -> bool:
         blocked = self._lines.blocked
         return all(
             all(blocked((other.number, node.number)) for node in members)
             or all(blocked((node.number, other.number)) for node in members)
             for other in others
-        ) and all(map(self._is_intact, members))
+        ) and all(self._is_intact(node) for node in members if node.id in voters)
 
     def _is_intact(self, node: Host) -> bool:
         return node.repaired and node.up.gateway.rejection is None and node.label not in self._cluster.watch.distrusted
@@ -116,7 +127,8 @@ class Health:
     def _network_recovers_at(self) -> float:
         """Return the time by which every message that a gray failure has delayed so far will have arrived."""
         lines, frames, now = self._lines, self._frames, self._cluster.now
-        ends = [frames.late_until, *map(lines.clogged_until, self._links), *frames._flickers_until.values()]
+        links = permutations([node.number for node in self._cluster.nodes], 2)
+        ends = [frames.late_until, *map(lines.clogged_until, links), *frames._flickers_until.values()]
         if lines.conditions != Conditions(straggle_s=lines.conditions.straggle_s):
             straggle_s = lines.conditions.straggle_s if lines.conditions.straggle else 0.0
             ends.append(now + RETRANSMISSION_S[1] + straggle_s)

@@ -17,8 +17,11 @@ from ostraka_server.config import Config
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import FIRST_GROUP
 from ostraka_server.hosting.replicas import Replicas
+from ostraka_server.membership.directory import NodeId, NodeRecord
 from ostraka_server.node.node import Node
 from ostraka_server.node.surroundings import Surroundings
+from ostraka_server.peers.identities import identity_of, log_key
+from ostraka_server.peers.standing import NodeRemoved
 from ostraka_server.shard.group import Group
 from ostraka_server.status.serving import Serving
 from ostraka_server.wire.replica_pb2 import Frame
@@ -31,7 +34,7 @@ from tests.simulation.stack.disk import Disk
 from tests.simulation.stack.doom import Doom
 from tests.simulation.stack.loop import Loop
 from tests.simulation.stack.process import Process
-from tests.simulation.stack.promptness import hold_to_deadlines
+from tests.simulation.stack.promptness import ends_the_run, hold_to_deadlines
 from tests.simulation.stack.sockets import ProcessSockets, SimulatedListener
 from tests.simulation.stack.storage import Interrupted, ProcessStorage
 from tests.simulation.stack.streams import Aborted, ClientWire, ExchangeContext, UnaryContext
@@ -52,8 +55,8 @@ class Host:
         self.name = config.node
         self.label = config.node if config.node == f"n{number}" else f"{config.node}#{number}"
         """Identifies the host to the checkers and in the trace. Unlike the node's name, it is unique."""
-        self.id = 0
-        """The node ID, which the first process generates."""
+        self.record = NodeRecord(0, 0, config.node)
+        """The node's identity. The first process generates its IDs."""
         self.config = config
         self.disk = Disk()
         self.clock = Clock(timeline, early_s=Random(f"{seed} early timers {number}").choice((0.0, 0.001)))
@@ -79,6 +82,10 @@ class Host:
         self._timeline = timeline
         self._trace = trace
         self._random = Random(f"{seed} host {number}")
+
+    @property
+    def id(self) -> NodeId:
+        return self.record.id
 
     @property
     def address(self) -> str:
@@ -113,9 +120,10 @@ class Host:
         """Whether it is `whole`, and has lost no entry that is yet to be decided either."""
         return self.whole and not any(map(self.up.replicas.log.unreadable, self.up.replicas.groups))
 
-    def has_seen(self, node: str) -> int:
-        """How far it has seen the log of `node`, while it serves."""
-        return self.up.node.handshake._rollback_guard.seen.get(node, 0)
+    def has_seen(self, other: Host) -> int:
+        """Return the highest sequence number of the other host's log that the running process knows of."""
+        handshake = self.up.node.handshake
+        return handshake._rollback_guard.seen.get(log_key(identity_of(other.record), handshake.announcement.members), 0)
 
     def lose_store(self, group: int) -> None:
         """While nothing runs here: what the store of a group held is gone."""
@@ -137,13 +145,18 @@ class Host:
         random = Random(self._random.random())
         process = self.process = Process(self.label, self._timeline, self._trace, self.clock, random)
         process.busy_s = self.busy_s
-        self.life = Life(self, process, self._wires, self._surroundings(process, random))
+        try:
+            self.life = Life(self, process, self._wires, self._surroundings(process, random))
+        except NodeRemoved as error:
+            self.died(error)
+            return
         if self.label not in self.watch.distrusted:
-            self.id = self.life.node.roster.own.id
+            self.record = self.life.node.roster.own
 
     def kill(self, *, power_loss: bool = False) -> None:
         """End the process at once; with a power loss, what was not synced is in doubt."""
         self._trace.note(f"{self.label} is killed{' by a power loss' * power_loss}")
+        assert self.life is not None
         self.ended_by = None
         if power_loss:
             self.disk.lose_power(self._random)
@@ -192,6 +205,9 @@ class Host:
             return
         self._trace.note(f"{self.label} ends{f': {error!r}' if error else ''}")
         self.ended_by = error
+        if isinstance(error, NodeRemoved):
+            with ends_the_run():
+                self.watch.membership.stopped_as_removed(self.label, self.id)
         violation = _violation(error)
         if violation is not None:
             loop = asyncio.get_running_loop()
@@ -201,12 +217,14 @@ class Host:
 
     def _end(self) -> None:
         self._trace.state(self.number, State.DOWN, True)
-        life, self.life, process, self.process = self.up, None, self.process, None
+        life, self.life, process, self.process = self.life, None, self.process, None
         assert process is not None
         process.kill()
+        self.watch.ends(self.label)
         self.listener = None
         self._wires.break_connections(process)
-        life.let_go()
+        if life is not None:
+            life.let_go()
         self.on_end()
 
     def _surroundings(self, process: Process, random: Random) -> Surroundings:
@@ -231,8 +249,8 @@ class Host:
 
     def overtake(self, source: Host, frame: Frame) -> None:
         if self.serves:
-            if (sender := self.up.node.roster.directory.named(source.name)) is not None:
-                self.up.replicas.receive(sender, frame.messages)
+            if self.up.node.handshake.is_peer(source.record):
+                self.up.replicas.receive(source.record, frame.messages)
             for request in frame.requests:
                 if request.internal:
                     self.up.gateway.serve(request, lambda reply: None)
@@ -313,6 +331,7 @@ class Life:
 
     def serve(self, serving: Serving) -> None:
         replicas = serving.replicas
+        self._host.watch.membership.opened(self._host.label, self.node.roster)
         self._host.watch.begins(self._host.label, replicas)
         if self.older_release:
             older_release.refuse(self._host.name, replicas.groups)

@@ -23,7 +23,7 @@ KEPT: Mapping[str, Set[str]] = {
     "rpc.RpcClient": {"_node", "_last_id", "_buffered_bytes", "_last_frame_end"},
     "rpc.RpcServer": {"_last_id"},
     "legacy.LegacyAdapter": {"_levels", "_addresses", "_nonce"},
-    "exchange_service.ExchangeService": {"streams", "streams_cut", "replies_dropped"},
+    "exchange_service.ExchangeService": {"streams", "_open", "streams_cut", "replies_dropped"},
     "proposals.PendingWrites": {"_entry_bytes_max", "_due"},
     "deadlines.DeadlineQueue": {"_earliest", "_next_scan_from"},
     "read_index.PendingReads": {"_next_number", "_fresh"},
@@ -35,7 +35,7 @@ KEPT: Mapping[str, Set[str]] = {
     "resolver.Resolver": set(),
     "applier.Backlog": {"_last"},
     "source.SnapshotSource": {"_used_at", "taken", "sent_bytes"},
-    "sink.SnapshotSink": {"installed", "refused", "received_bytes", "_too_large", "_owner"},
+    "sink.SnapshotSink": {"installed", "refused", "received_bytes", "_too_large", "_owner", "_requests", "_unanswered"},
     # in clients, and between nodes
     "batcher.Batcher": set(),
     "batcher._Queue": set(),
@@ -56,7 +56,7 @@ def left_over(cluster: Cluster) -> list[str]:
     """What there is, by class and field."""
     roots: list[Any] = [client for client in cluster.clients if client.process.alive]
     inboxes = []
-    for host in cluster.alive:
+    for host in [host for host in cluster.nodes if host.serves]:
         node, groups, hosted = host.up.node, host.up.replicas.groups.values(), host.up.replicas.hosted.values()
         roots += (node.gateway._admission, node.gateway, node.remote, *node.peers.incoming, node.services.exchange)
         roots += (host.up.serving.transactions,)
@@ -71,7 +71,7 @@ def left_over(cluster: Cluster) -> list[str]:
             roots += (group._waits._claims, group.machine.staging)
             roots.append(group.applier._backlog)
             inboxes += [f"group.Group._inbox = {group._inbox!r:.80}"] if group._inbox else []
-    return [*inboxes, *_burdens(roots)]
+    return list(dict.fromkeys([*inboxes, *_burdens(roots)]))
 
 
 def _burdens(things: list[Any]) -> Iterator[str]:

@@ -8,7 +8,9 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
+from ostraka.aio import Client
 from ostraka.errors import NotUpgraded, OutcomeUnknown, Retryable
+from ostraka.v1.cluster_pb2 import NodesResponse
 from ostraka_server.gateway.routing import FIRST_GROUP
 from tests.simulation.coverage import MET
 from tests.simulation.faults import Fault
@@ -20,6 +22,7 @@ from tests.simulation.stack.cluster import POLL_S, Cluster, configs
 from tests.simulation.stack.conditions import Lasting
 from tests.simulation.stack.host import Host
 from tests.simulation.stack.injectors.all import Injectors
+from tests.simulation.stack.injectors.members import Operators
 from tests.simulation.stack.injectors.scene import Scene
 from tests.simulation.stack.liveness import Liveness
 from tests.simulation.stack.load import Load
@@ -37,6 +40,8 @@ LEVEL_WITHIN_S = 30.0
 ANSWERED_WITHIN_S = 10.0
 UPGRADED_WITHIN_S = 15.0
 AT_REST_WITHIN_S = 10.0
+CHANGED_WITHIN_S = 40.0
+STOPPED_WITHIN_S = 25.0
 BEHIND_WITHIN_S = 8.0
 """The load may be too small for more."""
 
@@ -50,6 +55,7 @@ class Run:
     def __init__(self, plan: StackPlan, recorder: Recorder | None = None, load: type[Any] = Load) -> None:
         self.plan = plan
         self._load = load
+        self._nodes: NodesResponse | None = None
         self.timeline = Timeline()
         self.trace = Trace(self.timeline, recorder)
 
@@ -104,7 +110,7 @@ class Run:
         self.trace.note("- healed")
         await self._heal(scene, load, injectors)
         load.check()
-        audited.check(cluster.alive, disks_damaged=scene.damaged is not None)
+        audited.check([host for host in cluster.admitted if host.serves], disks_damaged=scene.damaged is not None)
         liveness.check()
 
     def _doom(self, moment: str) -> None:
@@ -131,6 +137,7 @@ class Run:
         load.stop()
         await self._ask(load)
         await self._finish_upgrade(scene)
+        await self._finish_changes(scene, injectors.operators)
         await self._must("all replicas are level", LEVEL_WITHIN_S, lambda: self._level(scene))
         await self._must("every call is answered", ANSWERED_WITHIN_S, self._answered)
         end = cluster.now + AT_REST_WITHIN_S
@@ -142,10 +149,10 @@ class Run:
     def _hinder(self, scene: Scene) -> Host | None:
         """Have one node stay down, or be very slow, where the others can do without it: if there is one whose disk may
         yet turn out to be damaged, then that."""
-        random, hosts = self.plan.random("hindered"), self._cluster.nodes
-        if len(hosts) < 3 or scene.lost or random.random() < 0.3:
+        random, hosts = self.plan.random("hindered"), self._cluster.admitted
+        if scene.fewest_voters < 3 or scene.lost_nodes or random.random() < 0.3:
             return None
-        hindered = scene.damaged or random.choice(hosts)
+        hindered = scene.damaged if scene.damaged in hosts else random.choice(hosts)
         if random.random() < 0.5:
             hindered.slow_down(random.uniform(0.001, 0.005))
             self.trace.count("healed but for one that is slow")
@@ -158,14 +165,15 @@ class Run:
 
     async def _must_catch_up(self, hindered: Host) -> None:
         """Whoever else serves comes to what is decided now, in this process or the next."""
-        others = [node for node in self._cluster.nodes if node is not hindered and node.serves]
+        others = [node for node in self._cluster.admitted if node is not hindered and node.serves]
         decided = dict[int, int]()
         for group in [group for node in others for group in node.up.replicas.groups.values()]:
             decided[group.id] = max(group.replica.decided_through, decided.get(group.id, 0))
 
         def has_all(node: Host) -> bool:
             groups = node.up.replicas.groups if node.serves else {}
-            return all(n in groups and groups[n].machine.applied_slot >= through for n, through in decided.items())
+            is_level = all(n in groups and groups[n].machine.applied_slot >= slot for n, slot in decided.items())
+            return is_level or node not in self._cluster.admitted
 
         await self._must(f"all but {hindered.name} are level", LEVEL_WITHIN_S, lambda: all(map(has_all, others)))
 
@@ -196,11 +204,11 @@ class Run:
                 raise self._late("a call is answered", COMMAND_WITHIN_S)
 
     async def _finish_upgrade(self, scene: Scene) -> None:
-        """Every node has the newer release: unless one is lost, nothing may keep the groups from its feature level."""
+        """Finish the upgrade, without a lost node. Every other node has the newer release."""
         client, end = self._cluster.client(), self._cluster.now + UPGRADED_WITHIN_S
-        while not scene.lost:
+        while True:
             try:
-                await client.finish_upgrade(timeout=2.0)
+                await client.finish_upgrade(without=[host.name for host in scene.lost_nodes], timeout=2.0)
                 self.trace.count("upgrade finished")
                 return
             except (NotUpgraded, OutcomeUnknown, Retryable):
@@ -208,13 +216,40 @@ class Run:
                     raise self._late("the upgrade is finished", UPGRADED_WITHIN_S) from None
             await self._cluster.sleep(0.1)
 
+    async def _finish_changes(self, scene: Scene, operators: Operators) -> None:
+        """Replace a lost node, and wait until every change is complete and every removed node has stopped."""
+        cluster, random = self._cluster, self.plan.random("repair")
+        client, end = cluster.client(), cluster.now + CHANGED_WITHIN_S
+        while not (operators.is_done and await self._is_settled(client)):
+            if cluster.now > end:
+                raise self._late(f"every change of the nodes is complete: {self._nodes}", CHANGED_WITHIN_S)
+            operators.replace_lost(random)
+            await cluster.sleep(0.2)
+        for host in [host for host in cluster.nodes if scene.is_removed(host)]:
+            if not self._knows_an_address(host):
+                operators.restart_informed(host)
+        await self._must(
+            "every removed node stops", STOPPED_WITHIN_S, lambda: not any(map(scene.is_removed, scene.hosts))
+        )
+
+    def _knows_an_address(self, host: Host) -> bool:
+        """Return whether the host's settings name the current address of an admitted node."""
+        known = {*host.config.join, *(member.replica_address for member in host.config.members)}
+        return any(each.config.listen_replica in known for each in self._cluster.admitted)
+
+    async def _is_settled(self, client: Client) -> bool:
+        try:
+            self._nodes = await client.nodes(timeout=1.0)
+        except Retryable:
+            return False
+        return self._nodes.settled and self._nodes.version == self._cluster.watch.membership.directory.version
+
     def _leads(self) -> bool:
         return self._cluster.leader is not None
 
     def _level(self, scene: Scene) -> bool:
-        """Whether every replica that is not lost has applied the same."""
-        nodes = [node for node in self._cluster.nodes if node.label not in scene.lost]
-        if not all(node.serves and node.whole for node in nodes):
+        """Return whether every admitted node has applied the same entries."""
+        if not all(node.whole for node in scene.usable):
             return False
         replicas = [self._cluster.groups(number) for number in self._cluster.group_numbers]
         if any(len(groups) != len(replicas[0]) for groups in replicas):  # a shard is not everywhere yet

@@ -67,7 +67,7 @@ class Load:
 
     def hire(self, random: Random) -> SimulatedClient:
         """Another client process, that asks for its share of the load."""
-        known = [node.address for node in self._cluster.nodes]
+        known = [node.address for node in self._cluster.admitted]
         client = self._cluster.client(*random.sample(known, random.randint(1, len(known))))
         client.process.start(self._live(client, random))
         return client

@@ -146,7 +146,7 @@ class ProcessSockets:
     async def resolve(self, host: str) -> Sequence[str]:
         return (host,)
 
-    async def connect(self, make: Callable[[], P], address: Address, ip: str | None = None) -> P:
+    async def connect(self, make: Callable[[], P], address: Address) -> P:
         host = self._wires.hosts[address.host]
         made: asyncio.Future[P] = asyncio.get_running_loop().create_future()
         attempt = _Attempt(self._wires, self._me, self._process, host, make, made)

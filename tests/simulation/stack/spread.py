@@ -200,7 +200,7 @@ class Run:
             return
         group = leader.up.group
         names = {node.name: node for node in self._cluster.alive}
-        others = [id_ for id_, node in group.members.items() if node in names and names[node] not in (leader, victim)]
+        others = [id_ for id_, node in group.voters.items() if node in names and names[node] not in (leader, victim)]
         if others and self._reading:
             self.trace.count(Fault.TRANSFER)
             self._moved_at = self._cluster.now

@@ -58,7 +58,7 @@ def test_a_transfer_waits_for_the_one_in_progress():
 
 
 def _replica_on(cluster: Cluster, node: str) -> int:
-    return next(replica for replica, name in cluster.must_lead.up.group.members.items() if name == node)
+    return next(replica for replica, name in cluster.must_lead.up.group.voters.items() if name == node)
 
 
 def test_a_split_is_not_mistaken_for_an_earlier_one_that_timed_out():

@@ -105,7 +105,7 @@ def test_the_power_may_fail_at_any_step_of_it() -> None:
     from_the_start(scenario)
 
 
-def test_a_member_that_comes_back_with_an_empty_directory_is_told_so() -> None:
+def test_a_member_that_returns_with_an_empty_directory_waits_to_replace_itself() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.until(lambda: all(cluster.serving), 5.0)
         node = cluster.nodes[1]
@@ -113,8 +113,8 @@ def test_a_member_that_comes_back_with_an_empty_directory_is_told_so() -> None:
         node.disk = Disk()
         node.watch.distrust(node.name)
         node.start()
-        await cluster.until(lambda: node.life is None, 5.0)
-        assert isinstance(node.ended_by, FormationError)
+        await cluster.sleep(3.0)
+        assert "ostraka node replace n2" in node.up.gateway.rejection.error.message
         assert node.disk.record is not None
         assert node.disk.record.stage is Stage.FORMATTED
 

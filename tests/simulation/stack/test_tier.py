@@ -11,7 +11,7 @@ from tests.simulation.faults import Fault
 from tests.simulation.plan import draw_injections
 from tests.simulation.recorder import State
 from tests.simulation.stack.elsewhere import digest_elsewhere
-from tests.simulation.stack.plan import LASTING, SUDDEN, StackPlan
+from tests.simulation.stack.plan import LASTING, StackPlan
 from tests.simulation.stack.tier import StackTier
 
 pytestmark = pytest.mark.simulation
@@ -28,7 +28,7 @@ def only(fault: Fault, seed: int) -> StackPlan:
     """Three nodes and this class alone, often."""
     faults = {fault} | NEEDS.get(fault, set())
     plan = TIER.draw(seed)
-    injections = draw_injections(seed, faults & SUDDEN, 0.7, SECONDS)
+    injections = draw_injections(seed, faults - LASTING, 0.7, SECONDS)
     return replace(plan, members=3, duration_s=SECONDS, lasting=frozenset(faults & LASTING), injections=injections)
 
 

@@ -9,6 +9,7 @@ from tests.simulation.faults import Fault
 from tests.simulation.plan import draw_injections
 from tests.simulation.recorder import Recorder
 from tests.simulation.stack import plan as stack_plan
+from tests.simulation.stack.injectors.members import with_changes
 from tests.simulation.stack.lease_load import LeaseLoad
 from tests.simulation.stack.live import Run
 from tests.simulation.stack.load import Load
@@ -25,14 +26,17 @@ class StackTier:
 
     name = "stack"
     load: type[Any] = Load
-    faults = LASTING | SUDDEN
+    faults = LASTING | SUDDEN | {Fault.MEMBERSHIP}
 
     def draw(self, seed: int, always: frozenset[Fault] = frozenset()) -> StackPlan:
-        """For the liveness check, one plan in 8 has only long outages of nodes, and one in 16 of a link."""
+        """For the liveness check, one plan in 8 has only long outages of nodes, and one in 16 of a link.
+
+        One plan in 5 also changes the membership.
+        """
         plan = stack_plan.draw(seed, always)
-        if seed % 16 == 3 and not always:
-            return with_outages(plan, of_link=True)
-        return with_outages(plan) if seed % 8 == 7 and not always else plan
+        if not always and (seed % 16 == 3 or seed % 8 == 7):
+            plan = with_outages(plan, of_link=seed % 16 == 3)
+        return with_changes(plan) if Fault.MEMBERSHIP in always or (seed % 5 == 4 and not always) else plan
 
     def run(self, plan: StackPlan, recorder: Recorder | None = None) -> Outcome:
         run = Run(plan, recorder, self.load)
@@ -44,7 +48,7 @@ class ShardsTier(StackTier):
 
     name = "shards"
     load = ShardLoad
-    faults = LASTING | SUDDEN | {Fault.SPLIT}
+    faults = StackTier.faults | {Fault.SPLIT}
 
     def draw(self, seed: int, always: frozenset[Fault] = frozenset()) -> StackPlan:
         plan = super().draw(seed, always - {Fault.SPLIT})

@@ -22,6 +22,7 @@ from ostraka_server.values import Ballot, Entry, ReplicaId
 from tests.simulation.agreement import Agreement
 from tests.simulation.execution import Execution
 from tests.simulation.protocol.claims import check_sent
+from tests.simulation.stack.membership import Membership
 from tests.simulation.trace import Trace
 from tests.simulation.violation import Violation
 
@@ -53,23 +54,29 @@ class Watch:
     """One per run."""
 
     def __init__(self, trace: Trace) -> None:
-        self._founders: set[ReplicaId] = set()
-        self.groups = {group: GroupWatch(Agreement(self._founders)) for group in SHARDS}
+        self._founders: dict[int, set[ReplicaId]] = {group: set() for group in SHARDS}
+        self.groups = {group: GroupWatch(Agreement(voters)) for group, voters in self._founders.items()}
         self.births: dict[int, tuple[int, ChildShard]] = {}
         """Of each shard that was split off, its parent and what the parent says of it."""
+        self.membership = Membership(self.groups, self.births)
         self.distrusted: dict[str, None] = {}
         """Nodes that run, or will, on a disk that has forgotten something. What they say counts for nothing."""
         self._trace = trace
         self._writing: dict[str, deque[Written]] = {}
+        self._unsynced: dict[str, list[Written]] = {}
         self._may_forget: dict[str, None] = {}
         self._wiped: dict[str, None] = {}
         self._struck: dict[tuple[str, int], None] = {}
 
     # What a host tells
 
+    def ends(self, node: str) -> None:
+        """A process has ended. A sync by the next process does not make its unsynced records durable."""
+        self._unsynced.setdefault(node, []).extend(self._writing.pop(node, ()))
+
     def begins(self, node: str, replicas: Replicas) -> None:
         """A process opened what is durable. What its predecessor had appended and not synced is there, or is not."""
-        for written in self._writing.pop(node, ()):
+        for written in self._unsynced.pop(node, ()):
             self._found(replicas, written)
         if node in self._wiped:
             raise Violation("P12", f"{node} takes part under its old id, on a disk that was wiped")
@@ -81,8 +88,9 @@ class Watch:
             return
         self._may_forget.pop(node, None)
         self._writing[node] = deque()
-        if not self._founders:  # The first node to open its groups is a founder.
-            self._founders.update(replicas.groups[0].replica.configuration.voters)
+        for number, founders in self._founders.items():
+            if not founders:  # The first node to open its groups is a founder.
+                founders.update(replicas.groups[number].replica.configuration.voters)
         replicas.driver.for_each_group(partial(self._begins, node, replicas))
         driver: Any = replicas.driver
         driver._post_to = partial(self._posted, driver._post_to)
@@ -90,6 +98,7 @@ class Watch:
     def _begins(self, node: str, replicas: Replicas, group: Group) -> None:
         """A group is there, from the start of a process or since a split."""
         self.groups[group.id].agreement.promised(group.replica.id, group.replica.ballot)
+        self.membership.observe(group)
         self._check_base(node, replicas, group)
         if not group.lost:
             self._check_state(group, group.machine)
@@ -138,6 +147,7 @@ class Watch:
     def forgets(self, node: str) -> None:
         """Its disk is about to be replaced: what was not synced is of no account."""
         self._writing.pop(node, None)
+        self._unsynced.pop(node, None)
 
     # Following a process
 
@@ -150,6 +160,11 @@ class Watch:
     def _turned(self, turn: Callable[[float], Ready], node: str, group: Group, now: float) -> Ready:
         ready = turn(now)
         entries, learned = tuple(ready.entries), tuple(ready.learned)
+        self.membership.observe(group)
+        if ready.promise is not None:
+            self.membership.promised(group, ready.promise.epoch)
+        for entry in entries:
+            self.membership.voted(group.id, entry)
         if ready.promise is not None or entries or learned:
             self._writing[node].append(Written(group, ready.promise, entries, learned))
         self.groups[group.id].execution.believed(group.replica.id, group.replica.decided_through)
@@ -167,9 +182,12 @@ class Watch:
         if not agreement.is_chosen(entry.slot, entry.payload):
             chosen = agreement.chosen.get(entry.slot)
             raise Violation("P6", f"{group.replica.id} applies {entry} of group {group.id}; chosen is {chosen}")
-        machine = group.machine
+        machine, is_first = group.machine, entry.slot not in self.groups[group.id].states
         apply(entry)
         self._check_state(group, machine)
+        self.membership.observe(group)
+        if is_first:
+            self.membership.first_applied(group, entry)
         for birth in machine.key_range.children[-1:]:
             if birth.slot == entry.slot:
                 self._check_birth(group.id, birth)
@@ -210,6 +228,8 @@ class Watch:
         """What the log has let go of, the store holds, whatever of it a power loss has left. That of a new shard may be
         the parent's."""
         applied = group.machine.applied_slot
+        if not self.membership.must_have_state(group):
+            return
         if group.id in self.births:
             parent, birth = self.births[group.id]
             stored = replicas.groups[parent].machine

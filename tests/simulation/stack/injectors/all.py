@@ -11,6 +11,7 @@ from tests.simulation.nemesis import Injector
 from tests.simulation.stack.host import Host
 from tests.simulation.stack.injectors.clients import ClientInjectors
 from tests.simulation.stack.injectors.disks import DiskInjectors
+from tests.simulation.stack.injectors.members import Operators
 from tests.simulation.stack.injectors.messages import MessageInjectors
 from tests.simulation.stack.injectors.network import NetworkInjectors
 from tests.simulation.stack.injectors.processes import ProcessInjectors
@@ -29,6 +30,7 @@ class Injectors:
         self._disks, self._clients = DiskInjectors(scene), ClientInjectors(scene, load)
         self._messages = MessageInjectors(scene)
         self.upgrades = UpgradeInjectors(scene)
+        self.operators = Operators(scene)
         self.by_fault: Mapping[Fault, Injector] = {
             **self._network.by_fault,
             **self._processes.by_fault,
@@ -37,11 +39,13 @@ class Injectors:
             Fault.MALFORMED: self._malformed,
             Fault.OLDER_RELEASE: self.upgrades.strike,
             Fault.WITHHELD: self._messages.strike,
+            Fault.MEMBERSHIP: self.operators.strike,
             Fault.SPLIT: SplitInjectors(scene).strike,
         }
         for host in scene.hosts:
-            host.on_end = partial(scene.ended, host)
-            host.on_serve = partial(self._served, host)
+            self._attend(host)
+        scene.cluster.host_listeners.append(self._attend)
+        scene.cluster.watch.membership.listeners.append(partial(scene.timeline.after, 0.0, scene.retire_lost))
 
     def calm(self) -> None:
         """Every fault off. Who is down is started, unless its disk is lost."""
@@ -50,8 +54,13 @@ class Injectors:
         self._disks.calm()
         self._processes.calm()
         self._clients.calm()
+        self.operators.calm()
         for host in self._scene.hosts:
             self._scene.start(host)
+
+    def _attend(self, host: Host) -> None:
+        host.on_end = partial(self._scene.ended, host)
+        host.on_serve = partial(self._served, host)
 
     def _served(self, host: Host) -> None:
         self._scene.served(host)

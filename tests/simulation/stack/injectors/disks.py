@@ -45,7 +45,7 @@ class DiskInjectors:
 
     def calm(self) -> None:
         """Disks work again, and are fast. What is damaged stays so."""
-        for host in self._scene.hosts:
+        for host in (*self._scene.hosts, *self._scene.cluster.retired):
             host.disk.slowness.clear()
             host.disk.fill(PLENTY)
             host.disk.log.heal()
@@ -133,6 +133,8 @@ class DiskInjectors:
             kept = host.disk.record if random.random() < 0.5 else None
             host.disk = Disk()
             host.disk.record = kept
+            if len(self._scene.cluster.watch.membership.directory.nodes) > self._scene.plan.members:
+                self._scene.cluster.move(host, host.config.listen_replica.host)  # Its peers may have been replaced.
             host.watch.distrust(host.label, wiped=True)
             self._scene.restore_once_pending(host)
 
@@ -153,9 +155,9 @@ class DiskInjectors:
 
     def _known_beyond(self, host: Host, sequence: int) -> bool:
         """Whether every quorum that the host may be part of has somebody who is up and saw its log further."""
-        others = [other for other in self._scene.hosts if other is not host]
-        unaware = [other for other in others if not other.serves or other.has_seen(host.name) <= sequence]
-        return len(unaware) + 1 < len(self._scene.hosts) // 2 + 1
+        others = [other for other in self._scene.hosts if other is not host and not self._scene.is_removed(other)]
+        unaware = [other for other in others if not other.serves or other.has_seen(host) <= sequence]
+        return len(unaware) + 1 < self._scene.fewest_voters // 2 + 1
 
     def _damage(self, random: Random) -> Host | None:
         """Somebody that the budget allows to be damaged, down; it comes up again by itself."""

@@ -133,7 +133,7 @@ class ProcessInjectors:
         if host is not None and host.process is not None:
             self._scene.fired(Fault.TRANSFER)
             group, clock = host.up.group, host.process.clock
-            target = random.choice(sorted(group.members))
+            target = random.choice(sorted(group.voters))
             moving = transfer(group, target, clock, clock.now() + 2.0)
             host.process.start(moving).add_done_callback(_forget)
 

@@ -1,8 +1,8 @@
 """What all injectors of a run share: whom they hit, how long they last, and how much may be destroyed.
 
 The budget: of one host at a time what is durable may be damaged, so that nothing decided loses its last readable copy;
-the next one's turn comes once the damage is repaired. Nobody is killed while a disk is in use that has forgotten
-something: who has seen it further is needed to tell.
+the next one's turn comes once the damage is repaired or the node is removed.
+No process is killed while a disk is in use that has lost data unnoticed, because only its peers can detect the loss.
 """
 
 from __future__ import annotations
@@ -15,7 +15,9 @@ from random import Random
 from ostraka_server.disk.directory.data_directory import DirectoryRefused
 from ostraka_server.disk.log import EntryDamaged, LogCorrupt, LogFailed, LogRefused
 from ostraka_server.disk.store import StoreError
+from ostraka_server.membership.directory import State
 from ostraka_server.paxos.formation import FormationError
+from ostraka_server.peers.standing import NodeRemoved
 from tests.simulation.faults import Fault
 from tests.simulation.recorder import Link
 from tests.simulation.stack.cluster import Cluster
@@ -82,6 +84,26 @@ class Scene:
         return self.cluster.nodes
 
     @property
+    def usable(self) -> list[Host]:
+        """The admitted hosts that are not lost."""
+        return [host for host in self.cluster.admitted if host.label not in self.lost]
+
+    @property
+    def lost_nodes(self) -> list[Host]:
+        """The lost hosts whose nodes are not removed yet."""
+        hosts = (*self.hosts, *self.cluster.retired)
+        return [host for host in hosts if host.label in self.lost and not self.is_removed(host)]
+
+    @property
+    def fewest_voters(self) -> int:
+        """The size of the smallest set of voters that a group needs."""
+        return min(map(len, self.cluster.watch.membership.needed_voters))
+
+    def is_removed(self, host: Host) -> bool:
+        """Return whether the latest directory marks the host's node as removed."""
+        return self.cluster.watch.membership.state(host.id) is State.REMOVED
+
+    @property
     def suspects(self) -> bool:
         """Whether some node is to run on a disk that has forgotten something, and must find out."""
         return bool(self.cluster.watch.distrusted)
@@ -138,7 +160,12 @@ class Scene:
     def ended(self, host: Host) -> None:
         """Its process has ended: it is started again, on a disk that it does not refuse."""
         host.disk.log.cancel_misdirection()  # what starts next is held to what the disk has kept
-        if refuses(host.ended_by):
+        if isinstance(host.ended_by, NodeRemoved) or (refuses(host.ended_by) and self.is_removed(host)):
+            self.cluster.trace.count("removed node stopped")
+            self.cluster.watch.trust(host.label)
+            host.disk = self.spares.pop(host.label, host.disk)
+            self.cluster.retire(host)
+        elif refuses(host.ended_by):
             self.cluster.trace.count("refused by name")
             self._replace(host)
         elif host.ended_by is not None:
@@ -150,6 +177,11 @@ class Scene:
                 host.disk.lose_power(self.chance)
             host.disk.log.heal()
         self.start_later(host, lasting(self.chance))
+
+    def retire_lost(self) -> None:
+        """Take the lost hosts out of use whose nodes have been removed."""
+        for host in [host for host in self.hosts if host.label in self.lost and self.is_removed(host)]:
+            self.cluster.retire(host)
 
     def restore_once_pending(self, host: Host) -> None:
         """Restore a wiped disk as soon as the cluster reports its node as pending, unless the node stops before."""
@@ -181,9 +213,9 @@ class Scene:
 
     def may_damage(self, host: Host) -> bool:
         """Whether the budget has room for damage to what is durable there."""
-        if len(self.hosts) < 3 or self.suspects or self.cluster.watch.doubtful:
+        if self.fewest_voters < 3 or self.suspects or self.cluster.watch.doubtful or host not in self.cluster.admitted:
             return False
-        return host.serves and (self.damaged is None or self.damaged.repaired)
+        return host.serves and (self.damaged is None or self.damaged.repaired or self.is_removed(self.damaged))
 
     def doubts(self, host: Host) -> None:
         """The host, which is up, is about to forget something. It ends soon, once the others have seen how far its log
@@ -198,8 +230,8 @@ class Scene:
     def _settle(self, host: Host) -> None:
         if host.label not in self.cluster.watch.doubtful or host.life is None:
             return
-        others = [other for other in self.hosts if other is not host and other.serves]
-        if host.serves and any(other.has_seen(host.name) < host.up.replicas.log.sequence for other in others):
+        others = [other for other in self.cluster.admitted if other is not host and other.serves]
+        if host.serves and any(other.has_seen(host) < host.up.replicas.log.sequence for other in others):
             self.timeline.after(SEEN_WITHIN_S, partial(self._settle, host))
         else:
             self.down(host, self.chance)

@@ -38,6 +38,7 @@ class UpgradeInjectors:
 
     def _replace(self, random: Random, *, back: bool) -> None:
         hosts = [host for host in self._scene.hosts if self._scene.may_end(host) and host.older_release != back]
+        hosts = [host for host in hosts if host in self._scene.cluster.admitted]
         if not hosts:
             return
         host = random.choice(hosts)
