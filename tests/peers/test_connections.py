@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,6 +18,7 @@ from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.frames import FRAME_BYTES_MAX, FrameReader, encode
 from ostraka_server.shard.transfer import within
 from ostraka_server.wire.replica_pb2 import Frame, Hello, Identity
+from tests.client.virtual_time import VirtualClock, virtual_time
 
 HERE = Address("127.0.0.1", 0)
 PATIENCE_S = 10.0
@@ -353,3 +355,23 @@ async def test_only_a_release_that_reads_responses_gets_one() -> None:
         assert two_peers.frames_sent == (level == 10)
         writer.close()
     await two_peers.close()
+
+
+@virtual_time
+async def test_a_removed_peer_may_finish_requests_but_its_messages_are_ignored(clock: VirtualClock) -> None:
+    handler, serve, transport = Handler("n2"), Mock(), Mock(spec=asyncio.Transport)
+    transport.get_extra_info.return_value = None
+    transport.is_closing.return_value, transport.get_write_buffer_size.return_value = False, 0
+    peers = Peers(handler, serve, {}, clock)
+    incoming = connection.Incoming(peers)
+    incoming.connection_made(transport)
+    incoming.data_received(encode(Frame(hello=Handler("n1").hello())))
+    handler.refuses.add("n1")
+    peers.refresh()
+    for frame in (Frame(hello=Handler("n1").hello()), Frame(messages=[b"a"], sequence=7), Frame(requests=[{"id": 1}])):
+        incoming.data_received(encode(frame))
+    assert (peers.hears("n1"), handler.messages, serve.call_count, transport.abort.call_count) == (False, [], 1, 0)
+    (told,) = FrameReader().feed(transport.write.call_args.args[0])
+    assert told.hello == handler.hello()
+    await clock.sleep(1.1 * connection.CLOSING_S)
+    transport.abort.assert_called_once()
