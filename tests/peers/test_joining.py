@@ -1,0 +1,279 @@
+"""Joining, addresses and removal, with whole nodes on virtual time."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from ostraka_server.config import Address, Member
+from ostraka_server.membership.directory import NodeRecord
+from ostraka_server.paxos.formation import Stage
+from ostraka_server.peers import applicants
+from ostraka_server.peers.standing import NodeRemoved
+from ostraka_server.status.readiness import node_problems
+from tests.simulation.stack.cluster import Cluster, run
+from tests.simulation.stack.host import Host
+
+
+def scenario(test: Any) -> Any:
+    """Run the test in a cluster of three nodes that has stored its first directory."""
+
+    async def prepared(cluster: Cluster) -> None:
+        await cluster.until(lambda: all(host.up.node.roster.directory.version for host in cluster.nodes), 10.0)
+        await test(cluster)
+
+    def wrapper() -> None:
+        run(prepared)
+
+    return wrapper
+
+
+def readyz(host: Host) -> str:
+    return "; ".join(node_problems(host.up.gateway, host.up.node.links.problems))
+
+
+def problems(host: Host) -> dict[str, str]:
+    return {name: each.problem for name, each in host.up.node.roster.applicants.items()}
+
+
+def own(host: Host) -> NodeRecord:
+    return host.up.node.roster.own
+
+
+async def admit(cluster: Cluster, host: Host) -> None:
+    """Add a pending node, and wait until it has opened its replicas."""
+    await cluster.until(lambda: f"`ostraka node add {host.name}`" in readyz(host), 5.0)
+    await cluster.sleep(2.0)  # Every node lists it by then.
+    await cluster.client().add_node(host.name)
+    await cluster.until_serves(host)
+
+
+def are_linked(*hosts: Host) -> bool:
+    pairs = [(one.up.node.peers, other.name) for one in hosts for other in hosts if one is not other]
+    return all(peers.is_reachable(name) and peers.hears(name) for peers, name in pairs)
+
+
+@scenario
+async def test_a_pending_node_is_listed_everywhere_receives_nothing_and_expires(cluster: Cluster) -> None:
+    founders = list(cluster.nodes)
+    new = cluster.join(through=founders[:1])
+    await cluster.until(lambda: all(problems(host) == {"n4": ""} for host in founders), 2.0)
+    await cluster.sleep(10.0)
+    assert "`ostraka node add n4` or `ostraka node replace OLD n4`" in readyz(new)
+    assert new.up.node.handshake.announcement.stage is Stage.FORMATTED
+    assert not new.disk.known_peers
+    for host in founders:
+        assert host.up.node.roster.applicants["n4"].free_bytes
+        assert not host.up.node.peers.is_reachable("n4")
+        assert (readyz(host), host.up.node.peers.refused) == ("", 0)
+    new.kill()
+    await cluster.until(lambda: not any(map(problems, founders)), applicants.EXPIRY_S + 1.5)
+
+
+@scenario
+async def test_an_admitted_node_joins_and_a_node_that_was_down_accepts_it(cluster: Cluster) -> None:
+    one, two, down = cluster.nodes
+    down.kill()
+    new = cluster.join()
+    await admit(cluster, new)
+    await cluster.until(lambda: new.serves and are_linked(one, two, new), 2.0)
+    assert new.up.replicas.cluster == one.up.replicas.cluster
+    assert own(new).id in one.up.node.roster.with_join
+    assert not problems(one)
+    one.kill()
+    two.kill()
+    down.start()
+    await cluster.until(lambda: are_linked(down, new), 3.0)
+
+
+@scenario
+async def test_a_node_that_lost_its_saved_directory_learns_it_again(cluster: Cluster) -> None:
+    new = cluster.join()
+    await admit(cluster, new)
+    new.kill()
+    new.disk.known_peers = "{damaged"
+    new.start()
+    assert new.up.node.roster.directory.version == 0
+    await cluster.until(lambda: new.serves and are_linked(*cluster.nodes), 3.0)
+
+
+@pytest.mark.parametrize("has_join", [True, False])
+def test_a_wiped_founder_is_another_node_until_it_replaces_its_former_self(has_join: bool) -> None:
+    @scenario
+    async def test(cluster: Cluster) -> None:
+        one, two, old = cluster.nodes
+        await cluster.client().put("key", "value")
+        former = own(old)
+        new = cluster.wipe(old, **({} if has_join else {"join": (), "members": old.config.members}))
+        await cluster.until(lambda: problems(one) == problems(two) == {"n3": ""}, 5.0)
+        for _ in range(300):
+            assert not one.up.node.peers.is_reachable("n3")
+            assert not one.up.node.peers.hears("n3")
+            await cluster.sleep(0.01)
+        assert "`ostraka node replace n3`" in readyz(new)
+        await cluster.client().replace_node("n3")
+        await cluster.until(lambda: new.serves and are_linked(one, two, new), 3.0)
+        await cluster.sleep(3.0)
+        seen = one.up.node.handshake.hello().seen
+        assert {each.node for each in seen} == {"n2", "n3", f"n3/{own(new).id:016x}"}
+        assert own(new).id != former.id
+
+    test()
+
+
+@scenario
+async def test_a_name_that_a_running_node_uses_cannot_be_taken(cluster: Cluster) -> None:
+    founders = list(cluster.nodes)
+    new = cluster.join("n3", hostname="other")
+    await cluster.sleep(3.0)
+    assert all("the name n3 is in use by a running node" in problems(host)["n3"] for host in founders)
+    assert "in use by a running node" in readyz(new)
+    assert are_linked(*founders)
+    founders[2].kill()
+    await cluster.until(lambda: problems(founders[0]) == {"n3": ""}, 5.0)
+
+
+@scenario
+async def test_two_pending_nodes_with_one_name_are_both_held_back(cluster: Cluster) -> None:
+    one = cluster.nodes[0]
+    _, second = (cluster.join("n4", hostname=hostname, through=[one]) for hostname in ("a", "b"))
+    await cluster.sleep(2.0)
+    assert "several pending nodes are named n4" in problems(one)["n4"]
+    second.kill()
+    await cluster.until(lambda: problems(one) == {"n4": ""}, applicants.EXPIRY_S + 1.5)
+
+
+@pytest.mark.parametrize(
+    ("settings", "problem"),
+    [
+        ({"cluster": "other"}, "node n4 belongs to cluster 'other', but node n1 belongs to 'simulated'"),
+        ({"advertise_replica": Address("nowhere", 2)}, "cannot reach node n4 at nowhere:2"),
+        ({"advertise_replica": Address("n2", 2)}, "cannot reach node n4 at n2:2 (node n2 listens there)"),
+    ],
+)
+def test_both_sides_report_why_a_node_cannot_be_admitted(settings: dict[str, Any], problem: str) -> None:
+    @scenario
+    async def test(cluster: Cluster) -> None:
+        new = cluster.join(**settings)
+        await cluster.sleep(5.0)
+        assert problem in problems(cluster.nodes[0])["n4"]
+        assert problem in readyz(new)
+
+    test()
+
+
+@scenario
+async def test_nodes_with_join_never_form_a_cluster(cluster: Cluster) -> None:
+    members = tuple(Member(name, Address(name, 2), Address(name, 1)) for name in "ab")
+    join = (Address("a", 2), Address("b", 2))
+    one, other = (cluster.join(name, members=members, join=join) for name in "ab")
+    await cluster.sleep(5.0)
+    assert readyz(one) == (
+        "node a has not found a running cluster to join (a:2: this is the node's own address; "
+        "b:2: node b does not belong to a running cluster either)"
+    )
+    other.kill()
+    other.config = replace(other.config, join=())
+    other.start()
+    await cluster.sleep(5.0)
+    assert "node b is still forming a new cluster" in readyz(one)
+    assert {host.up.node.handshake.announcement.stage for host in (one, other)} == {Stage.FORMATTED}
+
+
+@scenario
+async def test_every_address_of_a_name_is_tried(cluster: Cluster) -> None:
+    new = cluster.join(join=(Address("service", 2),))
+    sockets: Any = new.up.node.surroundings.sockets
+
+    async def resolve(host: str) -> list[str]:
+        return ["n4", "vacant", "n2"] if host == "service" else [host]
+
+    sockets.resolve = resolve
+    await cluster.until(lambda: "ostraka node add n4" in readyz(new), 2.0)
+
+
+@scenario
+async def test_all_addresses_change_and_each_node_knows_only_one(cluster: Cluster) -> None:
+    hosts = list(cluster.nodes)
+    await cluster.client().put("key", "value")
+    for host in hosts:
+        await host.stop()
+    for host in hosts:
+        cluster.move(host, f"new-{host.name}", through=hosts[:1] if host is not hosts[0] else hosts[1:2])
+    for host in hosts:
+        host.start()
+    await cluster.until(lambda: are_linked(*hosts) and not any(map(readyz, hosts)), 10.0)
+    assert dict(hosts[2].up.node.roster.client_addresses) == {host.name: f"new-{host.name}:1" for host in hosts}
+    assert (await cluster.client().get("key")).value == b"value"
+    for host in hosts:
+        await host.stop()
+        host.config = replace(host.config, join=(Address("vacant", 2),))
+    for host in hosts:
+        host.start()
+    await cluster.until(lambda: are_linked(*hosts), 3.0)
+
+
+@scenario
+async def test_nodes_that_swap_addresses_find_each_other(cluster: Cluster) -> None:
+    one, two, three = cluster.nodes
+    for host in (two, three):
+        await host.stop()
+    for host, hostname in ((two, "spare"), (three, "n2"), (two, "n3")):
+        cluster.move(host, hostname, through=[one])
+    two.start()
+    three.start()
+    await cluster.until(lambda: are_linked(one, two, three), 5.0)
+
+
+@pytest.mark.parametrize("is_down", [False, True])
+def test_a_removed_node_lingers_stops_and_never_starts_again(is_down: bool) -> None:
+    @scenario
+    async def test(cluster: Cluster) -> None:
+        gone = cluster.join()
+        await admit(cluster, gone)
+        await cluster.until(lambda: gone.serves and are_linked(*cluster.nodes), 3.0)
+        if is_down:
+            gone.kill()
+        await cluster.client().remove_nodes("n4")
+        await cluster.sleep(5.0)
+        if is_down:
+            gone.start()
+        else:
+            assert "shutting down" in readyz(gone)
+            assert [each.node for each in gone.up.node.status.members] == ["n1", "n2", "n3"]
+        await cluster.until(lambda: gone.life is None, 12.0)
+        assert isinstance(gone.ended_by, NodeRemoved)
+        for host in cluster.nodes[:3]:
+            assert (problems(host), host.up.node.peers.hears("n4"), readyz(host)) == ({}, False, "")
+        for host in cluster.nodes[:3]:
+            host.kill()
+        gone.ended_by = None
+        gone.start()
+        await cluster.until(lambda: gone.life is None, 0.1)
+        assert "can be deleted" in str(gone.ended_by)
+
+    test()
+
+
+@scenario
+async def test_nodes_that_do_not_vote_do_not_affect_readiness(cluster: Cluster) -> None:
+    founders = list(cluster.nodes)
+    learner = cluster.join()
+    await admit(cluster, learner)
+    learner.kill()
+    founders.pop().kill()
+    await cluster.sleep(15.0)
+    assert [readyz(host) for host in founders] == ["", ""]
+
+
+@scenario
+async def test_changed_notices_arrive_promptly(cluster: Cluster) -> None:
+    leader, (target, observer) = cluster.must_lead, cluster.followers
+    await cluster.sleep(1.0)
+    await cluster.client().transfer_leader(1, target.name)
+    board = observer.up.node.board
+    await cluster.until(
+        lambda: [board.of_replica(own(h).id, 1).serving for h in (leader, target)] == [False, True], 0.2
+    )
