@@ -66,6 +66,9 @@ class Handler:
         self.messages += [(peer.name, message) for message in messages]
         self.changed.set()
 
+    def on_sequence(self, peer: NodeRecord, sequence: int) -> None:
+        assert sequence == 7
+
     async def until(self, done: Callable[[], bool]) -> None:
         """Wait until something arrived that makes `done` hold."""
         while not done():

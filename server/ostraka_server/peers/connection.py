@@ -73,6 +73,9 @@ class Handler(Protocol):
         Raises PeerRejected.
         """
 
+    def on_sequence(self, peer: NodeRecord, sequence: int) -> None:
+        """Receive the durable sequence number of an accepted peer's log without messages. Raises PeerRejected."""
+
 
 class Owner(Protocol):
     """The state that all connections of a node share. See `connections.Peers`."""
@@ -252,6 +255,8 @@ class Incoming(_Connection):
         if frame.messages:
             self._owner.handler.on_messages(self.peer, frame.messages, frame.sequence)
         elif frame.HasField("report"):
+            if frame.sequence:  # It is 0 while the peer opens its log.
+                self._owner.handler.on_sequence(self.peer, frame.sequence)
             for listener in self._owner.report_listeners:
                 listener(self.peer, frame.report)
         else:

@@ -117,11 +117,10 @@ class Peers:
             link.say_hello()
 
     def send_report(self, report: Report) -> None:
-        """Send a status report to every connected node. Older releases ignore it."""
-        frame = encode(Frame(report=report))
+        """Send a status report and the log's sequence number to every connected node. Older releases ignore it."""
         for node in tuple(self._links):
             if (link := self._link(node)) is not None:
-                link.write(frame)
+                link.write(encode(Frame(report=report, sequence=self.handler.sequence(node))))
 
     def send(self, node: str, messages: Sequence[bytes]) -> None:
         """Send replica messages. They are dropped if there is no connection or the peer does not read."""

@@ -19,7 +19,7 @@ from typing import NoReturn
 from ostraka.clock import Clock
 from ostraka_server.config import Address, Config
 from ostraka_server.disk.directory.data_directory import DirectoryRefused
-from ostraka_server.disk.directory.rollback_guard import RollbackGuard
+from ostraka_server.disk.directory.rollback_guard import RELAYED, RollbackGuard
 from ostraka_server.disk.directory.storage import Storage
 from ostraka_server.disk.log import AcceptorLog, LogError
 from ostraka_server.gateway.routing import SHARDS
@@ -220,12 +220,16 @@ class Handshake:
         Raises PeerRejected if the sender's log was rolled back, or if it does not support the cluster's feature level.
         """
         self.levels.check(peer.name)
+        self.on_sequence(peer, sequence)
+        self._deliver(peer, messages)
+
+    def on_sequence(self, peer: NodeRecord, sequence: int) -> None:
+        """Record the durable sequence number of a peer's log. Raises PeerRejected if that log was rolled back."""
         try:
             self._rollback_guard.record_peer_sequence(self._log_keys[peer.name], sequence)
         except PeerRejected:
             self._say_hello()  # The Hello shows the peer that its log has been rolled back.
             raise
-        self._deliver(peer, messages)
 
     def _learn_from(self, greeting: hellos.Greeting) -> None:
         """Advance this node's standing. Raises PeerRejected if the sender cannot belong to the same cluster."""
@@ -284,8 +288,10 @@ class Handshake:
         founders = self.announcement.members
         key = self._log_keys[greeting.sender.name] = log_key(greeting.announcement.identity, founders)
         own = log_key(self.announcement.identity, founders)
-        seen = (each.sequence for each in greeting.hello.seen if each.node == own)
-        self._rollback_guard.record_own_sequence(key, max(seen, default=0))
+        seen = {each.node: each.sequence for each in greeting.hello.seen}
+        admitted = (log_key(identity_of(node), founders) for node in self.roster.directory.admitted)
+        self._rollback_guard.record_relayed(seen, (each for each in admitted if each != own))
+        self._rollback_guard.record_own_sequence(key, seen.get(own, 0), seen.get(RELAYED + own, 0))
         self._check_own_log()
 
     def _check_own_log(self) -> None:

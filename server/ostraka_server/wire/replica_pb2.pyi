@@ -839,7 +839,7 @@ class Frame(_message.Message):
     RESPONSES_FIELD_NUMBER: _builtins.int
     REJECTION_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
-    """The durable position of the sender's log. Every frame with messages includes it."""
+    """The durable position of the sender's log. Every frame with messages or a report includes it."""
     rejection: _builtins.str
     """Why the node that accepted the connection does not use it. That node responds to the first Hello of a peer of
     feature level 10 with its own Hello, with this field, or with both.
@@ -1111,7 +1111,9 @@ class Seen(_message.Message):
     NODE_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
     node: _builtins.str
-    """The name of a founder, or NAME/ID for any other node, with the ID as 16 hexadecimal digits."""
+    """The name of a founder, or NAME/ID for any other node, with the ID as 16 hexadecimal digits.
+    The prefix "~" marks a position that the sender has from another node's Hello. Older releases ignore it.
+    """
     sequence: _builtins.int
     def __init__(
         self,

@@ -1,15 +1,17 @@
 """Detects a data directory that was replaced by an old copy, by tracking how far each node's log has advanced.
 
-A log's durable sequence number never decreases. Every message frame carries the sender's sequence number, and every
-Hello (the handshake message between nodes) carries the highest one that the sender has seen from the receiver. An old
+A log's durable sequence number never decreases. Messages and reports carry the sender's sequence number, and every
+Hello (the handshake message between nodes) carries the highest one that the sender has seen from each node. An old
 copy must not hide by writing until it has caught up. Therefore, until a peer's first Hello arrives, the node reports to
 that peer the sequence number at which its log was opened, and it compares that first Hello with the same number.
+
+Nodes also relay the numbers in each other's Hellos, so that the evidence reaches nodes that have crashed or are new.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -18,6 +20,9 @@ from ostraka_server.paxos.formation import PeerRejected
 from ostraka_server.wire.replica_pb2 import Hello, Seen
 
 FILE = "sightings.json"
+
+RELAYED = "~"
+"""The prefix of a key whose number was observed by another node. No node name contains it."""
 
 
 class RollbackGuard:
@@ -34,12 +39,15 @@ class RollbackGuard:
         self._before_start = self._own = (0, "")
         """The highest log sequence number that a peer has seen from this node, with the name of that peer.
 
-        `_before_start` counts only each peer's first Hello message, and `_own` counts all of them.
+        `_before_start` counts only each peer's first Hello message, and `_own` counts all of them and relayed numbers.
         """
 
     @property
     def seen(self) -> Mapping[str, int]:
-        """The highest log sequence number seen from each peer. It includes this node once a rollback was detected."""
+        """The highest log sequence number seen from each peer, and under a `RELAYED` key the highest relayed one.
+
+        It includes this node once a rollback was detected.
+        """
         return self._seen
 
     def record_peer_sequence(self, node: str, sequence: int) -> None:
@@ -52,12 +60,25 @@ class RollbackGuard:
             )
         self._seen[node] = sequence
 
-    def record_own_sequence(self, by: str, sequence: int) -> None:
-        """Record that the peer `by` has seen this node's log at `sequence`, which is 0 if it never has."""
+    def record_relayed(self, seen: Mapping[str, int], nodes: Iterable[str]) -> None:
+        """Keep what a peer's `seen` says about the logs of `nodes`, in order to pass it on.
+
+        A relayed number can overtake the frames of its node, so `record_peer_sequence` does not use it.
+        """
+        for node in nodes:
+            if (sequence := _highest(seen, node)) > _highest(self._seen, node):
+                self._seen[RELAYED + node] = sequence
+
+    def record_own_sequence(self, by: str, sequence: int, relayed: int = 0) -> None:
+        """Record that the peer `by` has seen this node's log at `sequence`, which is 0 if it never has.
+
+        `relayed` is the number that the peer has from other nodes. Even in a first Hello, it may have come from this
+        process, so it is compared only with the current end of the log.
+        """
         if by not in self._heard:
             self._heard.add(by)
             self._before_start = max(self._before_start, (sequence, by))
-        self._own = max(self._own, (sequence, by))
+        self._own = max(self._own, (sequence, by), (relayed, by))
 
     def sequence_to_report(self, node: str, recovered: int, sequence: int) -> int:
         """Return the sequence number of this node's log to report to `node`.
@@ -74,6 +95,10 @@ class RollbackGuard:
                 raise _old_copy(directory, f"its log ends at sequence number {end}, but node {by} has seen {seen}")
         if self._node in self._seen:
             raise _old_copy(directory, "during an earlier start, another node had seen its log further ahead")
+
+
+def _highest(seen: Mapping[str, int], node: str) -> int:
+    return max(seen.get(node, 0), seen.get(RELAYED + node, 0))
 
 
 def _old_copy(directory: Path, why: str) -> DirectoryRefused:
