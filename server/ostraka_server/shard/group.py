@@ -158,8 +158,6 @@ class Group:
         """The voters of the latest epoch that this replica knows."""
         return self.replica.configuration.voters
 
-    members = voters
-
     @property
     def is_sealing(self) -> bool:
         """Whether this replica leads and has proposed a seal, which is not decided yet."""
