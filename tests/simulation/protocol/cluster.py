@@ -40,6 +40,7 @@ class Cluster:
         self._injectors = Injectors(world, network, self._membership)
         self._nemesis = Nemesis(plan, self.timeline, self.trace, self._injectors.by_fault)
         self._load = Load(plan, self.timeline, self.hosts)
+        world.on_new_leader.append(self._load.read_everywhere)
 
     def live(self) -> None:
         """Faults for as long as the plan says; then P14."""

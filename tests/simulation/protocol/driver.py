@@ -70,7 +70,7 @@ class Life:
         self._writes: dict[int, bytes] = {}
         self._reads: dict[int, int] = {}
         self._reads_begun = 0
-        self._led = False
+        self._led = self._awaits_first_write = False
         durable = disk.recover()
         self.state = disk.store
         self._decided = self._marked = durable.decided_through
@@ -231,6 +231,12 @@ class Life:
         self._trace.state(self.me, State.LEADS, self._led)
         if self._led:
             self._trace.count("election")
+            self._awaits_first_write = True
+            self._report_new_leader()
+
+    def _report_new_leader(self) -> None:
+        for listener in self._world.on_new_leader:
+            self._world.timeline.after(0.0, listener)
 
     def _begin(self, ready: Ready) -> None:
         for send in ready.before_sync:
@@ -336,6 +342,9 @@ class Life:
         self._execution.applied(self.me, entry.slot, self.state.digest)
         if self._writes.pop(entry.slot, None) == entry.payload:
             self._world.watch.history.wrote(entry.slot, entry.payload)
+            if self._awaits_first_write:
+                self._awaits_first_write = False
+                self._report_new_leader()
 
     def _configure(self) -> None:
         if self.doomed is Boundary.BEFORE_ENTER:

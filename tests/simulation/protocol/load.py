@@ -37,6 +37,14 @@ class Load:
                 ask(life)
         self._timeline.after(every_s, lambda: self.insist(every_s))
 
+    def read_everywhere(self) -> None:
+        """Read at every replica. Stale reads are most likely just after a change of leader."""
+        for life in [host.life for host in self._hosts if host.life is not None]:
+            if life.replica.leads:
+                life.read()
+            else:
+                life.request_read_index()
+
     def _write(self, life: Life) -> None:
         self._commands += 1
         life.write(b"command %d" % self._commands)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from tests.simulation.protocol.machine import Packet
 from tests.simulation.protocol.plan import ProtocolPlan
@@ -22,3 +22,5 @@ class World:
     """(source, target, message) into the network."""
     admitted: set[int]
     """The IDs of the hosts that exist. Each host learns of a change with its own delay."""
+    on_new_leader: list[Callable[[], None]] = field(default_factory=list)
+    """Called when a replica wins an election, and again when it acknowledges its first write."""
