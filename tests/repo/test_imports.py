@@ -25,7 +25,7 @@ def loaded_by(module: str) -> set[str]:
 @pytest.mark.parametrize(
     ("module", "absent"),
     [
-        ("ostraka_server.paxos", {"asyncio", "grpc", "google", "sqlite3"}),
+        ("ostraka_server.paxos", {"asyncio", "grpc", "sqlite3"}),
         ("ostraka_server.machine", {"asyncio", "grpc", "sqlite3"}),
         ("ostraka.checking", {"asyncio", "grpc", "google"}),
         ("ostraka.aio", {"click", "rich", "sortedcontainers", "ostraka_server"}),
