@@ -16,6 +16,7 @@ from ostraka_server import values
 from ostraka_server.config import Limits
 from ostraka_server.disk.store import MemoryFactory, Owner, Store, StoreError, complete
 from ostraka_server.driver import codec
+from ostraka_server.epochs import encode_seal, next_configuration
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import FIRST_LAYOUT, Layout, MalformedLayout, Shard
 from ostraka_server.machine import Machine, UnknownEntry
@@ -74,6 +75,7 @@ def decoders(traffic: Traffic) -> list[Decoder]:
             "entry", ("machine.entry:decode_entry", "machine.machine:Machine._execute"), _entry,
             entries, (UnknownEntry,), Entry,
         ),
+        Decoder("seal", ("epochs:next_configuration",), _seal, [encode_seal(1, {1: "n1", 2: "n2"})], shape=Entry),
         Decoder(
             "decided command", ("machine.machine:Machine._execute", "shard.budgets:_deletes_ranges"), _decided,
             traffic.samples("command"), shape=Command,
@@ -130,6 +132,12 @@ def _replica_message(data: bytes) -> None:
     decoded = codec.decode_all(data)
     for each in decoded:
         assert codec.decode(codec.encode(*each)) == each, "it is not what it was any more"
+
+
+def _seal(payload: bytes) -> None:
+    """Any payload either ends nothing, or names voters that a new seal can name again."""
+    if (sealed := next_configuration(1, 5, payload)) is not None:
+        assert next_configuration(1, 5, encode_seal(1, sealed.voters)) == sealed
 
 
 def _entry(payload: bytes) -> None:

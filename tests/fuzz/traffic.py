@@ -13,7 +13,11 @@ from ostraka.aio import Client
 from ostraka.errors import DeadlineExceeded, OutcomeUnknown
 from ostraka.txn import Put
 from ostraka.v1.exchange_pb2 import ExchangeRequest
+from ostraka_server.driver.codec import encode
+from ostraka_server.epochs import encode_seal, round_before
+from ostraka_server.paxos.messages import Probe, Progress
 from ostraka_server.peers.frames import FrameReader
+from ostraka_server.values import Ballot, Entry
 from ostraka_server.wire.replica_pb2 import Message
 from tests.simulation.stack.callers import Load
 from tests.simulation.stack.cluster import ROUGH, Cluster, run
@@ -48,13 +52,14 @@ class Traffic:
         if kind == "frame":
             for frame in FrameReader().feed(data):
                 for message in frame.messages:
-                    self._note_replica(message)
+                    self.note_replica(message)
         elif kind == "calls":
             for call in ExchangeRequest.FromString(data).calls:
                 self._keep("command", call.command.SerializeToString())
         self._keep(kind, data)
 
-    def _note_replica(self, data: bytes) -> None:
+    def note_replica(self, data: bytes) -> None:
+        """Keep a replica message, and the entries that it proposes."""
         message = Message.FromString(data)
         self._keep(f"replica {message.WhichOneof('body')}", data)
         for each in message.accept.entries:
@@ -81,11 +86,17 @@ _NOT_SAMPLED = {
 _OF_SHARDS = {"beats"}
 """Is said once there are several."""
 
+_OPENING = Ballot(2, round_before(2), 0)
+_OF_LEARNERS = (Probe(_OPENING, 4), Progress(_OPENING, 4, (Entry(5, Ballot(1, 2, 3), encode_seal(1, {2: "n2"})),)))
+"""The recorded cluster has no learners, so the samples of these messages are built by hand."""
+
 
 @cache
 def record() -> Traffic:
     """A load while nodes die and come back, on a network that loses and repeats, until everything was said."""
     traffic = Traffic()
+    for message in _OF_LEARNERS:
+        traffic.note_replica(encode(1, 1, 2, message))
     send = Line.send
 
     def note(line: Line, what: str, data: bytes, take: Callable[[bytes], object]) -> None:
