@@ -94,9 +94,9 @@ MUTANTS: dict[str, Mutant] = {
     "mark ignored in ended epoch": _sealing("P14", sealing.mark_ignored_in_ended_epoch, Fault.DECAY),
     "old quorum size": _sealing("P5 P8", sealing.old_quorum_size),
     "learners vote": _sealing("P15", sealing.learners_vote),
-    "learner confirms reads": _sealing("P10", sealing.learner_confirms_reads, Fault.PARTITION, Fault.LEARNER),
-    "learner gets read index without round": _sealing(
-        "P10", sealing.learner_gets_read_index_without_round, Fault.PARTITION, Fault.PAUSE, Fault.LEARNER
+    "learner confirms reads": _mutant(None, "P10", {Fault.LEARNER, Fault.PARTITION}, sealing.learner_confirms_reads),
+    "learner gets read index without round": _mutant(
+        None, "P10", {Fault.LEARNER, Fault.PARTITION, Fault.DRIFT}, sealing.learner_gets_read_index_without_round
     ),
     "rounds restart": _sealing("P16", sealing.rounds_restart),
     "rounds continue": _sealing("P16", sealing.rounds_continue, Fault.PARTITION),

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from ostraka_server.disk.log import LogFailed
-from ostraka_server.paxos.formation import FormationError, Stage
+from ostraka_server.paxos.formation import Stage
 from tests.simulation.stack import loop
 from tests.simulation.stack.cluster import LIMITS, LOG, PAXOS, STORE, Cluster, configs
 from tests.simulation.stack.disk import Disk
