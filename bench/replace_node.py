@@ -28,8 +28,7 @@ from bench.figures import Figures
 from bench.interval import Interval
 from bench.workload import Workload
 from ostraka.aio import Client
-from ostraka.cli.commands.dev import CLUSTER
-from ostraka.cli.dev.plan import REPLICA_PORTS
+from ostraka.cli.dev.plan import CLUSTER, REPLICA_PORTS
 from ostraka.cli.dev.ports import HOST, find_free
 
 OSTRAKA = str(Path(sys.executable).with_name("ostraka"))
