@@ -121,7 +121,8 @@ class Group:
         replica.may_lead = not self.lost
         self._inbox: list[tuple[ReplicaId, Message]] = []
         self._inbox_bytes = 0
-        self._announced = (replica.leader, replica.serving, replica.configuration.epoch)
+        self._announced = (replica.leader, replica.serving)
+        self._has_new_voters = False
 
     @property
     def machine(self) -> Machine:
@@ -233,6 +234,7 @@ class Group:
 
         Only the first epoch of a child shard may be entered without its state (invariant 8 in `DESIGN.md`).
         """
+        self._has_new_voters |= configuration.epoch > self.replica.configuration.epoch
         self.replica.configure(configuration, self._clock.now())
         self._host.wake()
 
@@ -286,7 +288,7 @@ class Group:
             self._resume_unblocked()
             self._waits.lead(now)
             self.proposer.propose_writes(now, self._waits.stamp)
-        self._reroute(self.read_index.step(now, can_serve=self.serves_reads))
+        self._reroute(self.read_index.step(now, lost=self.applier.lost))
         if self._local:
             self._host.wake()  # The driver advances the scans only of groups that are awake.
         ready = self.replica.ready()
@@ -316,8 +318,7 @@ class Group:
     @property
     def has_changed(self) -> bool:
         """Whether `finish` must notify the listeners."""
-        replica = self.replica
-        return (replica.leader, replica.serving, replica.configuration.epoch) != self._announced
+        return (self.replica.leader, self.replica.serving) != self._announced or self._has_new_voters
 
     def apply_durable(self, ready: Ready) -> None:
         """While `ready` is being synced, apply those of its decided entries that were already durable."""
@@ -332,7 +333,7 @@ class Group:
             self._reroute(self.read_index.pending.fail(number))
         if self.has_changed:
             self.stats.leaders += self.replica.leader not in (None, self._announced[0])
-            self._announced = (self.replica.leader, self.replica.serving, self.replica.configuration.epoch)
+            self._announced, self._has_new_voters = (self.replica.leader, self.replica.serving), False
             for listener in tuple(self.listeners):
                 listener()
 
@@ -347,10 +348,9 @@ class Group:
         """Continue with a machine that was created from a snapshot."""
         self.replica.may_lead = True
         configuration = machine.configuration or self.replica.configuration
+        self.configure(configuration)
         if machine.applied_slot > self.replica.decided_through:
             self.replica.install(machine.applied_slot, configuration, now)
-        else:
-            self.replica.configure(configuration, now)
         self.applier.replace_machine(machine)
         for call in self.proposer.writes.forget(machine.applied_slot):
             call.respond(errors.outcome_unknown(self.shard))

@@ -265,10 +265,10 @@ class ReadIndex:
         """The time at which `step` must repeat a read index request."""
         return self._outgoing.deadline
 
-    def step(self, now: float, *, can_serve: bool) -> list[Call]:
+    def step(self, now: float, *, lost: bool) -> list[Call]:
         """Start obtaining a read index for the queued reads. Return the reads that another replica must serve.
 
-        Those are all queued reads if no leader is known, or if the replica is a learner or has no state.
+        Those are all queued reads if no leader is known, or if the replica is a learner or its state is `lost`.
         """
         replica, leader, pending = self._replica, self._replica.leader, self.pending
         if (abandoned := self._outgoing.abandon(leader, now)) is not None:
@@ -283,7 +283,7 @@ class ReadIndex:
         self._incoming.clear()
         if not pending.has_queued:
             return []
-        elsewhere = pending.take_queued(only_for_leader=leader is not None and can_serve)
+        elsewhere = pending.take_queued(only_for_leader=leader is not None and not lost and replica.is_voter)
         self.request_from_leader(now)
         return elsewhere
 
