@@ -16,6 +16,7 @@ from tests.simulation.mutants import (
     durability,
     keeping,
     locking,
+    moving,
     retrying,
     sealing,
     serving,
@@ -49,6 +50,11 @@ def _locking(number: int | None, invariants: str, faults: set[Fault], bug: Calla
 def _splitting(invariants: str, faults: set[Fault], bug: Callable[[], Patches]) -> Mutant:
     """A bug that is there only once there are several shards."""
     return Mutant(frozenset(invariants.split()), bug, frozenset(faults), None, "shards")
+
+
+def _moving(invariants: str, bug: Callable[[], Patches], *faults: Fault) -> Mutant:
+    """A bug outside `paxos` that appears only when nodes are added, replaced or removed."""
+    return Mutant(frozenset(invariants.split()), bug, frozenset({Fault.MEMBERSHIP, *faults}), None, "members")
 
 
 def _spreading(bug: Callable[[], Patches]) -> Mutant:
@@ -168,6 +174,17 @@ MUTANTS: dict[str, Mutant] = {
     "shards without a store flushed": _splitting("P6 P10", {Fault.CRASH}, splitting.borrowers_flushed),
     "positions guessed": _splitting("P10", set(), splitting.positions_guessed),
     "one revision for all": _splitting("P10", set(), splitting.one_revision_for_all),
+    "notices enter epochs": _moving("M5", moving.notices_enter_epochs),
+    "borrower enters epoch": _moving("M5", moving.borrower_enters_epoch),
+    "admitted nodes vote": _moving("P15", moving.admitted_nodes_vote),
+    "unknown shards not opened": _moving("P14", moving.unknown_shards_not_opened),
+    "removed at the seal": _moving("M2", moving.removed_at_the_seal),
+    "removal overlooks children": _moving("M2", moving.removal_overlooks_children),
+    "late split resets child": _moving("M6", moving.late_split_resets_child, Fault.CRASH, Fault.POWER_LOSS),
+    "seal before child is copied": _moving("M4", moving.seal_before_child_is_copied),
+    "seal above undecided slots": _moving("M4", moving.seal_above_undecided_slots, Fault.DELAY),
+    "identity by name": _moving("P1 P12", moving.identity_by_name),
+    "removal ignored": _moving("P14", moving.removal_ignored),
     "staged parts given up unasked": _committing(20, committing.given_up_unasked),
     "parts of others ended": _committing(21, committing.parts_of_others_ended),
     "reads pass claims": _committing(22, committing.reads_pass_claims),

@@ -6,11 +6,13 @@ import gc
 import logging
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from typing import Any
 
 from ostraka.aio import Client
 from ostraka.errors import NotUpgraded, OutcomeUnknown, Retryable
 from ostraka.v1.cluster_pb2 import NodesResponse
+from ostraka_server.config import Placement
 from ostraka_server.gateway.routing import FIRST_GROUP
 from tests.simulation.coverage import MET
 from tests.simulation.faults import Fault
@@ -44,6 +46,8 @@ CHANGED_WITHIN_S = 40.0
 STOPPED_WITHIN_S = 25.0
 BEHIND_WITHIN_S = 8.0
 """The load may be too small for more."""
+LINGERS_MS = 0, 500, 500, 2000, 10_000
+"""The values of `placement.removed_linger_ms` among which a plan chooses."""
 
 
 logging.getLogger("ostraka").addHandler(logging.NullHandler())  # what is wrong is wrong on purpose
@@ -77,7 +81,9 @@ class Run:
 
     async def _live(self) -> None:
         plan = self.plan
-        of = configs(plan.members, plan.store, plan.limits, plan.log, plan.paxos)
+        placement = Placement(removed_linger_ms=plan.random("linger").choice(LINGERS_MS))
+        founders = configs(plan.members, plan.store, plan.limits, plan.log, plan.paxos)
+        of = [replace(config, placement=placement) for config in founders]
         cluster = self._cluster = Cluster(
             self.timeline, self.trace, plan.seed, of, older_releases=Fault.OLDER_RELEASE in plan.faults
         )

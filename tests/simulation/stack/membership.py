@@ -1,4 +1,4 @@
-"""Checks the membership invariants M1 to M5 against the chosen logs and the replicas' real state.
+"""Checks the membership invariants M1 to M6 against the chosen logs and the replicas' real state.
 
 M1  The versions of the node directory form one history, and every node uses one of them.
 M2  A node is removed only after every group has chosen an entry in an epoch without it. No later seal names it.
@@ -6,6 +6,7 @@ M3  A node that has reported its own removal never opens its replicas again, and
 M4  A seal is proposed only if all new voters and a quorum of the next voters have had the group's state in their own
     stores. Every earlier slot is applied, and a quorum of the voters has had a store of each child of this epoch.
 M5  A replica enters an epoch only after its own store's state has reached the seal. A child's first epoch is exempt.
+M6  Neither a split nor a snapshot replaces the state in a replica's own store with an older state.
 """
 
 from __future__ import annotations
@@ -92,6 +93,12 @@ class Membership:
         self._replicas[key] = group
         if not group.lost and not group.applier.borrows_store:
             self._stored_through[key] = max(group.machine.applied_slot, self._stored_through.get(key, 0))
+
+    def installs(self, group: Group, slot: int) -> None:
+        """A replica is about to replace its state with the state at this slot."""
+        if group.has_own_store and slot < group.machine.applied_slot:
+            what = f"replica {group.replica.id} of group {group.id} goes back to slot {slot}"
+            raise Violation("M6", f"{what}, although it has its own store and is at slot {group.machine.applied_slot}")
 
     def promised(self, group: Group, epoch: int) -> None:
         """A replica has appended a promise to its log."""

@@ -204,6 +204,7 @@ class Watch:
     ) -> None:
         self._trace.count("snapshot installed")
         self._struck.pop((node, group.id), None)
+        self.membership.installs(group, machine.applied_slot)
         install(machine, now)
         self._check_state(group, machine)
 

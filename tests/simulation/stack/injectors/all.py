@@ -30,7 +30,8 @@ class Injectors:
         self._disks, self._clients = DiskInjectors(scene), ClientInjectors(scene, load)
         self._messages = MessageInjectors(scene)
         self.upgrades = UpgradeInjectors(scene)
-        self.operators = Operators(scene)
+        splits = SplitInjectors(scene)
+        self.operators = Operators(scene, splits)
         self.by_fault: Mapping[Fault, Injector] = {
             **self._network.by_fault,
             **self._processes.by_fault,
@@ -40,7 +41,7 @@ class Injectors:
             Fault.OLDER_RELEASE: self.upgrades.strike,
             Fault.WITHHELD: self._messages.strike,
             Fault.MEMBERSHIP: self.operators.strike,
-            Fault.SPLIT: SplitInjectors(scene).strike,
+            Fault.SPLIT: splits.strike,
         }
         for host in scene.hosts:
             self._attend(host)

@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from random import Random
 from typing import TypeVar
 
@@ -21,6 +22,7 @@ from tests.simulation.plan import draw_injections
 from tests.simulation.stack.cluster import SimulatedClient
 from tests.simulation.stack.host import Host
 from tests.simulation.stack.injectors.scene import Scene
+from tests.simulation.stack.injectors.splits import SplitInjectors
 from tests.simulation.stack.plan import StackPlan
 from tests.simulation.stack.promptness import ends_the_run
 from tests.simulation.violation import Violation
@@ -35,6 +37,8 @@ SECOND_OPERATOR = 0.15
 """The share of the changes that another operator requests too, and the share that coincide with a different change."""
 IMPATIENT = 0.4
 """The share of the operators that act although a change is in progress."""
+SLOW_SPLIT = 0.3
+"""The share of the changes during which a shard is split while copies are slow, in plans that have splits."""
 ATTEMPTS, RETRY_S, TIMEOUT_S = 8, 0.3, 2.0
 CANCEL_AFTER_S = 10.0
 """After the faults, a removal is cancelled if it has waited this long for a lost node to take its votes."""
@@ -54,7 +58,8 @@ def with_changes(plan: PlanT) -> PlanT:
 class Operators:
     """Each command runs in a new client process, which other injectors may kill like any client."""
 
-    def __init__(self, scene: Scene) -> None:
+    def __init__(self, scene: Scene, splits: SplitInjectors) -> None:
+        self._splits = splits
         self._scene = scene
         self._cluster = scene.cluster
         self._truth = scene.cluster.watch.membership
@@ -165,6 +170,16 @@ class Operators:
             self._scene.lost.pop(host.label, None)
             self._restart_at(host, self._new_hostname())
 
+    def _split_slowly(self, random: Random) -> None:
+        """Split a shard while some nodes copy stores slowly, so that a seal can come before the child's stores."""
+        if self._calm_since is None:
+            hosts = self._cluster.nodes
+            for disk in [host.disk for host in random.sample(hosts, random.randint(1, len(hosts)))]:
+                self._scene.fired(Fault.SLOW_SYNC)
+                disk.slowness["snapshot"] = 2000.0
+                self._scene.timeline.after(0.1, partial(disk.slowness.update, snapshot=1.0))
+            self._splits.strike(random)
+
     # Hosts
 
     @property
@@ -220,11 +235,11 @@ class Operators:
         self._cluster.trace.note(f"- operator: {kind}{f' with {joining.label}' if joining else ''}")
         for _ in range(1 + (random.random() < SECOND_OPERATOR)):
             client = self._cluster.client(*(host.address for host in self._some(random)), timeout=TIMEOUT_S)
-            command = self._command(client, kind, request, joining, waits=random.random() < 0.5)
+            command = self._command(client, kind, request, joining, Random(random.random()))
             self._commands.append(client.process.start(command))
 
     async def _command(
-        self, client: SimulatedClient, kind: str, request: Request, joining: Host | None, *, waits: bool
+        self, client: SimulatedClient, kind: str, request: Request, joining: Host | None, random: Random
     ) -> None:
         """Repeat a request until it is accepted, and check that its response and the end of the wait are truthful."""
         with ends_the_run():
@@ -233,7 +248,9 @@ class Operators:
                 if change.changed:
                     self._scene.fired(Fault.MEMBERSHIP)
                     self._cluster.trace.count(f"change: {kind}")
-                if waits:
+                    if Fault.SPLIT in self._scene.plan.faults and random.random() < SLOW_SPLIT:
+                        self._scene.timeline.after(random.uniform(0.0, 0.3), partial(self._split_slowly, random))
+                if random.random() < 0.5:
                     await self._wait(client, change)
         client.process.kill()
         self._cluster.wires.break_connections(client.process)
