@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import ChainMap
 from collections.abc import Sequence
 from copy import copy
 from dataclasses import replace
@@ -125,7 +126,9 @@ def identity_by_name() -> Patches:
 
     async def open_group(descriptor: Descriptor, factory: Any, node: NodeParts) -> HostedGroup:
         namesakes = (replica for replica, name in descriptor.founders.items() if name == node.config.node)
-        return await original(replace(descriptor, replica=next(namesakes, descriptor.replica)), factory, node)
+        own = next(namesakes, descriptor.replica)
+        names = ChainMap({own: node.config.node}, descriptor.names)
+        return await original(replace(descriptor, replica=own, names=names), factory, node)
 
     return [patch.object(HostedGroup, "open", open_group)]
 

@@ -226,7 +226,7 @@ class Run:
         """Replace a lost node, and wait until every change is complete and every removed node has stopped."""
         cluster, random = self._cluster, self.plan.random("repair")
         client, end = cluster.client(), cluster.now + CHANGED_WITHIN_S
-        while not (operators.is_done and await self._is_settled(client)):
+        while not (await self._is_settled(client) and operators.is_done):
             if cluster.now > end:
                 raise self._late(f"every change of the nodes is complete: {self._nodes}", CHANGED_WITHIN_S)
             operators.replace_lost(random)

@@ -138,8 +138,9 @@ class Membership:
         if group.id == SYSTEM_GROUP and DIRECTORY_KEY in entry.payload:
             row = group.machine.get(DIRECTORY_KEY)
             if row is not None and (directory := Directory.decode(row.value)) != self.directory:
+                self._versions.setdefault(directory.version, directory)
                 self._check_successor(directory)
-                self.directory = self._versions[directory.version] = directory
+                self.directory = directory
                 for listener in self.listeners:
                     listener()
 
