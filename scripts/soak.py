@@ -71,6 +71,7 @@ PARTS = (
     _simulation("txns", "seeds", 1000),
     _simulation("locks", "seeds", 1000),
     _simulation("leases", "seeds", 200),
+    _simulation("members", "seeds", 500),
     _simulation("spread", "seeds", 500),
     Part(
         "moments",
