@@ -77,6 +77,7 @@ class Greeter:
         self.disk: Any = disk or Disk(Announcement(own, stage, founders))
         self.clock = ManualClock()
         self.failures: list[Exception] = []
+        self.connected: set[str] = set()
         config = Config(
             cluster="c",
             node=own.node,
@@ -96,7 +97,7 @@ class Greeter:
             on_refused=self.failures.append,
             on_waiting=lambda nodes: None,
             say_hello=lambda: None,
-            hears=lambda node: False,
+            hears=self.connected.__contains__,
         )
         self.roster = self.handshake.roster
         self.handshake.form()

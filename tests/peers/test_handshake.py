@@ -207,3 +207,11 @@ def test_a_hello_that_removes_its_sender_is_adopted_and_rejected() -> None:
     with pytest.raises(NotAdmitted, match="was removed from the cluster"):
         node.handshake.on_hello(hello_of(identity(4), directory=with_n4(state=State.REMOVED)))
     assert (node.roster.directory.version, node.roster.applicants) == (2, {})
+
+
+def test_a_stranger_with_the_name_of_a_connected_older_peer_does_not_cut_that_peer_off() -> None:
+    node = founder()
+    rejection(node, hello_of(identity(9, "n2"), ()))
+    assert node.handshake.must_identify("n2"), "the connection may lead to the stranger"
+    node.connected.add("n2")
+    assert not node.handshake.must_identify("n2"), "an older release never responds to a Hello"

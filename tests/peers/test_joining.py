@@ -277,3 +277,25 @@ async def test_changed_notices_arrive_promptly(cluster: Cluster) -> None:
     await cluster.until(
         lambda: [board.of_replica(own(h).id, 1).serving for h in (leader, target)] == [False, True], 0.2
     )
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_a_cluster_without_founders_restarts_after_every_node_has_lost_its_saved_directory(size: int) -> None:
+    async def test(cluster: Cluster) -> None:
+        client = cluster.client()
+        await client.put("key", "value")
+        for old in list(cluster.nodes):
+            new = cluster.join()
+            await cluster.sleep(3.0)
+            await client.replace_node(old.name, new.name)
+            cluster.retire(old)
+        for host in cluster.nodes:
+            await host.stop()
+        for host in cluster.nodes:
+            host.disk.known_peers = ""
+            host.start()
+            assert not host.up.node.status.members, "the founders must not be reported as the members"
+        await cluster.until(lambda: not any(map(readyz, cluster.nodes)), 10.0)
+        assert (await cluster.client().get("key")).value == b"value"
+
+    run(test, size=size)

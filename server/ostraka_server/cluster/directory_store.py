@@ -59,7 +59,9 @@ class DirectoryStore:
         except DamagedStore:  # The group has noticed the damage, and requests a snapshot.
             return
         if row is not None and row.version > self._roster.directory.version:
-            self._roster.adopt(Directory.decode(row.value))
+            directory = Directory.decode(row.value)
+            if directory.node(self._roster.own.id) is not None:  # A copied store may predate this node's admission.
+                self._roster.adopt(directory)
 
     async def _submit(self, command: Command, deadline: float) -> Reply:
         def start(on_reply: Callable[[Reply], None]) -> Call:

@@ -33,7 +33,10 @@ class Roster:
         self.own = own
         """This node, as it introduces itself to others. Its state is in `directory`, which lacks a pending node."""
         self.directory = directory
-        """It is empty until the cluster is formed or joined. It includes this node before any replica is opened."""
+        """It is empty until the cluster is formed or joined.
+
+        A node that has lost `peers.json` knows only the founders, until a peer or its own replica provides more.
+        """
         self.applicants: dict[str, Applicant] = {}
         """The nodes that have recently tried to join, by name."""
         self.founders: frozenset[str] = frozenset()

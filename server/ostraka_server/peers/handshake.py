@@ -96,6 +96,7 @@ class Handshake:
         self._on_refused = on_refused
         self._on_waiting = on_waiting
         self._say_hello = say_hello
+        self._hears = hears
 
     @property
     def announcement(self) -> Announcement:
@@ -195,9 +196,10 @@ class Handshake:
     def must_identify(self, node: str) -> bool:
         """Return whether a connection to `node` may be used only after the node has responded with its Hello.
 
-        Until a directory is stored, the node may run an older release, which does not respond.
+        Until a directory is stored, the node may run an older release, which does not respond. It must then identify
+        itself only if another process uses its name while the admitted node is not connected.
         """
-        return self.roster.directory.version > 0 or node in self.roster.applicants
+        return self.roster.directory.version > 0 or (node in self.roster.applicants and not self._hears(node))
 
     def on_connected(self, node: str, address: Address) -> None:
         """Record that a peer has identified itself at this address."""
@@ -250,10 +252,10 @@ class Handshake:
         self._report_progress()
 
     def _report_progress(self) -> None:
-        if self.standing.state is not None:
+        if self.standing.cluster:  # Even without `peers.json`, because the system group also holds the directory.
             self.formed.set()
         elif self.standing.application is None:
-            self._on_waiting(self.missing or ["the node directory"])
+            self._on_waiting(self.missing)
 
     def _why_not_admitted(self, greeting: hellos.Greeting) -> str:
         sender = greeting.sender

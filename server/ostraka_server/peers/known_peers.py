@@ -1,6 +1,7 @@
 """Saves the node directory and the addresses of the nodes in `peers.json`, and restores them at startup.
 
-The file is a cache. If it is missing or damaged, the node learns the same from the first peer that it reaches.
+The file is a cache. If it is missing or damaged, the node learns the directory from its replica of the system group, or
+from the first peer that it reaches.
 """
 
 from __future__ import annotations

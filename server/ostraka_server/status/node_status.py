@@ -117,11 +117,14 @@ class NodeStatus:
     def members(self) -> list[pb.Member]:
         """The admitted nodes with their current addresses, each name once.
 
-        Until the cluster is formed or joined, these are the configured members.
+        Until the cluster is formed or joined, these are the configured members. There are none while a node that has
+        lost `peers.json` knows only the founders and is not one of them.
         """
         directory = self.roster.directory
         if not directory.nodes:
             return [self._configured_member(each) for each in self._config.members]
+        if directory.node(self.roster.own.id) is None:
+            return []
         groups = sorted({*SHARDS, *self.groups})
         members = []
         for node in {node.name: node for node in directory.admitted}.values():

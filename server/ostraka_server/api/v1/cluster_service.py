@@ -36,7 +36,7 @@ class ClusterService(ClusterServicer):
 
     async def Members(self, request: pb.MembersRequest, context: Any) -> pb.MembersResponse:
         if not (members := self._status.members):  # A client would replace its list of nodes with an empty one.
-            await self._serving(context)
+            await abort(context, (self._gateway.rejection or errors.not_ready("the node directory")).error)
         return pb.MembersResponse(header=self._status.header, members=members)
 
     async def Shards(self, request: pb.ShardsRequest, context: Any) -> pb.ShardsResponse:
