@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from ostraka_server.peers.links import OLD_PEER_WAIT_S, Links
+from ostraka_server.peers.links import OLD_PEER_WAIT_S, REPORT_EXPIRY_S, Links
 from ostraka_server.wire.replica_pb2 import PeerState, Report
 from tests.api.cluster import ManualClock
 
@@ -73,3 +73,15 @@ def test_only_voters_count_and_every_group_needs_its_majority() -> None:
     assert links.problems() == ["this node has no connection to n2", "this node has no connection to n3"]
     links.quorums = [frozenset(("n1", "n2", "n4")), frozenset(("n3", "n4", "n5"))]
     assert links.problems() == []
+
+
+def test_a_report_is_news_only_if_its_links_have_changed_or_the_last_one_has_expired() -> None:
+    clock = ManualClock()
+    links, own = links_of_n1(Connections({"n2"}, {"n2"}, {"n2"}), clock), PeerState(node="n1", incarnation=7)
+    for report in (Report(), Report(peers=[own]), Report(peers=[own], has_joined=True), Report(incarnation=2)):
+        assert links.receive("n2", report)
+        repeated = Report(notices={"free_bytes": 1})
+        repeated.MergeFrom(report)
+        assert not links.receive("n2", repeated)
+    clock.advance(REPORT_EXPIRY_S + 1)
+    assert links.receive("n2", Report(incarnation=2))

@@ -124,7 +124,7 @@ class Upgrade:
 
     @property
     def _admitted(self) -> list[str]:
-        return list(dict.fromkeys(node.name for node in self._roster.directory.admitted))
+        return list(self._roster.directory.occupants)
 
     @property
     def _nodes(self) -> list[str]:

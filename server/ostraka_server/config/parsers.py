@@ -52,6 +52,14 @@ def parse_name(raw: object) -> str:
     return name
 
 
+def is_name(text: str) -> bool:
+    """Return whether `text` is a valid name of a cluster, a node or a zone."""
+    try:
+        return parse_name(text) == text
+    except ValueError:
+        return False
+
+
 def parse_zone(raw: object) -> str:
     return "" if raw == "" else parse_name(raw)
 

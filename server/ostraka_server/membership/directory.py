@@ -6,8 +6,8 @@ version never changes, so nodes may pass it to each other and simply keep the hi
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 
 from google.protobuf.message import DecodeError
@@ -77,6 +77,11 @@ class Directory:
     nodes: tuple[NodeRecord, ...]
     """All nodes in the order of their admission, including removed ones."""
     replication_factor: int
+    occupants: Mapping[str, NodeRecord] = field(init=False, repr=False, compare=False)
+    """The admitted node that uses each name. During a replacement under one name, only the new node can connect."""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "occupants", {node.name: node for node in self.admitted})
 
     @classmethod
     def of_founders(cls, founders: Iterable[NodeRecord]) -> Directory:
@@ -99,7 +104,7 @@ class Directory:
 
     def named(self, name: str) -> NodeRecord | None:
         """Return the admitted node with this name, or None. During a replacement under one name, it is the new node."""
-        return next((node for node in reversed(self.admitted) if node.name == name), None)
+        return self.occupants.get(name)
 
     def with_nodes(self, *changed: NodeRecord) -> Directory:
         """Return the next version, in which these records are added or replace those with the same IDs."""

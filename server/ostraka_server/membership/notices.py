@@ -38,6 +38,8 @@ class NoticeBoard:
 
     def post(self, node: NodeId, notices: Notices) -> None:
         """Replace the notices of a node."""
+        if node not in self._posted:  # Forget the silent nodes, so that removed ones do not accumulate.
+            self._posted = {other: each for other, each in self._posted.items() if self._current(other) is not None}
         self._posted[node] = _Posted(notices, {each.group: each for each in notices.replicas}, self._clock.now())
         for listener in self.listeners:
             listener(node, notices)

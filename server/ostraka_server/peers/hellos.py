@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Final
 
-from ostraka_server.config.parsers import Address, is_wildcard, parse_name
+from ostraka_server.config.parsers import Address, is_name, is_wildcard
 from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.gateway.routing import SHARDS
 from ostraka_server.levels import Level
@@ -84,14 +85,6 @@ def describe(announcement: Announcement) -> wire.Hello:
     )
 
 
-def is_name(text: str) -> bool:
-    """Return whether `text` is a valid name of a cluster, a node or a zone."""
-    try:
-        return parse_name(text) == text
-    except ValueError:
-        return False
-
-
 def dialable(text: str) -> Address | None:
     """Parse an address, or return None if nobody can connect to it."""
     address = _address(text)
@@ -111,8 +104,13 @@ def printable(text: str) -> str:
 
 
 def _address(text: str) -> Address | None:
+    return _parse_address(text) if len(text) <= ADDRESS_LENGTH_MAX else None
+
+
+@lru_cache(maxsize=1024)  # Every Hello repeats the addresses of all nodes.
+def _parse_address(text: str) -> Address | None:
     try:
-        return Address.parse(text) if len(text) <= ADDRESS_LENGTH_MAX else None
+        return Address.parse(text)
     except ValueError:
         return None
 
@@ -149,6 +147,14 @@ def _are_distinct(identities: Iterable[Identity]) -> bool:
 
 
 def _directory(data: bytes, announcement: Announcement) -> Directory:
+    directory = _decode_directory(data)
+    if announcement.stage is not Stage.STARTED or announcement.identity not in map(identity_of, directory.nodes):
+        raise _malformed("has a node directory that does not list the peer itself")
+    return directory
+
+
+@lru_cache(maxsize=2)  # Nearly all Hellos carry the same version.
+def _decode_directory(data: bytes) -> Directory:
     try:
         directory = Directory.decode(data)
     except MalformedDirectory as error:
@@ -157,8 +163,6 @@ def _directory(data: bytes, announcement: Announcement) -> Directory:
         raise _malformed("has a node directory that cannot have been stored")
     if not all(is_name(node.name) and valid_contact(node.contact) == node.contact for node in directory.nodes):
         raise _malformed("has a node directory with an invalid name or address")
-    if announcement.stage is not Stage.STARTED or announcement.identity not in map(identity_of, directory.nodes):
-        raise _malformed("has a node directory that does not list the peer itself")
     return directory
 
 

@@ -49,6 +49,10 @@ class _Received:
     at: float
 
 
+def _link_state(report: Report) -> tuple[object, ...]:
+    return report.incarnation, report.has_joined, list(report.peers)
+
+
 class Links:
     """Tracks the links of one node, which are connections on which messages flow in both directions."""
 
@@ -73,10 +77,12 @@ class Links:
         self._failing_since: float | None = None
         self._relays: dict[str | None, list[str]] = {}
 
-    def receive(self, node: str, report: Report) -> None:
-        """Record a report from another node."""
+    def receive(self, node: str, report: Report) -> bool:
+        """Record a report from another node, and return whether it says anything new about the links."""
+        earlier = self._latest(node)
         self._received = {name: each for name, each in self._received.items() if name in self._others}
         self._received[node] = _Received(report, self._clock.now())
+        return earlier is None or _link_state(earlier) != _link_state(report)
 
     def relays(self, node: str | None) -> Sequence[str]:
         """Return the linked peers that are linked to `node`, if this node is not linked to it. Otherwise return none.
@@ -116,9 +122,10 @@ class Links:
 
     def _find_relays(self, linked: Sequence[str]) -> dict[str | None, list[str]]:
         relays: dict[str | None, list[str]] = {}
+        direct = {self._node, *linked}
         for relay in linked:
             peers = report.peers if (report := self._latest(relay)) is not None else ()
-            targets = [peer.node for peer in peers if peer.is_linked and peer.node not in (self._node, *linked)]
+            targets = [peer.node for peer in peers if peer.is_linked and peer.node not in direct]
             for target in (*targets, None) if targets else ():
                 relays.setdefault(target, []).append(relay)
         return relays

@@ -87,7 +87,7 @@ class Standing:
     @property
     def peers(self) -> list[str]:
         """The names of the nodes to which this node keeps connections."""
-        names = self._formation.expected if self._formation else {n.name for n in self.roster.directory.admitted}
+        names = self._formation.expected if self._formation else set(self.roster.directory.occupants)
         return sorted(names - {self._config.node})
 
     def is_peer(self, node: NodeRecord) -> bool:

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 
-from ostraka_server.config.parsers import parse_name
+from ostraka_server.config.parsers import is_name
 from ostraka_server.membership.directory import Directory, NodeId, NodeRecord, State
 from ostraka_server.membership.roster import Applicant
 from ostraka_server.placement.moves import PlannedMove, lack_of_space, no_quorum, plan
@@ -282,18 +282,11 @@ def _require_names(names: Sequence[str]) -> None:
     if not names or not all(names):
         raise Rejection(Cause.INVALID, "a node name is missing: pass the name of each node")
     for name in names:
-        if not _is_valid(name):  # The message has only the start of the name, because gRPC limits the size of errors.
+        if not is_name(name):  # The message has only the start of the name, because gRPC limits the size of errors.
             raise Rejection(Cause.INVALID, f"{name[:80]!r} is not a valid node name: see `ostraka node list`")
     name, count = Counter(names).most_common(1)[0]
     if count > 1:
         raise Rejection(Cause.INVALID, f"node {name!r} is named more than once: name each node once")
-
-
-def _is_valid(name: str) -> bool:
-    try:
-        return parse_name(name) == name
-    except ValueError:
-        return False
 
 
 def _resilience_warnings(view: View, moves: Sequence[PlannedMove]) -> list[str]:

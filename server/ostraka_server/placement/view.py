@@ -63,11 +63,10 @@ class View:
         """
         self.directory = directory
         self.nodes = {node.id: node for node in directory.nodes}
-        self.occupants = {node.name: node for node in directory.admitted}
-        """The node that uses each name. A node whose name has passed to its replacement can no longer connect."""
-        self.live = {node.id: notices[node.id] for node in self.occupants.values() if node.id in notices}
+        occupants = directory.occupants.values()
+        self.live = {node.id: notices[node.id] for node in occupants if node.id in notices}
         """The notices of the live nodes."""
-        self.starting = {node.id for node in self.occupants.values() if node.id in recent} - self.live.keys()
+        self.starting = {node.id for node in occupants if node.id in recent} - self.live.keys()
         """The new nodes that are not expected to send notices yet."""
         by_group: defaultdict[int, dict[NodeId, Notice]] = defaultdict(dict)
         for node, posted in self.live.items():

@@ -127,7 +127,7 @@ class NodeStatus:
             return []
         groups = sorted({*SHARDS, *self.groups})
         members = []
-        for node in {node.name: node for node in directory.admitted}.values():
+        for node in directory.occupants.values():
             member = self._member(node.name, self.roster.contact(node))
             member.replicas.extend(pb.MemberReplica(group=group, replica=node.replica_in(group)) for group in groups)
             members.append(member)

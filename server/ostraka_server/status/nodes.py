@@ -67,7 +67,7 @@ def _reachable(view: View, is_reachable: Callable[[str], bool]) -> set[NodeId]:
     A frozen node keeps its connections, so a node must also send notices, unless it is starting or may run an earlier
     release.
     """
-    connected = {node.id for name, node in view.occupants.items() if is_reachable(name)}
+    connected = {node.id for name, node in view.directory.occupants.items() if is_reachable(name)}
     return connected & {*view.live, *view.starting} if view.directory.version else connected
 
 

@@ -30,6 +30,9 @@ BUSY_INTERVAL_S = 0.1
 NEWS_INTERVAL_S = 0.025
 """The shortest time between two reports. It limits the rate at which changed notices are sent."""
 
+RECHECK_INTERVAL_S = 0.1
+"""The shortest time between two checks of the links for unchanged reports. A check is quadratic in the nodes."""
+
 COMPARE_INTERVAL_S = 10.0
 """How often a leader starts a comparison of its replicas' state digests."""
 
@@ -64,6 +67,7 @@ class Reporter:
         self._news = asyncio.Event()
         self._sent_links = Report()
         self._problems: list[str] = []
+        self._checked_at = clock.now()
         self.listeners: list[Callable[[], None]] = []
         """Called before each periodic report, and when this node's connectivity problems have changed."""
 
@@ -122,14 +126,15 @@ class Reporter:
         for each in report.digests:
             if each.group in self._checks:
                 self._checks[each.group].add(node, each.slot, each.digest, self._clock.now())
-        self._links.receive(node, report)
+        if not self._links.receive(node, report) and self._clock.now() < self._checked_at + RECHECK_INTERVAL_S:
+            return
         self._check_links()
         if (links := self._links.report()) != self._sent_links:  # A starting node is waiting for this confirmation.
             self._sent_links = links
             self._peers.send_report(links)
 
     def _check_links(self) -> None:
-        problems = self._links.problems()
+        problems, self._checked_at = self._links.problems(), self._clock.now()
         if problems != self._problems:
             if self._sent_links.has_joined and not self._problems:
                 log.warning("node is not ready: check the network", extra=fields(why="; ".join(problems)))
