@@ -243,6 +243,7 @@ def test_a_removed_node_lingers_stops_and_never_starts_again(is_down: bool) -> N
         else:
             assert "shutting down" in readyz(gone)
             assert [each.node for each in gone.up.node.status.members] == ["n1", "n2", "n3"]
+            assert gone.up.node.status.nodes().groups == 0, "the SDK disregards such a report"
         await cluster.until(lambda: gone.life is None, 12.0)
         assert isinstance(gone.ended_by, NodeRemoved)
         for host in cluster.nodes[:3]:

@@ -38,8 +38,8 @@ class ChangeWatch:
 
     async def poll(self) -> NodesResponse:
         """Return the next report that reflects the change. Raises ChangeIncomplete."""
-        while (report := await self._request()).version < self._version:
-            pass  # The node's directory is behind.
+        while (report := await self._request()).version < self._version or not report.groups:
+            pass  # The node's directory is behind, or the node was removed and no longer sees any group.
         self._version = report.version
         if (reason := why_abandoned(self._change, report)) is not None:
             raise ChangeIncomplete(reason)

@@ -146,3 +146,15 @@ def test_the_synchronous_client_reports_progress_on_the_calling_thread() -> None
         client.add_node("n4", progress=progress)
     assert threads == {threading.current_thread()}
     assert cluster.entry("n4").copies == GROUPS
+
+
+@virtual_time
+async def test_a_node_that_knows_no_groups_does_not_end_the_wait(clock: VirtualClock) -> None:
+    """A removed node reports no groups while it lingers, so it cannot tell whether a new node has the data."""
+    cluster = ChangingCluster()
+    cluster.is_blocked = True
+    async with client_of(cluster, clock) as client:
+        change = await client.add_node("n4", wait=False)
+        cluster.report.groups = 0
+        with pytest.raises(errors.ChangeIncomplete, match="no node has reported the change"):
+            await client.wait_for_change(change, wait_timeout=1)
