@@ -177,7 +177,6 @@ class MeteredNode:
             clock,
             lambda: self.serving,
             roster=self.roster,
-            board=self.board,
         )
         self.rpcs = MethodStats("unary")
         self.metrics = Metrics()

@@ -11,7 +11,6 @@ from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.api.v1.cluster_service import ClusterService
 from ostraka_server.cluster.admin import Admin
 from ostraka_server.config import Address, Member
-from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.paxos.formation import Announcement, Identity, Stage
 from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group
@@ -88,7 +87,6 @@ class ClusterNode:
             self.clock,
             lambda: serving,
             roster=self.roster,
-            board=NoticeBoard(self.clock),
         )
         self.service = ClusterService(self.status, self.gateway)
 

@@ -117,7 +117,6 @@ class Node:
             clock,
             lambda: self.serving,
             roster=self.roster,
-            board=self.board,
         )
         self.load = NodeLoad(self.gateway, clock, surroundings.cpu_seconds, lambda: self.serving)
         self.services = Services(self.gateway, self.status, self.load, config.limits, clock, surroundings.random)

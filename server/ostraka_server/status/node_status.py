@@ -13,7 +13,6 @@ from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.gateway.routing import SHARDS
 from ostraka_server.levels import HIGHEST
 from ostraka_server.membership.directory import Contact
-from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.handshake import Handshake
@@ -44,7 +43,6 @@ class NodeStatus:
         serving: Callable[[], Serving | None],
         *,
         roster: Roster,
-        board: NoticeBoard,
     ) -> None:
         """Create a read-only view of the node's state.
 
@@ -55,7 +53,6 @@ class NodeStatus:
         self.version = version("ostraka")
         self.serving = serving
         self.roster = roster
-        self.board = board
         self._config = config
         self._peers = peers
         self._links = links
