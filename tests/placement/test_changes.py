@@ -6,7 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from ostraka_server.membership.directory import State
+from ostraka_server.membership.directory import DIRECTORY_BYTES_MAX, NodeRecord, State
+from ostraka_server.peers.hellos import HELLO_BYTES_MAX
 from ostraka_server.placement.changes import Cause, Change, Changes, Rejection
 from tests.placement.model import Model
 
@@ -179,3 +180,13 @@ def test_a_change_warns_of_a_single_voter_and_of_founders_without_join() -> None
     without_join, single_voter = model.changes.add("n2").warnings
     assert "set `join`" in without_join
     assert "add a third node" in single_voter
+
+
+def test_no_node_is_admitted_once_the_directory_would_outgrow_a_hello() -> None:
+    model = Model(3)
+    removed = (NodeRecord(n, 10**6 + n, "n" * 63, state=State.REMOVED) for n in range(2000, 2000 + 3500))
+    model.directory = model.directory.with_nodes(*removed)
+    assert DIRECTORY_BYTES_MAX < len(model.directory.encode()) < HELLO_BYTES_MAX / 3
+    model.start("n4")
+    for request in (lambda c: c.add("n4"), lambda c: c.replace("n1", "n4")):
+        assert "the node directory is full" in str(rejection(model, request))

@@ -18,6 +18,10 @@ from ostraka_server.wire import membership_pb2 as wire
 DIRECTORY_KEY = b"nodes"
 """The key of the node directory in the system group, whose keys clients cannot access."""
 
+DIRECTORY_BYTES_MAX = 300 << 10
+"""No node is admitted beyond this size, which thousands of replacements reach. Every Hello must hold the directory and
+two log positions for each of its nodes, and a Hello that is too large would disconnect all nodes."""
+
 REPLICATION_FACTOR_MIN = 3
 """The initial replication factor is this number or the number of founders, whichever is greater."""
 

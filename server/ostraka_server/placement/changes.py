@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 
 from ostraka_server.config.parsers import is_name
-from ostraka_server.membership.directory import Directory, NodeId, NodeRecord, State
+from ostraka_server.membership.directory import DIRECTORY_BYTES_MAX, Directory, NodeId, NodeRecord, State
 from ostraka_server.membership.roster import Applicant
 from ostraka_server.placement.moves import PlannedMove, lack_of_space, no_quorum, plan
 from ostraka_server.placement.view import SYSTEM_GROUP, View
@@ -217,6 +217,12 @@ class Changes:
             )
         if applicant.problem:
             raise Rejection(Cause.NOT_READY, f"node {name} cannot be admitted: {applicant.problem}")
+        if len(self._directory.encode()) > DIRECTORY_BYTES_MAX:
+            raise Rejection(
+                Cause.CONFLICT,
+                f"the node directory is full, because it records all {len(self._directory.nodes)} nodes that were "
+                "ever admitted: move the data to a new cluster with `ostraka dump` and `ostraka load`",
+            )
         _, needed = self._view.progress(applicant.record.id)
         if applicant.free_bytes is not None and applicant.free_bytes < needed:
             raise Rejection(Cause.NOT_READY, f"node {name} has {lack_of_space(applicant.free_bytes, needed)}")
