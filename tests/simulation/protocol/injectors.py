@@ -82,7 +82,33 @@ class Injectors:
         if learners and random.random() < 0.5:
             others = learners
         side = {self._target(random).me, *others}
-        self._block(Fault.PARTITION, random, (link for link in self._links() if (link[0] in side) != (link[1] in side)))
+        if random.random() < 0.3:
+            self._chase(side, random)
+        else:
+            self._block(Fault.PARTITION, random, self._links_across(side))
+
+    def _chase(self, side: set[int], random: Random) -> None:
+        """Cut off `side` until the next election, and then the winner, before it can announce its first decision.
+
+        The following leader then finds entries of two ballots for one slot, and no replica that knows the chosen one.
+        """
+        links = self._links_across(side)
+        self._fired(Fault.PARTITION, bool(links))
+        self._network.block(links)
+
+        def end(*, chases: bool) -> None:
+            self._unblock(links)
+            winners = {host.me for host in self._hosts if host.life is not None and host.life.replica.leads} - side
+            if chases and links and not self._calm:
+                self._block(Fault.PARTITION, random, self._links_across(winners))
+            links.clear()
+
+        def on_new_leader() -> None:
+            if links:
+                self._world.timeline.after(random.uniform(0, 0.01), partial(end, chases=True))
+
+        self._world.on_new_leader.append(on_new_leader)
+        self._world.timeline.after(3.0, partial(end, chases=False))
 
     def _asymmetric(self, random: Random) -> None:
         """Somebody cannot be heard, or cannot hear."""
@@ -230,6 +256,9 @@ class Injectors:
 
     def _members(self) -> list[int]:
         return [host.me for host in self._hosts]
+
+    def _links_across(self, side: set[int]) -> list[Link]:
+        return [link for link in self._links() if (link[0] in side) != (link[1] in side)]
 
     def _links(self) -> list[Link]:
         members = self._members()
