@@ -56,6 +56,7 @@ class Life:
         self.doomed: Boundary | None = None
         self.sync_delay_s = 0.0
         """Added to every sync that begins."""
+        self._apply_s = world.plan.apply_s
         self._world = world
         self._trace = world.watch.trace
         self._execution = world.watch.execution
@@ -90,7 +91,7 @@ class Life:
         self.replica.set_peers(world.admitted)
         self.replica.may_lead = not disk.lacks_store
         self._after(0.0, self._turn)
-        self._after(self._apply_delay_s(), self._replay)
+        self._after(self._random.uniform(0, self._apply_s), self._replay)
         self._request_snapshot()
         self.set_alarm()
 
@@ -126,6 +127,12 @@ class Life:
         self._trace.state(self.me, State.PAUSED, False)
         self._inbox.resume()
         self.set_alarm()
+
+    def end_apply_delays(self) -> None:
+        """Let the state machine catch up now, and never lag again."""
+        self._apply_s = 0.0
+        self._after(0.0, self._replay)
+        self._after(0.0, self._configure)
 
     def _happen(self, connection: int | str, act: Callable[[*Ts], None], *args: *Ts) -> None:
         """Something reaches this life from a replica or elsewhere, unless it is over by then."""
@@ -308,11 +315,6 @@ class Life:
 
     # The state machine, which may lag behind consensus
 
-    def _apply_delay_s(self) -> float:
-        """Draw a delay of the state machine. Like a fault, it ends when the cluster is healed."""
-        plan = self._world.plan
-        return min(self._random.uniform(0, plan.apply_s), max(0.0, plan.duration_s - self._world.timeline.now))
-
     def _replay(self) -> None:
         self._is_replaying = False
         self._apply_decided()
@@ -337,7 +339,7 @@ class Life:
     def _apply(self, entry: Entry) -> None:
         before, self.state = self.state, self.state.after(entry.slot, entry.payload)
         if self.state.configuration is not before.configuration:
-            self._after(self._apply_delay_s(), self._configure)
+            self._after(self._random.uniform(0, self._apply_s), self._configure)
         self._note(f"applied slot {entry.slot}: {entry.payload!r}")
         self._execution.applied(self.me, entry.slot, self.state.digest)
         if self._writes.pop(entry.slot, None) == entry.payload:

@@ -66,6 +66,7 @@ class Injectors:
             host.life.sync_delay_s = 0.0
             host.clock.run_at(1.0)
             host.life.resume()
+            host.life.end_apply_delays()
 
     def _fired(self, fault: Fault, times: int = 1) -> None:
         self._world.watch.trace.count(fault, times)
