@@ -26,6 +26,7 @@ class SpaceTime:
 
     def __init__(self, view: View, members: Sequence[int]) -> None:
         hosts = {*members, *(host for arrow in view.arrows for host in (arrow.source, arrow.target))}
+        hosts.update(span.host for span in view.spans)  # A host that joined later may have no message in view.
         kinds = Counter(arrow.kind for arrow in view.arrows).most_common()
         self.kinds = {kind: f"arrow kind{min(place, COLOURS - 1)}" for place, (kind, _) in enumerate(kinds)}
         """The class of each kind of message, the most frequent first."""
