@@ -161,7 +161,7 @@ def test_the_page_needs_nothing_from_elsewhere_and_whatever_text_it_holds_is_xml
 
 def test_a_recorded_run_is_the_same_run() -> None:
     subject = Subject("protocol", "nothing adopted")
-    plan, recording = subject.draw(0), Recording()
+    plan, recording = replace(subject.draw(0), members=3), Recording()
     recorded = subject.run(plan, recording)
     assert recorded == subject.run(plan)
     root = ElementTree.fromstring(draw(recording, recorded, subject.command(plan)))
