@@ -229,6 +229,8 @@ class Run:
         while not (await self._is_settled(client) and operators.is_done):
             if cluster.now > end:
                 raise self._late(f"every change of the nodes is complete: {self._nodes}", CHANGED_WITHIN_S)
+            if self._nodes is None:  # All nodes that the client knows may have been removed.
+                client = cluster.client()
             operators.replace_lost(random)
             await cluster.sleep(0.2)
         for host in [host for host in cluster.nodes if scene.is_removed(host)]:
@@ -247,6 +249,7 @@ class Run:
         try:
             self._nodes = await client.nodes(timeout=1.0)
         except Retryable:
+            self._nodes = None
             return False
         return self._nodes.settled and self._nodes.version == self._cluster.watch.membership.directory.version
 

@@ -13,6 +13,7 @@ from ostraka_server.peers.frames import FrameReader
 from ostraka_server.peers.sockets import CONNECT_TIMEOUT_S, UNACKNOWLEDGED_MAX_MS, Listener
 from tests.simulation.stack.lines import Line
 from tests.simulation.stack.process import Process, resolve
+from tests.simulation.stack.storage import Interrupted
 from tests.simulation.stack.telling import describe
 
 if TYPE_CHECKING:
@@ -34,25 +35,25 @@ class End(asyncio.Transport):
         process: Process,
         protocol: asyncio.Protocol,
         line: Line,
-        boundary: Callable[[str], bool],
+        host: Host,
     ) -> None:
-        """`line`: to the other end. `boundary` tells whether the process dies at the moment named."""
+        """`line` leads to the other end, and `host` runs the process."""
         super().__init__()
         self.process = process
         self.other: End | None = None
         self._wires = wires
         self._protocol = protocol
         self._line = line
-        self._boundary = boundary
+        self._host = host
         self._over = False
         wires.connections[self] = None
         protocol.connection_made(self)
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        if self._over or not self.process.alive or self._boundary("before sending"):
+        if self._over or not self.process.alive or self._host.boundary("before sending"):
             return
         self._wires.frames.send(*self._line.link, Letter(self, bytes(data)))
-        self._boundary("after sending")
+        self._host.boundary("after sending")
 
     def post(self, data: bytes) -> None:
         """Put bytes on the line."""
@@ -61,7 +62,10 @@ class End(asyncio.Transport):
     def receive(self, data: bytes) -> None:
         """From the other end."""
         if not self._over:
-            self._protocol.data_received(data)
+            try:
+                self._protocol.data_received(data)
+            except Interrupted as crash:  # A node creates its log when a Hello admits it.
+                self._host.interrupted(crash)
 
     def is_closing(self) -> bool:
         return self._over
@@ -206,12 +210,12 @@ class _Attempt:
             return
         process = listener.process
         self._to.receiver = lambda: process
-        theirs = End(self._wires, process, listener.make(), self._from, self._host.boundary)
+        theirs = End(self._wires, process, listener.make(), self._from, self._host)
         self._ends.append(theirs)
         self._from.send("connected", b"", lambda _: self._connected(theirs))
 
     def _connected(self, theirs: End) -> None:
-        ours = End(self._wires, self._process, protocol := self._make(), self._to, self._me.boundary)
+        ours = End(self._wires, self._process, protocol := self._make(), self._to, self._me)
         self._ends.append(ours)
         ours.other, theirs.other = theirs, ours
         if self._made.done():  # nobody waits for it any more

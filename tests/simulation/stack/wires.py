@@ -16,6 +16,7 @@ from tests.simulation.recorder import Link
 from tests.simulation.stack.lines import Lines
 from tests.simulation.stack.process import Process
 from tests.simulation.stack.sockets import Letter, SimulatedListener
+from tests.simulation.stack.storage import Interrupted
 from tests.simulation.stack.streams import ExchangeContext, UnaryContext
 from tests.simulation.timeline import Timeline
 from tests.simulation.trace import Trace
@@ -34,6 +35,9 @@ class Host(Protocol):
     def boundary(self, where: str) -> bool:
         """Whether its process dies at this moment."""
 
+    def interrupted(self, end: Interrupted) -> None:
+        """End the process, which has crashed within an operation of its disk."""
+
     def overtake(self, source: Host, frame: Frame) -> None:
         """Receive a frame from another node outside of its connection. This runs in the host's process."""
 
@@ -49,9 +53,6 @@ class Vacancy:
 
     number = 99
     process = listener = None
-
-    def boundary(self, where: str) -> bool:
-        return False
 
 
 class Breakable(Protocol):
