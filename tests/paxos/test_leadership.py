@@ -253,3 +253,11 @@ def test_an_answer_to_an_earlier_heartbeat_shows_as_well_that_the_target_has_eve
     leader.turn()
     leader.lead.acknowledged(2, level, CONFIG.heartbeat_s, leader.ready)
     assert leader.turn().before_sync == [Send(2, TakeOver(BALLOT))]
+
+
+def test_announcements_of_the_decided_prefix_do_not_postpone_the_timer() -> None:
+    leader = Leader()
+    due_at = leader.lead.heartbeat_at
+    leader.lead.announce_decided(due_at - 0.1, leader.ready)
+    assert [(send.to, type(send.message)) for send in leader.turn().before_sync] == [(2, Heartbeat), (3, Heartbeat)]
+    assert leader.lead.heartbeat_at == due_at

@@ -150,6 +150,8 @@ class Mover:
         decided.add(self._clock.now(), group.replica.decided_through)
         if group.is_sealing:
             return SEALING
+        if (leadership := group.replica.leadership) is not None and leadership.transfer is not None:
+            return "a leadership transfer to end"
         if not group.has_own_store:
             return "the leader to finish copying its store"
         if group.machine.level < Level.MEMBERSHIP:

@@ -246,6 +246,12 @@ class Leadership:
         heartbeat = self._heartbeat(now, now + self._config.heartbeat_s)
         ready.before_sync.extend([Send(peer, heartbeat) for peer in self._others + self.learners])
 
+    def announce_decided(self, now: float, ready: Ready) -> None:
+        """Send additional heartbeats. They do not postpone `tick`, which also retransmits and abandons a transfer."""
+        due_at = self.heartbeat_at
+        self.send_heartbeats(now, ready)
+        self.heartbeat_at = due_at
+
     def _heartbeat(self, now: float, again_at: float) -> Heartbeat:
         self.heartbeat_at = again_at
         if self.next_slot >= self._spare_reset_slot + SPARE_RESET_ENTRIES:

@@ -239,7 +239,7 @@ class Replica:
     def announce_decided(self, now: float) -> None:
         """If this replica is the leader, send the decided prefix to the followers immediately."""
         if self.leadership is not None:
-            self.leadership.send_heartbeats(now, self._ready)
+            self.leadership.announce_decided(now, self._ready)
 
     def campaign_now(self, now: float) -> None:
         """Start a pre-vote now if no leader is known, so that a new group need not wait for a timeout."""

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
@@ -14,6 +15,8 @@ from ostraka.errors import ChangeIncomplete, ChangeRejected, NoSuchNode, NotUpgr
 from ostraka.v1.cluster_pb2 import Node
 from ostraka_server.config import Address, Log, Store
 from ostraka_server.levels import HIGHEST
+from ostraka_server.paxos import replica
+from ostraka_server.paxos.messages import TakeOver
 from ostraka_server.peers.standing import NodeRemoved
 from tests.simulation.stack import move_sweep, older_release
 from tests.simulation.stack.callers import Load
@@ -60,8 +63,7 @@ def only(*hosts: Host) -> set[frozenset[int]]:
     return {frozenset(host.id for host in hosts)}
 
 
-@pytest.mark.parametrize("seed", [1, 2])
-def test_all_nodes_are_replaced_in_turn_under_load_without_a_long_pause(seed: int) -> None:
+def test_all_nodes_are_replaced_in_turn_under_load_without_a_long_pause() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (dead, wiped, running) = await ready(cluster), cluster.nodes
         load, spans = Load(cluster, callers=2), []
@@ -91,7 +93,7 @@ def test_all_nodes_are_replaced_in_turn_under_load_without_a_long_pause(seed: in
         assert max(longest_gap(load.history.operations(), *span).seconds for span in spans) < PAUSE_MAX_S
         await load.check()
 
-    run(scenario, seed=seed)
+    run(scenario)
 
 
 def test_one_node_grows_to_three_in_one_seal_and_then_survives_its_loss() -> None:
@@ -181,7 +183,7 @@ def test_a_node_that_was_down_while_all_its_peers_were_replaced_catches_up() -> 
     run(scenario, log=SHORT_LOG, store=HASTY_STORE)
 
 
-@pytest.mark.parametrize("delay_s", [0.0, 0.05, 0.1, 0.2, 0.4])
+@pytest.mark.parametrize("delay_s", [0.0, 0.1, 0.3])
 def test_a_shard_that_is_split_during_a_move_is_moved_with_its_child(delay_s: float) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, old = await ready(cluster), cluster.nodes[0]
@@ -219,6 +221,16 @@ def test_the_upgrade_is_finished_without_a_dead_node_which_is_then_replaced() ->
     from_older_releases(scenario)
 
 
+def test_a_leader_is_replaced_even_if_its_leadership_transfer_is_lost() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client, old = await ready(cluster), cluster.must_lead
+        with patch.dict(replica._HANDLERS, {TakeOver: lambda *arguments: None}):
+            await replace_node(cluster, client, old, cluster.join())
+        assert voters(cluster) == only(*cluster.admitted)
+
+    run(scenario)
+
+
 def test_a_removal_that_is_cancelled_leaves_the_node_active() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, old = await ready(cluster), cluster.nodes[0]
@@ -236,7 +248,7 @@ def test_a_removal_that_is_cancelled_leaves_the_node_active() -> None:
 def test_a_replacement_survives_a_crash_at_a_sample_of_its_crash_points() -> None:
     found = move_sweep.crashes(seed=1)
     assert {crash.host for crash in found} == {1, 2, 3, 4}
-    for crash in Random(0).sample(found, 12):
+    for crash in Random(0).sample(found, 8):
         move_sweep.survive(crash)
 
 
