@@ -148,6 +148,7 @@ class DiskInjectors:
         if before < sequence and self._known_beyond(host, before) and self._scene.may_damage(host):
             self._scene.down(host, random)
             self._scene.damages(host)
+            self._scene.disarm_crashes()
             del self._backups[host.label]
             self._scene.fired(Fault.STALE_DISK)
             host.disk = backup

@@ -222,10 +222,14 @@ class Scene:
         is, and no other one before: only their memory can tell."""
         self.damaged = host
         self.cluster.watch.may_forget(host.label)
-        for each in self.hosts:
-            each.doom.spare()
-            each.disk.log.heal()
+        self.disarm_crashes()
         self.timeline.after(lasting(self.chance), partial(self._settle, host))
+
+    def disarm_crashes(self) -> None:
+        """Cancel the crashes and disk errors that are armed, because only the memory of peers can reveal a loss."""
+        for host in self.hosts:
+            host.doom.spare()
+            host.disk.log.heal()
 
     def _settle(self, host: Host) -> None:
         if host.label not in self.cluster.watch.doubtful or host.life is None:
