@@ -183,7 +183,10 @@ class Mover:
         if not notice.has_store:
             return "receive a snapshot"
         needed = decided.at(heard_at - group.replica.config.election_timeout_s)
-        return "catch up" if notice.round != group.replica.ballot.round or notice.applied_slot < needed else ""
+        if notice.round != group.replica.ballot.round or notice.applied_slot < needed:
+            return "catch up"
+        leadership = group.replica.leadership  # Notices show only that the link works in the other direction.
+        return "" if leadership and leadership.reaches(replica, self._clock.now()) else "acknowledge a heartbeat"
 
     def _uncopied_child(self, group: Group) -> str:
         """Describe a child shard of this epoch for which no quorum of the voters has a store, or return ""."""

@@ -88,6 +88,7 @@ class Leadership:
         self.reads = ReadRounds(quorum - 1)
         self.transfer: LeadershipTransfer | None = None
         self.learners: tuple[ReplicaId, ...] = ()
+        self._learners_heard: dict[ReplicaId, float] = {}
         self.is_paused = False
         """Whether proposals other than a seal are rejected."""
         self.is_sealing = False
@@ -237,9 +238,20 @@ class Leadership:
     def receive_idle_ack(self, sender: ReplicaId, ack: HeartbeatAck, now: float) -> bool:
         """Process an idle leader's heartbeat acknowledgement. Return False if `acknowledged` must handle it instead."""
         if ack.ballot != self.ballot or not self.is_idle or sender not in self.heard:
-            return sender in self.learners
+            return self.receive_learner_ack(sender, ack, now)
         self.heard[sender], self._acks[sender] = now, (ack, now)
         return True
+
+    def receive_learner_ack(self, sender: ReplicaId, ack: HeartbeatAck, now: float) -> bool:
+        """Record that a learner receives heartbeats, which confirms nothing else. Return False for any other sender."""
+        if sender in self.learners and ack.ballot == self.ballot:
+            self._learners_heard[sender] = now
+        return sender in self.learners
+
+    def reaches(self, replica: ReplicaId, now: float) -> bool:
+        """Return whether a voter or learner has responded to this leader within the last election timeout."""
+        heard_at = self.heard.get(replica, self._learners_heard.get(replica))
+        return heard_at is not None and now - heard_at < self._config.election_timeout_s
 
     def send_heartbeats(self, now: float, ready: Ready) -> None:
         """Send a heartbeat to every follower and learner."""

@@ -328,8 +328,10 @@ class Replica:
                 self._on_later_epoch(sender, message.decided_through, now)
         elif isinstance(message, Decided | Progress | Nack):  # These need no vote of their sender.
             return True
-        elif not isinstance(message, HeartbeatAck):  # Learners acknowledge heartbeats, but that confirms nothing.
+        elif not isinstance(message, HeartbeatAck):
             self._ignore("not a voter")
+        elif self.leadership is not None:
+            self.leadership.receive_learner_ack(sender, message, now)
         return False
 
     def _on_later_epoch(self, source: ReplicaId, through: int, now: float) -> None:

@@ -9,7 +9,7 @@ from math import inf
 
 from tests.simulation.recorder import Link, Recorder, State
 
-INJECTOR = re.compile(r"n?(\d+) (?!from\b|timer\b)([a-z].*)")
+INJECTOR = re.compile(r"(?:n\d+#|n)?(\d+) (?!from\b|timer\b)([a-z].*)")
 """An event of a host begins with its number or name; arrivals are known from the messages."""
 
 

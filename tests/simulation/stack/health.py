@@ -2,7 +2,7 @@
 
 A majority is healthy if its nodes run at full speed with complete data and reach each other, and if every other node is
 down, frozen, or cut off from all of them in at least one direction. One link within the majority may be down, in one or
-both directions, if a third node can relay and the nodes have had `DETECTION_S` to notice. There is no healthy majority
+both directions, if a third voter can relay and the nodes have had `DETECTION_S` to notice. There is no healthy majority
 during a gray failure, such as a slow node or a lossy network, because no short bound on latency holds then.
 
 The majority includes a quorum of every set of voters that a group needs. Its other nodes, such as learners and pending
@@ -91,7 +91,8 @@ class Health:
                 if any(2 * len(each & ids) <= len(each) for each in needed):
                     continue
                 broken = frozenset(filter(self._lines.blocked, permutations([node.number for node in members], 2)))
-                can_relay = len(ids & voters) > 2 and len(set(map(frozenset, broken))) == 1
+                ends = {node.id for node in members if any(node.number in link for link in broken)}
+                can_relay = len(ends) == 2 and all(len(each & ids) > 2 for each in (voters, *needed) if ends <= each)
                 others = [node for node in running if node not in members]
                 if (not broken or can_relay) and self._is_healthy(members, others, voters):
                     incarnations = tuple((node.process, node.process.disturbed) for node in members)

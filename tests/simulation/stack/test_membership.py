@@ -231,6 +231,22 @@ def test_a_leader_is_replaced_even_if_its_leadership_transfer_is_lost() -> None:
     run(scenario)
 
 
+def test_a_move_does_not_make_the_quorum_depend_on_a_node_that_the_leader_cannot_reach() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client, leader, (old, dead) = await ready(cluster), cluster.must_lead, cluster.followers
+        new = await pending(cluster, cluster.join())
+        await client.add_node(new.name, wait_timeout=WAIT_S)
+        dead.kill()
+        cluster.wires.cut([(leader.number, new.number)], 8.0)  # The leader still receives the new node's notices.
+        await cluster.sleep(1.5)
+        change = await client.remove_nodes(old.name, wait=False, timeout=10)
+        await cluster.sleep(2.0)
+        await client.put("key", "value", timeout=1.0)
+        await client.wait_for_change(change, wait_timeout=WAIT_S, timeout=10)
+
+    run(scenario)
+
+
 def test_a_removal_that_is_cancelled_leaves_the_node_active() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, old = await ready(cluster), cluster.nodes[0]

@@ -62,7 +62,7 @@ def test_a_recorded_run_is_the_same_run_and_shows_who_sends_what_and_who_leads()
     kinds = {arrow.kind for arrow in recording.arrows}
     assert {"Hello", "Prepare", "Accept", "Accepted", "Heartbeat", "put", "reply"} <= kinds
     assert {State.LEADS, State.DOWN} <= {span.state for span in recording.spans}
-    assert {note.host for note in recording.notes if note.text.startswith("log ")} == {1, 2, 3}
+    assert {note.host for note in recording.notes if note.text.startswith("log ")} >= {1, 2, 3}
 
 
 @pytest.mark.parametrize("hash_seed", ["1", "4711"])
