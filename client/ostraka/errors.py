@@ -130,7 +130,7 @@ class DeadlineExceeded(Retryable):
     remedy = "Nothing was changed. Try again, with a longer timeout if the cluster is slow or far away."
 
 
-class _NoLeaderTimeout(NoLeader, DeadlineExceeded):
+class NoLeaderTimeout(NoLeader, DeadlineExceeded):
     """A call timed out while its shard had no leader. It can be caught as `NoLeader` or as `DeadlineExceeded`."""
 
 
@@ -144,19 +144,19 @@ class ConnectionLost(Retryable):
     )
 
 
-class _NoLeaderAndConnectionLost(_NoLeaderTimeout, ConnectionLost):
+class NoLeaderAndConnectionLost(NoLeaderTimeout, ConnectionLost):
     """One node knew no leader, and another could not be reached. Programs may catch any base class."""
 
 
-class _NodeNotReadyAndConnectionLost(NodeNotReady, ConnectionLost):
+class NodeNotReadyAndConnectionLost(NodeNotReady, ConnectionLost):
     """One node was not ready, and another could not be reached. Programs may catch either base class."""
 
 
-class _OverloadedAndConnectionLost(Overloaded, ConnectionLost):
+class OverloadedAndConnectionLost(Overloaded, ConnectionLost):
     """One node was overloaded, and another could not be reached. Programs may catch either base class."""
 
 
-class _DeadlineAndConnectionLost(DeadlineExceeded, ConnectionLost):
+class DeadlineAndConnectionLost(DeadlineExceeded, ConnectionLost):
     """The deadline passed at one node, and another could not be reached. Programs may catch either base class."""
 
 
@@ -300,7 +300,7 @@ class Unsupported(Permanent):
     refusal = True
 
 
-class _RpcNotUpgraded(NotUpgraded, Unsupported):
+class RpcNotUpgraded(NotUpgraded, Unsupported):
     """The node runs an older release that does not implement this RPC. Programs may catch either base class."""
 
     remedy = "Upgrade every node; `ostraka upgrade` shows which ones are behind."

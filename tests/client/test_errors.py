@@ -24,6 +24,13 @@ def test_every_exception_says_what_and_the_remedy(kind: type[OstrakaError]) -> N
     assert "what" in vars(kind) and "remedy" in vars(kind)  # its own, not its parent's
 
 
+def test_no_exception_shows_a_private_name() -> None:
+    kinds = [OstrakaError]
+    for kind in kinds:
+        kinds += kind.__subclasses__()
+    assert not [kind for kind in kinds if kind.__module__ == errors.__name__ and kind.__name__.startswith("_")]
+
+
 def test_the_reason_outweighs_the_status() -> None:
     error = to_wire(Status.UNAVAILABLE, "no such node: n9", reason=pb.NO_SUCH_NODE)
     assert isinstance(from_wire(error, write=False, origin="a1:1"), errors.NoSuchNode)
