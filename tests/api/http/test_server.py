@@ -15,6 +15,8 @@ from hypothesis import strategies as st
 from ostraka_server.api import PortTaken
 from ostraka_server.api.http.server import CONNECTION_S, CONNECTIONS_MAX, REQUEST_BYTES_MAX, HttpServer, Page
 from ostraka_server.config import Address
+from ostraka_server.peers.frames import encode, other_protocol
+from ostraka_server.wire.replica_pb2 import Frame, Hello
 from tests.api.cluster import ManualClock
 
 PAGE = Page(HTTPStatus.SERVICE_UNAVAILABLE, "application/json", b'{"ready": false}\n')
@@ -108,6 +110,17 @@ async def got(reader: asyncio.StreamReader) -> bytes:
         return b""
 
 
+def test_a_node_that_sends_a_hello_learns_immediately_that_this_is_an_http_port() -> None:
+    async def main() -> None:
+        async with listening(server()) as connect:
+            reader, writer = await connect()
+            writer.write(encode(Frame(hello=Hello(cluster_name="shop"))))
+            writer.write_eof()
+            assert "this is an HTTP port" in other_protocol(await got(reader))
+
+    asyncio.run(main())
+
+
 def test_a_request_that_comes_in_pieces_is_answered_once_and_the_connection_closed() -> None:
     async def main() -> None:
         async with listening(server()) as connect:
@@ -170,7 +183,7 @@ def test_the_refusal_of_a_long_head_arrives_while_the_client_still_writes() -> N
         async with listening(http) as connect:
             for _ in range(10):
                 reader, writer = await connect()
-                writer.write(b"GET /" + bytes(8 << 20))
+                writer.write(b"GET /" + b"x" * (8 << 20))
                 await writer.drain()
                 assert (await got(reader)).startswith(b"HTTP/1.1 431 ")
                 writer.close()

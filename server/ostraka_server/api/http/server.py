@@ -138,8 +138,10 @@ class _Connection(asyncio.Protocol):
             else:
                 self._pending = response
                 response.add_done_callback(self._send_when_done)
-        elif len(self._received) > REQUEST_BYTES_MAX:
-            transport = self._send(_response(_plain(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)))
+        elif (is_long := len(self._received) > REQUEST_BYTES_MAX) or b"\0" in head:
+            # A node that has this port in `join` never sends the end of a head. The response shows it the mistake.
+            status = HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE if is_long else HTTPStatus.BAD_REQUEST
+            transport = self._send(_response(_plain(status)))
             if transport.can_write_eof():  # Closing with unread bytes would reset the connection and lose the response.
                 transport.write_eof()
 
