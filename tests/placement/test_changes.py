@@ -190,3 +190,26 @@ def test_no_node_is_admitted_once_the_directory_would_outgrow_a_hello() -> None:
     model.start("n4")
     for request in (lambda c: c.add("n4"), lambda c: c.replace("n1", "n4")):
         assert "the node directory is full" in str(rejection(model, request))
+
+
+def test_a_resumed_replacement_waits_for_every_node_that_the_new_node_succeeds() -> None:
+    model = Model(3)
+    model.start("n4")
+    model.store(model.changes.replace("n1", "n4"))
+    model.kill("n4")
+    model.start("n5")
+    first = model.store(model.changes.replace("n4", "n5"))
+    assert model.view().names(model.changes.replace("n4", "n5").leaving) == ["n1", "n4"]
+    assert model.view().names(first.leaving) == ["n1", "n4"]
+
+
+def test_the_remedy_for_removing_a_failed_successor_works() -> None:
+    model = Model(3)
+    model.start("n4")
+    model.store(model.changes.replace("n1", "n4"))
+    model.kill("n4")
+    assert "`ostraka node remove --cancel n1`" in str(rejection(model, lambda c: c.remove(["n4"])))
+    model.store(model.changes.cancel(["n1"]))
+    model.store(model.changes.remove(["n4"]))
+    model.settle()
+    assert [node.name for node in model.directory.admitted] == ["n1", "n2", "n3"]

@@ -11,11 +11,12 @@ import click
 
 from ostraka.cli.output.console import printable
 from ostraka.cli.output.messages import as_json
-from ostraka.cli.output.nodes import admitted, completed_fraction, move_lines, progress_line
+from ostraka.cli.output.nodes import completed_fraction, move_lines, progress_line
 from ostraka.cli.output.phrases import counted
 from ostraka.cli.output.progress import status_display
 from ostraka.cli.session import Session
 from ostraka.clock import BootClock
+from ostraka.v1.cluster_pb2 import Node
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
@@ -129,10 +130,12 @@ def _plan(response: ChangeResponse) -> list[str]:
 
 
 def _summary(report: NodesResponse) -> str:
-    nodes = admitted(report)
+    nodes = [node for node in report.nodes if node.state == Node.ACTIVE]
+    leaving = [node.node for node in report.nodes if node.state == Node.LEAVING]
     learners = [node.node for node in nodes if not node.votes]
     roles = f" (learner{'s' if len(learners) > 1 else ''}: {', '.join(learners)})" if learners else ""
-    return f"the cluster has {counted(len(nodes), 'node')}{roles}"
+    others = f", and {', '.join(leaving)} {'are' if len(leaving) > 1 else 'is'} still leaving" if leaving else ""
+    return f"the cluster has {counted(len(nodes), 'node')}{roles}{others}"
 
 
 def _note(text: str) -> None:

@@ -178,7 +178,8 @@ class Changes:
                 f"{old_name} has already been replaced: to replace it again, first start a node with an empty data "
                 "directory under that name"
             )
-        return self._change([], joining=[new], leaving=old, warnings=warnings)
+        inherited = [node for node in self._leaving if node.successor == new.id and node not in old]
+        return self._change([], joining=[new], leaving=[*old, *inherited], warnings=warnings)
 
     def _latest(self, name: str) -> NodeRecord:
         """Return the node that has this name, or else the last one that had it."""
@@ -249,9 +250,19 @@ class Changes:
         if remaining < (needed := min(voters, self._directory.replication_factor)):
             raise Rejection(
                 Cause.CONFLICT,
-                f"too few nodes would remain ({remaining}), because each shard needs {needed} as voters: add a node "
-                "first, or use `ostraka node replace`",
+                f"too few nodes would remain ({remaining}), because each shard needs {needed} as voters: "
+                + self._remedy_for_too_few(removed, needed - remaining),
             )
+
+    def _remedy_for_too_few(self, removed: Sequence[NodeRecord], lacking: int) -> str:
+        """Return how to get enough nodes. A leaving node can stay if it is running and still has its name."""
+        kept = [node.name for node in self._leaving if node.id in self._view.live]
+        if len(kept) >= lacking:
+            return (
+                f"first keep {', '.join(kept)} with `ostraka node remove --cancel {' '.join(kept)}`, or start a new "
+                f"node and run `ostraka node replace {removed[0].name} NEW`"
+            )
+        return "add a node first, or use `ostraka node replace`"
 
     def _require_feasible(self, change: Change) -> Change:
         """Return a change that makes nodes leave, if it can complete with the nodes that are live now."""

@@ -46,6 +46,13 @@ def test_replace_shows_its_plan_and_waits_for_the_removal(node: NodeCommand, clu
     assert cluster.entry("n2").state == Node.REMOVED
 
 
+def test_a_node_that_is_still_leaving_is_not_counted(node: NodeCommand, cluster: ChangingCluster) -> None:
+    cluster.entry("n2").state = Node.LEAVING
+    outcome = node("add", "n5")
+    assert b"the cluster has 4 nodes" in outcome.out
+    assert outcome.out.endswith(b", and n2 is still leaving\n")
+
+
 def test_json_has_the_ids_as_text_and_says_whether_the_change_is_complete(node: NodeCommand) -> None:
     added = json.loads(node("add", "n5", "--json").out)
     assert (added["joining"], added["changed"], added["complete"]) == (["0000000000000005"], True, True)
