@@ -36,8 +36,8 @@ from ostraka.errors import (
 from ostraka.transport import MEMBERS, Method, Transport, TransportError, process
 from ostraka.transport.connection import ConnectionPool
 from ostraka.transport.identity import OneCluster, OtherCluster
-from ostraka.v1.cluster_pb2 import MembersRequest, SplitRequest, TransferLeaderRequest
-from ostraka.v1.common_pb2 import DEADLINE, NO_LEADER
+from ostraka.v1.cluster_pb2 import MembersRequest, MembersResponse, SplitRequest, TransferLeaderRequest
+from ostraka.v1.common_pb2 import DEADLINE, NO_LEADER, SHUTTING_DOWN
 from ostraka.v1.exchange_pb2 import Error, Reply
 
 REFRESH_POLL_S: Final = 0.01
@@ -261,13 +261,24 @@ class Caller:
         cancellations = task.cancelling()
         attempt = self._failover.watch(address, self._key_of(request), self._clock.now(), abandon)
         try:
-            return await method.call(self._transport, address, request, timeout)
+            response = await method.call(self._transport, address, request, timeout)
         except asyncio.CancelledError:
             if reasons and task.uncancel() <= cancellations:  # The caller has not cancelled the call as well.
                 return reasons[0]
             raise
         finally:
             self._failover.forget(attempt)
+        if isinstance(response, MembersResponse):
+            self._require_member(response)
+        return response
+
+    def _require_member(self, response: MembersResponse) -> None:
+        """Raise TransportError if a removed node sent this list. Only the addresses in it are reliable."""
+        node = response.header.node
+        if node and response.members and all(member.node != node for member in response.members):
+            self.router.update(response.members, ())
+            why = f"node {node} was removed from the cluster: send the request to another node"
+            raise TransportError(to_wire(Status.UNAVAILABLE, why, reason=SHUTTING_DOWN, surely_not_done=True))
 
     def _key_of(self, request: Message) -> bytes | None:
         """Return a key of the shard to whose leader a node forwards this administrative request, if there is one."""

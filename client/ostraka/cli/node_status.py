@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Iterable
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
+from ostraka.cli.health import Survey
 from ostraka.errors import OstrakaError
 from ostraka.v1.cluster_pb2 import NodesResponse
 
@@ -53,8 +54,18 @@ async def request_states(client: Client, timeout: float | None = None) -> NodesR
 
 
 async def request_with_shards(client: Client) -> tuple[ShardsResponse, list[StatusResponse]]:
-    """Return the list of shards, and the status of every node that responds."""
-    return await client.shards(), responses(await request_all(client))
+    """Return the list of shards, and the status of every node that responds.
+
+    The node that lists the shards may be cut off from a leader, so the other nodes' reports supply the missing leaders.
+    """
+    layout, members = await client.shards(), await client.members()
+    statuses = await request_each(client, members.members)
+    leaders, addresses = Survey(members, statuses).leaders(), {each.node: each.address for each in statuses}
+    for shard in layout.shards:
+        if not shard.leader_node:
+            shard.leader_node = leaders.get(shard.shard, "")
+            shard.leader_address = addresses.get(shard.leader_node, "")
+    return layout, responses(statuses)
 
 
 async def with_states(client: Client, request: Awaitable[Result]) -> tuple[Result, NodesResponse]:

@@ -141,6 +141,7 @@ class Node:
                 roster=roster,
                 board=board,
             ),
+            since=clock.now(),
         )
 
     def stop(self) -> None:

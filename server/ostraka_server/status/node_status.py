@@ -12,7 +12,7 @@ from ostraka_server.config import Config, Member
 from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.gateway.routing import SHARDS
 from ostraka_server.levels import HIGHEST
-from ostraka_server.membership.directory import Contact
+from ostraka_server.membership.directory import Contact, State
 from ostraka_server.membership.roster import Roster
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.handshake import Handshake
@@ -24,6 +24,9 @@ from ostraka_server.status.serving import Serving
 
 STARTUP_S = 60.0
 """How long after opening its groups a node reports itself unhealthy while waiting for some of its shards."""
+
+FIRST_NOTICES_S = 2.0
+"""How long after opening its groups a node may still lack the first notices of a running node."""
 
 TRANSACTIONS_MAX = 100
 """The number of unfinished transactions that a status report lists. The oldest come first."""
@@ -74,6 +77,12 @@ class NodeStatus:
         return ResponseHeader(cluster=cluster_id(members) if members else 0, node=self.name)
 
     @property
+    def is_removed(self) -> bool:
+        """Whether the cluster has removed this node. It then has no contact with the others, and cannot judge them."""
+        listed = self.roster.directory.node(self.roster.own.id)
+        return listed is not None and listed.state is State.REMOVED
+
+    @property
     def ready(self) -> bool:
         """Whether this node can serve every group and its connections to other nodes work. /readyz lists problems."""
         return bool(self.groups) and not shard_problems(self.groups) and not self.peer_problems()
@@ -114,17 +123,20 @@ class NodeStatus:
     def members(self) -> list[pb.Member]:
         """The admitted nodes with their current addresses, each name once.
 
-        Until the cluster is formed or joined, these are the configured members. There are none while a node that has
-        lost `peers.json` knows only the founders and is not one of them.
+        Until the cluster is formed, these are the configured members. There are none while this node is pending, or
+        while it has lost `peers.json`, knows only the founders and is not one of them. A removed node omits its own
+        name even if a successor has it, which shows a client that the responding node is no member.
         """
         directory = self.roster.directory
-        if not directory.nodes:
+        if not directory.nodes and self._handshake.standing.application is None:
             return [self._configured_member(each) for each in self._config.members]
         if directory.node(self.roster.own.id) is None:
             return []
         groups = sorted({*SHARDS, *self.groups})
         members = []
         for node in directory.occupants.values():
+            if node.name == self.name and self.is_removed:
+                continue
             member = self._member(node.name, self.roster.contact(node))
             member.replicas.extend(pb.MemberReplica(group=group, replica=node.replica_in(group)) for group in groups)
             members.append(member)
@@ -146,6 +158,18 @@ class NodeStatus:
 
     def _is_reachable(self, name: str) -> bool:
         return name == self.name or self._peers.is_reachable(name)
+
+    @property
+    def knows_other_nodes(self) -> bool:
+        """Whether this node has served long enough to tell a running node from one that is down.
+
+        A running node sends notices every second, so after a start, a node without notices need not be down.
+        """
+        if (serving := self.serving()) is None:
+            return False
+        view = serving.control.view()
+        has_all = not view.directory.version or len(view.live) == len(view.directory.occupants)
+        return has_all or self._clock.now() >= serving.since + FIRST_NOTICES_S
 
     def nodes(self) -> pb.NodesResponse:
         """Return the states of all nodes and the progress of any change. There are no nodes before this one serves."""

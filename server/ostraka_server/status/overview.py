@@ -52,11 +52,11 @@ class Overview:
         if self._poll is None or now >= self._poll_started_at + POLL_SHARED_S:
             self._poll, self._poll_started_at = self._background.start(self._poll_others()), now
         others = await asyncio.shield(self._poll)
-        members = self._status.members
+        members = [] if self._status.is_removed else self._status.members
         responses = {member.node: others.get(member.node) if member.reachable else None for member in members}
         responses[self._status.name] = self._status.report(with_samples=True)
         statuses = [status for status in responses.values() if status is not None]
-        shards, report = list(self._shards(responses)), self._status.nodes()
+        shards, report = [] if self._status.is_removed else list(self._shards(responses)), self._status.nodes()
         return {
             "cluster": self._status.cluster_name,
             "node": self._status.name,
@@ -108,7 +108,9 @@ class Overview:
             if not shard["leader"]:
                 yield f"Shard {shard['shard']} has no leader, so its keys cannot be written."
         yield from _mismatches(status for status in responses.values() if status is not None)
-        if self._status.serving() is None:
+        if self._status.is_removed:
+            yield "This node was removed from the cluster. Open the status page of another node."
+        elif self._status.serving() is None:
             yield "The cluster is not formed yet."
 
     def _shards(self, responses: Statuses) -> Iterator[dict[str, Any]]:
@@ -118,12 +120,14 @@ class Overview:
                 by_group[replica.group][node] = replica
         for shard in self._status.shards().shards:
             replicas = by_group[shard.group]
-            leading = replicas.get(shard.leader_node)
+            newest = max(replicas.values(), key=lambda each: (bool(each.leader_node), each.ballot_round), default=None)
+            leader = shard.leader_node or (newest.leader_node if newest else "")  # This node may be cut off from it.
+            leading = replicas.get(leader)
             yield {
                 "shard": shard.shard,
                 "start": printable(shard.start),
                 "end": printable(shard.end),
-                "leader": shard.leader_node,
+                "leader": leader,
                 "voters": list(shard.replica_nodes),
                 "keys": None if leading is None else leading.keys,
                 "bytes": None if leading is None else leading.bytes,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from math import inf
 
 from ostraka_server.cluster.control_plane import ControlPlane
 from ostraka_server.coordination.txn.coordinator import Coordinator
@@ -21,3 +22,5 @@ class Serving:
     transactions: Coordinator
     control: ControlPlane
     reporter: Reporter
+    since: float = -inf
+    """When the node began to serve, by its monotonic clock."""

@@ -10,6 +10,7 @@ from ostraka.v1.cluster_pb2_grpc import ClusterServicer
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.api.grpc.context import Context, abort, timeout_s
 from ostraka_server.calls import errors
+from ostraka_server.calls.conditions import Condition
 from ostraka_server.cluster.node_changes import ChangeRequest
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.status.node_status import NodeStatus
@@ -24,7 +25,8 @@ FINISH_TIMEOUT_S = SPLIT_TIMEOUT_S = CHANGE_TIMEOUT_S = 10.0
 class ClusterService(ClusterServicer):
     """Implements `ostraka.v1.Cluster`, the gRPC service for status, leader transfers, splits, upgrades and membership.
 
-    Any node serves these RPCs. Only Status and Members work before the cluster is formed.
+    Any node serves these RPCs. Only Status and Members work before the cluster is formed. A removed node serves only
+    Status, which describes the node itself, and Members and Shards, which SDKs need to find the other nodes.
     """
 
     def __init__(self, status: NodeStatus, gateway: Gateway) -> None:
@@ -44,21 +46,24 @@ class ClusterService(ClusterServicer):
         return self._status.shards()
 
     async def TransferLeader(self, request: pb.TransferLeaderRequest, context: Any) -> pb.TransferLeaderResponse:
-        admin = (await self._serving(context)).control.admin
+        admin = (await self._member(context)).control.admin
         result = await admin.transfer_leader(request, timeout_s(context, TRANSFER_TIMEOUT_S))
         return await self._respond(context, result)
 
     async def Split(self, request: pb.SplitRequest, context: Any) -> pb.SplitResponse:
-        admin = (await self._serving(context)).control.admin
+        admin = (await self._member(context)).control.admin
         return await self._respond(context, await admin.split(request, timeout_s(context, SPLIT_TIMEOUT_S)))
 
     async def FinishUpgrade(self, request: pb.FinishUpgradeRequest, context: Any) -> pb.FinishUpgradeResponse:
-        admin = (await self._serving(context)).control.admin
+        admin = (await self._member(context)).control.admin
         result = await admin.finish_upgrade(request.without, timeout_s(context, FINISH_TIMEOUT_S))
         return await self._respond(context, result)
 
     async def Nodes(self, request: pb.NodesRequest, context: Any) -> pb.NodesResponse:
-        await self._serving(context)
+        await self._member(context)
+        if not self._status.knows_other_nodes:
+            why = f"node {self._status.name} has only just started: try again, or use another node"
+            await abort(context, Condition.LOADING.reply(why).error)
         return self._status.nodes()
 
     async def AddNode(self, request: pb.AddNodeRequest, context: Any) -> pb.ChangeResponse:
@@ -73,9 +78,16 @@ class ClusterService(ClusterServicer):
     async def _change_nodes(
         self, method: Method[pb.ChangeResponse], request: ChangeRequest, context: Context
     ) -> pb.ChangeResponse:
-        admin = (await self._serving(context)).control.admin
+        admin = (await self._member(context)).control.admin
         result = await admin.change_nodes(method, request, timeout_s(context, CHANGE_TIMEOUT_S))
         return await self._respond(context, result)
+
+    async def _member(self, context: Context) -> Serving:
+        """Like `_serving`, but also reject the RPC if this node was removed, so that the client uses another node."""
+        if self._status.is_removed:
+            why = f"node {self._status.name} was removed from the cluster: send the request to another node"
+            await abort(context, Condition.SHUTTING_DOWN.reply(why).error)
+        return await self._serving(context)
 
     async def _serving(self, context: Context) -> Serving:
         """Return the node's components that exist only after startup, or reject the RPC if it is still starting."""
