@@ -6,7 +6,8 @@ import logging
 from collections.abc import Callable
 
 from ostraka.clock import Clock
-from ostraka.v1.cluster_pb2 import AddNodeRequest, ChangeResponse, RemoveNodesRequest, ReplaceNodeRequest
+from ostraka.transport import STATUS, Transport, TransportError
+from ostraka.v1.cluster_pb2 import AddNodeRequest, ChangeResponse, RemoveNodesRequest, ReplaceNodeRequest, StatusRequest
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.cluster.directory_store import DirectoryStore
@@ -14,6 +15,7 @@ from ostraka_server.cluster.survey import describe_moves
 from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.roster import Roster
+from ostraka_server.peers.hellos import printable
 from ostraka_server.placement.changes import Cause, Change, Changes, Rejection
 from ostraka_server.placement.view import View
 
@@ -29,6 +31,9 @@ ADMIT_INTERVAL_S = 1.0
 
 ADMIT_TIMEOUT_S = 1.0
 
+CLIENT_PORT_TIMEOUT_S = 1.0
+"""How long a new node may take to respond at its client address."""
+
 _ERRORS: dict[Cause, Callable[[str], Reply]] = {
     Cause.INVALID: errors.invalid,
     Cause.UNKNOWN_NODE: errors.unknown_node,
@@ -42,10 +47,13 @@ log = logging.getLogger("ostraka.node")
 class NodeChanges:
     """Validates each request against the latest directory, and stores the result with a conditional write."""
 
-    def __init__(self, store: DirectoryStore, roster: Roster, view: Callable[[], View], clock: Clock) -> None:
+    def __init__(
+        self, store: DirectoryStore, roster: Roster, view: Callable[[], View], clients: Transport, clock: Clock
+    ) -> None:
         self._store = store
         self._roster = roster
         self._view = view
+        self._clients = clients
         self._clock = clock
 
     async def execute(self, request: ChangeRequest, deadline: float) -> ChangeResponse | Reply:
@@ -66,12 +74,16 @@ class NodeChanges:
                     return decision
                 await self._clock.sleep(POLL_S)
             elif decision.directory.version == view.directory.version or request.dry_run:
-                return _response(decision, view.directory.version, changed=False)
+                warnings = await self._check_client_addresses(decision, view, deadline)
+                return _response(decision, view.directory.version, warnings, changed=False)
             elif (written := await self._store.write(decision.directory, deadline)).HasField("error"):
                 return errors.change_not_recorded(surely_not_done=written.error.detail.surely_not_done)
             elif written.txn.succeeded:
                 _log_change(decision)
-                return _response(decision, decision.directory.version, changed=True)
+                warnings = await self._check_client_addresses(decision, view, deadline)
+                for warning in warnings:
+                    log.warning("admitted a node that clients may not reach", extra=fields(why=warning))
+                return _response(decision, decision.directory.version, warnings, changed=True)
 
     async def admit_automatically(self) -> None:
         """Admit every pending node until cancelled. A node that has the name of a stopped node replaces that node."""
@@ -88,6 +100,30 @@ class NodeChanges:
                 if isinstance(result, Reply) and logged.get(name) != (why := result.error.message):
                     logged[name] = why
                     log.warning("cannot admit a pending node", extra=fields(node=name, why=why))
+
+    async def _check_client_addresses(self, change: Change, before: View, deadline: float) -> list[str]:
+        """Return a warning for each new node that does not respond at its client address.
+
+        This is no reason for a rejection, because an address such as a published container port may work only for
+        clients.
+        """
+        warnings = []
+        for node in change.view.records(set(change.joining) - before.nodes.keys()):
+            address, timeout = (
+                node.contact.client_address,
+                min(CLIENT_PORT_TIMEOUT_S, (deadline - self._clock.now()) / 2),
+            )
+            try:
+                found = (await STATUS.call(self._clients, address, StatusRequest(), timeout)).header.node
+                failure = "" if found == node.name else f"node {printable(found)} responds there"
+            except TransportError as failed:
+                failure = printable(failed.error.message)
+            if failure:
+                warnings.append(
+                    f"node {self._roster.own.name} cannot reach node {node.name} at its client address {address} "
+                    f"({failure}): if clients cannot either, correct advertise_client and restart node {node.name}"
+                )
+        return warnings
 
     def _decide(self, request: ChangeRequest, view: View) -> tuple[Change | Reply, bool]:
         """Return the change or the error, and whether that error may pass within moments."""
@@ -109,14 +145,14 @@ def can_store_directory(view: View) -> bool:
     return view.is_complete and view.feature_level >= Level.MEMBERSHIP
 
 
-def _response(change: Change, version: int, *, changed: bool) -> ChangeResponse:
+def _response(change: Change, version: int, warnings: list[str], *, changed: bool) -> ChangeResponse:
     return ChangeResponse(
         changed=changed,
         version=version,
         joining=change.joining,
         leaving=change.leaving,
         moves=describe_moves(change.view, change.moves),
-        warnings=change.warnings,
+        warnings=[*change.warnings, *warnings],
     )
 
 

@@ -100,6 +100,13 @@ class Applicants:
             return entry.rejection
         if name == self._roster.own.name or self._hears(name):
             return f"the name {name} is in use by a running node: stop that node, or give the new node another name"
+        client_address = entry.record.contact.client_address
+        for other, used in self._roster.client_addresses.items():  # A replacement may use a stopped node's address.
+            if used == client_address and (other == self._roster.own.name or self._hears(other)):
+                return (
+                    f"node {name} advertises the client address {used}, which the running node {other} uses: set its "
+                    "advertise_client to an address at which clients reach it"
+                )
         if sum(each.record.name == name and not each.rejection for each in self._entries.values()) > 1:
             return f"several pending nodes are named {name}: stop all but one of them, or give them different names"
         if entry.unreachable is None:

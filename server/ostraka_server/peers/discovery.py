@@ -2,12 +2,15 @@
 
 - A pending node probes `join` and every node of the cluster, to stay listed there and to detect its admission.
 - An admitted node probes `join` while a peer is unreachable, because that peer's address may have changed.
+- An admitted node probes `join` after its start. If another cluster responds, the node logs a warning and keeps probing
+  that cluster's nodes, so that they can explain why it cannot be admitted.
 - An admitted node probes each applicant's advertised address, because a node that it cannot reach must not be admitted.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Coroutine, Hashable
 from contextlib import suppress
 from typing import Any
@@ -16,18 +19,25 @@ from ostraka.background import Background
 from ostraka.clock import Clock
 from ostraka_server.config import Address, Config
 from ostraka_server.disk.directory.storage import Storage
+from ostraka_server.logging_setup import fields
 from ostraka_server.membership.directory import NodeRecord, State
 from ostraka_server.paxos.formation import PeerRejected, Stage
 from ostraka_server.peers import hellos
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.dialing import cause
 from ostraka_server.peers.handshake import Handshake
-from ostraka_server.peers.joining import ADDRESSES_MAX, Application
+from ostraka_server.peers.joining import ADDRESSES_MAX, EXPIRY_S, Application
 from ostraka_server.peers.sockets import Sockets
 from ostraka_server.shard.transfer import within
 
 FIRST_INTERVAL_S, INTERVAL_S = 0.1, 1.0
 """The pause between rounds of probes. For a node that has just become pending, it starts short and doubles."""
+
+log = logging.getLogger("ostraka.node")
+
+
+class _Rejected(PeerRejected):
+    """A node has responded with a rejection and without its Hello, so it does not belong to this node's cluster."""
 
 
 class Discovery:
@@ -56,6 +66,9 @@ class Discovery:
         self._in_flight: set[Hashable] = set()
         self._resolved: dict[Address, list[Address]] = {}
         self._news = asyncio.Event()
+        self._join = config.join
+        self._checks_join_until = clock.now() + EXPIRY_S if self._standing.cluster else 0.0
+        self._other_cluster = Application(config.node, clock)
         handshake.applicant_listeners.append(self._news.set)
 
     async def run(self) -> None:
@@ -88,6 +101,8 @@ class Discovery:
         else:
             is_complete = standing.state is not None and all(map(self._peers.is_reachable, standing.peers))
             wanted = [] if is_complete or not standing.cluster or standing.state is State.REMOVED else book.seeds
+            if self._clock.now() < self._checks_join_until:
+                wanted = [*wanted, *self._join, *self._other_cluster.addresses]
             self._resolved.clear()
         for address in wanted:
             self._start(("name", address), self._probe_all, address)
@@ -116,13 +131,27 @@ class Discovery:
             greeting, rejection = await self._exchange(address)
         except (OSError, PeerRejected) as error:
             self._report(address, failure=cause(error))
+            if isinstance(error, _Rejected):
+                self._warn_of_other_cluster(address, str(error))
             return
-        if greeting.sender.id == self._standing.roster.own.id:
+        if self._standing.cluster and greeting.cluster not in (0, self._standing.cluster):
+            self._other_cluster.found(greeting)
+            self._warn_of_other_cluster(address, rejection)
+        elif greeting.sender.id == self._standing.roster.own.id:
             self._report(address, failure="this is the node's own address")
         elif greeting.announcement.stage is not Stage.STARTED:
             self._report(address, failure=f"node {greeting.sender.name} does not belong to a running cluster either")
         else:
             self._report(address, objection=rejection)
+
+    def _warn_of_other_cluster(self, address: Address, why: str) -> None:
+        if self._standing.cluster:
+            self._checks_join_until = self._clock.now() + EXPIRY_S
+            if self._peers.log_limiter.is_due("join", why):
+                log.warning(
+                    "the cluster at a configured address rejects this node, which continues to serve its own cluster",
+                    extra=fields(address=str(address), why=why),
+                )
 
     async def _verify(self, applicant: NodeRecord, address: Address) -> None:
         try:
@@ -137,7 +166,9 @@ class Discovery:
         response = await self._peers.probe(address)
         rejection = hellos.printable(response.rejection)
         if not response.HasField("hello"):
-            raise PeerRejected(rejection or "the response is not a Hello: check that the peer is an Ostraka node")
+            if rejection:
+                raise _Rejected(rejection)
+            raise PeerRejected("the response is not a Hello: check that the peer is an Ostraka node")
         return hellos.parse(response.hello), rejection
 
     def _report(self, address: Address, *, failure: str = "", objection: str = "") -> None:

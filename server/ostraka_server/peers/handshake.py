@@ -4,6 +4,7 @@ Rule 1: a peer is accepted only if it is the admitted node with its name (`stand
 Rule 2: no message is accepted from a node whose log has been rolled back (`disk/directory/rollback_guard.py`).
 Rule 3: a node that learns that it must not continue stops, and reports the reason.
 Rule 4: a node that does not support the cluster's feature level is excluded (`member_levels.py`).
+Rule 5: while a peer is connected, a process with the same identity and other addresses is rejected.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from ostraka_server.gateway.routing import SHARDS
 from ostraka_server.levels import HIGHEST, UnknownLevel
 from ostraka_server.logging_setup import LogLimiter, fields
 from ostraka_server.membership.directory import NodeRecord, State
-from ostraka_server.paxos.formation import Announcement, FormationError, PeerRejected
+from ostraka_server.paxos.formation import Announcement, FormationError, PeerRejected, Stage
 from ostraka_server.peers import hellos
 from ostraka_server.peers.address_book import AddressBook
 from ostraka_server.peers.applicants import Applicants
@@ -90,6 +91,7 @@ class Handshake:
         """Set once this node has formed or joined a cluster."""
         self._rollback_guard = RollbackGuard(config.node, storage.seen_logs())
         self._log_keys: dict[str, str] = {}
+        self._accepted: dict[str, NodeRecord] = {}
         self._log: AcceptorLog | None = None
         self._deliver: Deliver = lambda peer, messages: None
         self._log_limiter = LogLimiter(clock)
@@ -178,11 +180,14 @@ class Handshake:
         except PeerRejected as error:
             if self.formed.is_set():
                 self._list_applicant(greeting, str(error))
+                if not hello.receiver and self._is_namesake(greeting):
+                    raise NotAdmitted(str(error)) from error  # With this node's Hello, it finds the other nodes.
             raise
         except (FormationError, OSError, LogError) as error:  # After a disk error, a retry is unsafe.
             self._fail(error)
         if not self.standing.is_peer(sender):
             raise NotAdmitted(self._why_not_admitted(greeting))
+        self._require_only_process(sender)
         self.book.hear(greeting)
         (self.roster.with_join.add if hello.joins else self.roster.with_join.discard)(sender.id)
         self._check_levels(sender.name, hello)
@@ -250,6 +255,23 @@ class Handshake:
             for listener in self.applicant_listeners if standing.application else ():
                 listener()
         self._report_progress()
+
+    def _is_namesake(self, greeting: hellos.Greeting) -> bool:
+        """Return whether the sender belongs to a running cluster that has the same name as this node's."""
+        return greeting.hello.cluster_name == self._config.cluster and greeting.announcement.stage is Stage.STARTED
+
+    def _require_only_process(self, sender: NodeRecord) -> None:
+        """Raise NotAdmitted if another process with the sender's identity is connected.
+
+        The response includes this node's Hello, from which a copy that is outdated learns that it must stop.
+        """
+        first = self._accepted.get(sender.name, sender)
+        if first.id == sender.id and first.contact != sender.contact and self._hears(sender.name):
+            raise NotAdmitted(
+                f"node {sender.name} is already running at {first.contact.replica_address}, so the process at "
+                f"{sender.contact.replica_address} uses a copy of its data directory: stop the copy, and delete it"
+            )
+        self._accepted[sender.name] = sender
 
     def _report_progress(self) -> None:
         if self.standing.cluster:  # Even without `peers.json`, because the system group also holds the directory.
