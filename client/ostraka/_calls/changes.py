@@ -74,6 +74,8 @@ def remaining_steps(change: ChangeResponse, report: NodesResponse) -> list[str]:
     if report.moves:
         steps.append(f"the voters of {len(report.moves)} of {report.groups} groups have yet to move")
         steps += [f"waiting in group {move.shard}: {move.waits_for}" for move in report.moves if move.waits_for][:1]
+    elif change.moves and not change.leaving and not report.settled and not steps:  # A removal implies this step.
+        steps.append("the new voters have yet to elect their leaders and catch up")
     leaving = (node for node in report.nodes if node.id in change.leaving and node.state != Node.REMOVED)
     return steps + [f"{node.node} is not removed yet" for node in leaving]
 

@@ -84,8 +84,13 @@ def due_removals(view: View) -> list[NodeRecord]:
 
 
 def is_settled(view: View, planned: Iterable[PlannedMove]) -> bool:
-    """Return whether no node is leaving, no move remains, and every live node has a current copy of every group."""
+    """Return whether no node is leaving, no move remains, and every live node has a current copy of every group.
+
+    A move is finished only when its epoch has decided an entry. Until then, the group may need its former voters.
+    """
     if any(planned) or view.starting or view.directory.in_state(State.LEAVING) or not view.is_complete:
+        return False
+    if any(g.leader is None and g.newest.decided_through <= g.newest.epoch_began for g in view.groups.values()):
         return False
     return all(group.is_current(node) for group in view.groups.values() for node in view.live)
 
