@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import TYPE_CHECKING
 
-from ostraka.cli.output.nodes import admitted, by_name, groups_named, has_only_voters
+from ostraka.cli.output.nodes import admitted, by_name, groups_named, has_only_voters, reported_leaders
 from ostraka.cli.output.phrases import counted, numbers
 from ostraka.errors import OstrakaError
 from ostraka.v1.cluster_pb2 import NodesResponse
@@ -81,8 +81,7 @@ class Survey:
 
     def leaders(self) -> dict[int, str]:
         """Return the leader of each shard and of the system (metadata) group, or "" if no node reports one."""
-        replicas = sorted(self._replicas(), key=lambda replica: (bool(replica.leader_node), replica.ballot_round))
-        return {replica.shard: replica.leader_node for replica in replicas}
+        return reported_leaders(self._replicas())
 
     def mismatches(self) -> set[tuple[int, str, bool]]:
         """Return the replicas whose state differs from that of other replicas, as reported by any node.

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Iterable
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-from ostraka.cli.health import Survey
+from ostraka.cli.output.nodes import reported_leaders
 from ostraka.errors import OstrakaError
 from ostraka.v1.cluster_pb2 import NodesResponse
 
@@ -58,9 +58,10 @@ async def request_with_shards(client: Client) -> tuple[ShardsResponse, list[Stat
 
     The node that lists the shards may be cut off from a leader, so the other nodes' reports supply the missing leaders.
     """
-    layout, members = await client.shards(), await client.members()
-    statuses = await request_each(client, members.members)
-    leaders, addresses = Survey(members, statuses).leaders(), {each.node: each.address for each in statuses}
+    layout, statuses = await client.shards(), await request_all(client)
+    own = (status for status in responses(statuses) if status.header.cluster in (0, layout.header.cluster))
+    leaders = reported_leaders(replica for status in own for replica in status.replicas)
+    addresses = {each.node: each.address for each in statuses}
     for shard in layout.shards:
         if not shard.leader_node:
             shard.leader_node = leaders.get(shard.shard, "")

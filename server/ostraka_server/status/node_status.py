@@ -161,7 +161,7 @@ class NodeStatus:
 
     @property
     def knows_other_nodes(self) -> bool:
-        """Whether this node has served long enough to tell a running node from one that is down.
+        """Whether this node has served long enough to distinguish a running node from one that is down.
 
         A running node sends notices every second, so after a start, a node without notices need not be down.
         """

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from ostraka.cli.output.messages import as_json
 from ostraka.cli.output.phrases import counted, numbers
-from ostraka.v1.cluster_pb2 import ChangeResponse, Node, NodesResponse, ShardMove
+from ostraka.v1.cluster_pb2 import ChangeResponse, Node, NodesResponse, ReplicaStatus, ShardMove
 
 COPY_SHARE = 0.9
 """The part of a progress bar that stands for copying the data, if the change copies any."""
@@ -39,6 +39,12 @@ def has_only_voters(report: NodesResponse) -> bool:
     return not report.moves and all(
         node.state == Node.ACTIVE and node.votes >= report.groups for node in admitted(report)
     )
+
+
+def reported_leaders(replicas: Iterable[ReplicaStatus]) -> dict[int, str]:
+    """Return the leader of each shard according to the replica with the highest ballot that knows one, or else ""."""
+    ordered = sorted(replicas, key=lambda replica: (bool(replica.leader_node), replica.ballot_round))
+    return {replica.shard: replica.leader_node for replica in ordered}
 
 
 def nodes_json(report: NodesResponse) -> dict[str, object]:
