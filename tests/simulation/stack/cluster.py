@@ -12,6 +12,7 @@ decides anything, so equal seeds have equal event hashes.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -49,6 +50,8 @@ LOG = Log(segment_bytes=512 * KiB)
 PAXOS = Paxos(window_bytes=256 * KiB)
 HISTORY = History()
 LIMITS = Limits(value_bytes_max=16 * KiB, request_bytes_max=64 * KiB, range_response_bytes_max=32 * KiB)
+
+logging.getLogger("ostraka").addHandler(logging.NullHandler())  # The nodes warn about faults that are intended.
 
 Scenario = Callable[["Cluster"], Coroutine[Any, Any, None]]
 

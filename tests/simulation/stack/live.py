@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import logging
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
@@ -48,9 +47,6 @@ BEHIND_WITHIN_S = 8.0
 """The load may be too small for more."""
 LINGERS_MS = 0, 500, 500, 2000, 10_000
 """The values of `placement.removed_linger_ms` among which a plan chooses."""
-
-
-logging.getLogger("ostraka").addHandler(logging.NullHandler())  # what is wrong is wrong on purpose
 
 
 class Run:
