@@ -2,7 +2,8 @@
 
 A life is of one of three kinds, and what must hold differs (see DESIGN.md):
 
-strangers  messages of ids that are not listed, of other epochs, and bytes that are no message: nothing changes at all
+strangers  messages of unlisted ids or invalid epochs, and bytes that are no message: nothing changes at all. A member's
+           message of a later epoch may start a fetch, but changes no promise, vote or decision
 replays    true messages, late, repeated, out of order: the replicas agree
 lies       messages of listed ids, edited or made up: every replica keeps to its own promises, and none ends
 """
@@ -87,9 +88,10 @@ class Life:
         data = _HOSTILE[self.kind](self, random)
         self.told.append(data)
         if self.kind is Kind.STRANGERS:
-            before = _state(self.victim)
+            state = _votes if _is_from_later_epoch(data) else _state
+            before = state(self.victim)
             self._deliver(data)
-            assert _state(self.victim) == before, "something changed"
+            assert state(self.victim) == before, "something changed"
         else:
             self._deliver(data)
 
@@ -141,6 +143,20 @@ def _made_up(random: Random) -> bytes:
 def _state(seat: Seat) -> bytes:
     """All that a replica is, but for the count of what it ignored."""
     return pickle.dumps({name: value for name, value in vars(seat.replica).items() if name != "ignored"})
+
+
+def _votes(seat: Seat) -> bytes:
+    """Return a replica's epoch, promise, accepted entries and decided prefix."""
+    return pickle.dumps((seat.replica.epoch, seat.replica._acceptor))
+
+
+def _is_from_later_epoch(data: bytes) -> bool:
+    """Return whether a member claims a later epoch. The victim may then step down and fetch, but must not vote."""
+    try:
+        _, sender, _, message = codec.decode(data)
+    except MalformedMessage:
+        return False
+    return sender in OTHERS and message.ballot.epoch > EPOCH
 
 
 _HOSTILE: dict[Kind, Callable[[Life, Random], bytes]] = {
