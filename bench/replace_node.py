@@ -34,9 +34,9 @@ from ostraka.cli.dev.ports import HOST, find_free
 OSTRAKA = str(Path(sys.executable).with_name("ostraka"))
 NEW_NODE = "n4"
 CASES = ("running leader", "dead follower")
-WARM_UP_S = 5.0
+WARM_UP_S = 10.0
 """Within this time the new node becomes pending, and the SDK stops sending requests to a dead node."""
-BEFORE_S = 10
+BEFORE_S = 15
 REPLACEMENT_S_MAX = 1800
 
 
@@ -128,7 +128,7 @@ def _joining_node(cluster: Cluster, endpoint: str) -> Iterator[subprocess.Popen[
 def main() -> None:
     parser = comparison.parser("replace_node", __doc__, rounds=3)
     parser.add_argument("--keys", type=int, default=1_000_000, help="number of keys (default: %(default)s)")
-    parser.add_argument("--rate", type=float, default=500, help="requests per second (default: %(default)s)")
+    parser.add_argument("--rate", type=float, default=200, help="requests per second (default: %(default)s)")
     options = parser.parse_args()
     workload = Workload(
         mix={"put": 1, "get": 1},
