@@ -19,6 +19,11 @@ def _cells(prefix: str, *names: str) -> tuple[str, ...]:
     return tuple(f"{{{prefix}{name}}}" for name in names)
 
 
+def _replacement(label: str, figure: str, unit: str = "") -> Row:
+    cells = (f"{{{case}, {figure}:range}}{unit}" for case in ("running leader", "dead follower"))
+    return ("replace-node", label, *cells)
+
+
 def _by_value_size(*names: str) -> list[Row]:
     return [("overload", f"{size:,}", *_cells(f"{size} bytes, ", *names)) for size in (128, 65_536, 1_000_000)]
 
@@ -161,6 +166,22 @@ TABLES = {
     "catch-up": Measurements(
         ("Writes missed:", "Time to catch up (s):", "p99 before (ms):", "p99 while catching up (ms):"),
         [("away", "{writes missed}", "{back after s}", "{p99 alone ms}", "{p99 meanwhile ms}")],
+    ),
+    "replace-node": Measurements(
+        ("Replaced node", "The running leader:", "A dead follower:"),
+        [
+            ("replace-node", "Keys", "{keys}", "{keys}"),
+            ("replace-node", "Other requests/s", "{requests/s}", "{requests/s}"),
+            _replacement("Duration", "took s", " s"),
+            _replacement("p99 latency before", "p99 before ms", " ms"),
+            _replacement("p99 latency meanwhile", "p99 during ms", " ms"),
+            _replacement("p99 latency meanwhile, relative to before", "p99 ratio"),
+            _replacement("Longest latency before", "longest before ms", " ms"),
+            _replacement("Longest latency meanwhile", "longest during ms", " ms"),
+            _replacement("Failed requests", "errors"),
+            _replacement("Peak memory of the existing nodes", "peak MiB, existing nodes", " MiB"),
+            _replacement("Peak memory of the new node", "peak MiB, new node", " MiB"),
+        ],
     ),
     "overload": Measurements(
         ("Value bytes:", "Sustainable:", "Offered:", "Held back:", "Rejected:", "Completed:", "Afterwards:"),

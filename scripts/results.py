@@ -66,6 +66,8 @@ class _FigureFormatter(Formatter):
 
     def format_field(self, value: Any, format_spec: str) -> str:
         if format_spec == "range":
+            if min(value) == max(value):
+                return self.format_field(value[0], "")
             return f"{self.format_field(min(value), '')} to {self.format_field(max(value), '')}"
         if isinstance(value, list):
             return " / ".join(self.format_field(each, format_spec) for each in value)
