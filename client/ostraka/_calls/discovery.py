@@ -49,6 +49,7 @@ class Discovery:
         self._first_refresh: asyncio.Future[None] | None = None
         self._timer: Timer | None = None
         self._is_refresh_due = False
+        self._is_pausing = False
         self._background = Background()
         self._identifying: set[str] = set()
         self._probed: set[str] = set()
@@ -59,6 +60,7 @@ class Discovery:
         if self._closed:
             return
         if self._router.stale:
+            self._is_refresh_due |= self._is_pausing  # A request that is still in progress may resolve it.
             self._start_refresh()
         if not self._nodes.all_healthy:
             while (address := self._nodes.next_probe(self._clock.now())) is not None:
@@ -114,7 +116,9 @@ class Discovery:
                 await self._ask_for_layout()
             if not first.done():
                 first.set_result(None)
+            self._is_pausing = True
             await self._clock.sleep(REFRESH_PAUSE_S)
+            self._is_pausing = False
 
     async def _ask_for_layout(self) -> int | None:
         """Update the client's list of nodes and shards from the first node that responds.

@@ -357,6 +357,17 @@ async def test_calls_that_succeed_add_nothing_to_the_periodic_refresh(clock: Vir
 
 
 @virtual_time
+async def test_a_refresh_that_becomes_due_during_the_pause_follows_it_without_another_call(clock: VirtualClock) -> None:
+    cluster = FakeCluster()
+    async with await informed(cluster, clock) as client:
+        assert client._caller.key_in(99) is None
+        await clock.sleep(REFRESH_PAUSE_S / 2)
+        assert cluster.refreshes == 1
+        await clock.sleep(10 * REFRESH_PAUSE_S)
+        assert cluster.refreshes == 2
+
+
+@virtual_time
 async def test_a_reply_without_a_result_is_a_fault(clock: VirtualClock) -> None:
     cluster = FakeCluster(1)
     cluster.named("n1").behaviour = lambda call: Reply()
