@@ -17,7 +17,7 @@ from ostraka._codec import SMALLEST_KEY, as_bytes, check_revision
 from ostraka._routing.endpoints import checked
 from ostraka.balancing import Balancing
 from ostraka.clock import Clock
-from ostraka.errors import Compacted, DeadlineExceeded, OstrakaError, OutcomeUnknown, RpcNotUpgraded, Unsupported
+from ostraka.errors import Compacted, DeadlineExceeded, OstrakaError, OutcomeUnknown, Unsupported, _RpcNotUpgraded
 from ostraka.parsing.numbers import TOKEN_FLOOR_LIMIT
 from ostraka.position import Position
 from ostraka.transport import (
@@ -445,7 +445,7 @@ def _newer_rpc(action: str) -> Iterator[None]:
         yield
     except Unsupported as error:
         why = f"a node runs an older release that does not support {action}: {error.why}"
-        raise RpcNotUpgraded(why, detail=error.detail) from None
+        raise _RpcNotUpgraded(why, detail=error.detail) from None
 
 
 def _checked_timeout(timeout: float) -> float:

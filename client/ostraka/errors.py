@@ -11,7 +11,7 @@
 from __future__ import annotations
 
 import enum
-from typing import ClassVar, Final, Self
+from typing import ClassVar, Final, Self, TypeVar
 
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Error
@@ -60,6 +60,26 @@ class OstrakaError(Exception):
     def again(self) -> Self:
         """Return a copy of the exception, so that each of several waiting callers gets its own traceback."""
         return type(self)(self.why, detail=self.detail)
+
+
+_ErrorT = TypeVar("_ErrorT", bound=OstrakaError)
+
+
+def _shown_as_base(kind: type[_ErrorT]) -> type[_ErrorT]:
+    """Make a private combination of exception classes appear under its first base's name in tracebacks and `repr`."""
+    name = kind.__name__
+
+    def reduce(error: OstrakaError) -> tuple[object, ...]:
+        return _unpickle, (name, error.why), vars(error)  # By its displayed name, pickle would find the base class.
+
+    kind.__name__ = kind.__qualname__ = kind.__bases__[0].__name__
+    kind.__reduce__ = reduce  # type: ignore[assignment,method-assign]
+    return kind
+
+
+def _unpickle(name: str, why: str) -> OstrakaError:
+    kind: type[OstrakaError] = globals()[name]
+    return kind(why)
 
 
 class Retryable(OstrakaError):
@@ -130,7 +150,8 @@ class DeadlineExceeded(Retryable):
     remedy = "Nothing was changed. Try again, with a longer timeout if the cluster is slow or far away."
 
 
-class NoLeaderTimeout(NoLeader, DeadlineExceeded):
+@_shown_as_base
+class _NoLeaderTimeout(NoLeader, DeadlineExceeded):
     """A call timed out while its shard had no leader. It can be caught as `NoLeader` or as `DeadlineExceeded`."""
 
 
@@ -144,19 +165,23 @@ class ConnectionLost(Retryable):
     )
 
 
-class NoLeaderAndConnectionLost(NoLeaderTimeout, ConnectionLost):
+@_shown_as_base
+class _NoLeaderAndConnectionLost(_NoLeaderTimeout, ConnectionLost):
     """One node knew no leader, and another could not be reached. Programs may catch any base class."""
 
 
-class NodeNotReadyAndConnectionLost(NodeNotReady, ConnectionLost):
+@_shown_as_base
+class _NodeNotReadyAndConnectionLost(NodeNotReady, ConnectionLost):
     """One node was not ready, and another could not be reached. Programs may catch either base class."""
 
 
-class OverloadedAndConnectionLost(Overloaded, ConnectionLost):
+@_shown_as_base
+class _OverloadedAndConnectionLost(Overloaded, ConnectionLost):
     """One node was overloaded, and another could not be reached. Programs may catch either base class."""
 
 
-class DeadlineAndConnectionLost(DeadlineExceeded, ConnectionLost):
+@_shown_as_base
+class _DeadlineAndConnectionLost(DeadlineExceeded, ConnectionLost):
     """The deadline passed at one node, and another could not be reached. Programs may catch either base class."""
 
 
@@ -300,7 +325,8 @@ class Unsupported(Permanent):
     refusal = True
 
 
-class RpcNotUpgraded(NotUpgraded, Unsupported):
+@_shown_as_base
+class _RpcNotUpgraded(NotUpgraded, Unsupported):
     """The node runs an older release that does not implement this RPC. Programs may catch either base class."""
 
     remedy = "Upgrade every node; `ostraka upgrade` shows which ones are behind."

@@ -1,7 +1,11 @@
 from __future__ import annotations
 
+import pickle
+import traceback
+
 import pytest
 
+import ostraka
 from ostraka import errors
 from ostraka.errors import TABLE, OstrakaError, OutcomeUnknown, Permanent, Retryable, Status, from_wire, to_wire
 from ostraka.v1 import common_pb2 as pb
@@ -9,6 +13,7 @@ from ostraka.v1.exchange_pb2 import Error
 
 REASONS = [reason for reason in pb.Reason.values() if reason != pb.REASON_UNSPECIFIED]
 CONCRETE = [*Retryable.__subclasses__(), *Permanent.__subclasses__(), OutcomeUnknown]
+COMBINATIONS = [name for name, value in vars(errors).items() if name.startswith("_") and isinstance(value, type)]
 
 
 @pytest.mark.parametrize("reason", REASONS, ids=pb.Reason.Name)
@@ -29,6 +34,17 @@ def test_no_exception_shows_a_private_name() -> None:
     for kind in kinds:
         kinds += kind.__subclasses__()
     assert not [kind for kind in kinds if kind.__module__ == errors.__name__ and kind.__name__.startswith("_")]
+
+
+@pytest.mark.parametrize("name", COMBINATIONS)
+def test_a_private_combination_appears_as_a_public_base_class_and_survives_pickling(name: str) -> None:
+    error = getattr(errors, name)("why", detail=pb.ErrorDetail(reason=pb.NO_LEADER))
+    shown = type(error).__name__
+    assert shown in ostraka.__all__ and isinstance(error, getattr(ostraka, shown))
+    assert repr(error) == f"{shown}('why')"
+    assert traceback.format_exception_only(error) == [f"ostraka.errors.{shown}: {error}\n"]
+    copy = pickle.loads(pickle.dumps(error))  # noqa: S301
+    assert (type(copy), copy.args, copy.detail) == (type(error), error.args, error.detail)
 
 
 def test_the_reason_outweighs_the_status() -> None:

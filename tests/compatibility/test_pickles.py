@@ -29,7 +29,7 @@ def samples():
     for kind in kinds:
         kinds += kind.__subclasses__()
     found += [kind("the cause", detail=ErrorDetail(retry_after_ms=250)) for kind in kinds[1:]]
-    return {type(each).__name__: each for each in found}
+    return {type(each).__name__: each for each in reversed(found)}  # A private subclass has its base's name.
 
 
 def test_values_and_errors_that_a_release_has_pickled_equal_those_of_today():

@@ -22,10 +22,10 @@ from ostraka.v1.common_pb2 import DEADLINE, NO_LEADER, REASON_UNSPECIFIED
 from ostraka.v1.exchange_pb2 import Error
 
 _ALSO_CONNECTION_LOST: Final[dict[type[OstrakaError], type[OstrakaError]]] = {
-    NoLeader: errors.NoLeaderAndConnectionLost,
-    errors.NodeNotReady: errors.NodeNotReadyAndConnectionLost,
-    errors.Overloaded: errors.OverloadedAndConnectionLost,
-    DeadlineExceeded: errors.DeadlineAndConnectionLost,
+    NoLeader: errors._NoLeaderAndConnectionLost,
+    errors.NodeNotReady: errors._NodeNotReadyAndConnectionLost,
+    errors.Overloaded: errors._OverloadedAndConnectionLost,
+    DeadlineExceeded: errors._DeadlineAndConnectionLost,
 }
 
 
@@ -91,7 +91,7 @@ class Failures:
         failure = from_wire(error, write=False, origin=address)
         if self._last_was_connection_lost and type(failure) in _ALSO_CONNECTION_LOST:
             return _ALSO_CONNECTION_LOST[type(failure)](failure.why, detail=failure.detail)
-        return errors.NoLeaderTimeout(failure.why, detail=failure.detail) if isinstance(failure, NoLeader) else failure
+        return errors._NoLeaderTimeout(failure.why, detail=failure.detail) if isinstance(failure, NoLeader) else failure
 
     def _best_cause(self, unreachable: dict[str, str]) -> tuple[str, Error]:
         latest = self.address, self.error
