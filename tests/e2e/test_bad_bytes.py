@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import re
+import socket
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -12,6 +13,8 @@ from pathlib import Path
 import pytest
 
 from ostraka.cli.dev.ports import HOST
+from ostraka.v1.cluster_pb2 import Node
+from ostraka_server.levels import HIGHEST
 from ostraka_server.peers.frames import FRAME_BYTES_MAX, encode, header, seal
 from ostraka_server.wire.replica_pb2 import Frame, GroupReplica, Hello, Identity
 from tests.e2e.harness import CLUSTER, Cluster
@@ -32,7 +35,7 @@ def _noise(count: int) -> Iterator[bytes]:
 
 
 def _hello(**fields: object) -> bytes:
-    identity = Identity(node="n9", replicas=[GroupReplica(group=group, replica=9) for group in (0, 1)])
+    identity = Identity(node="n9", replicas=[GroupReplica(group=group, replica=9 + group) for group in (0, 1)])
     hello = Hello(format=1, cluster_name=CLUSTER, self=identity, client_address="x:1", replica_address="x:2")
     hello.MergeFrom(Hello(**fields))  # type: ignore[arg-type]
     return encode(Frame(hello=hello))
@@ -48,9 +51,8 @@ REPLICA_BYTES = {
     "a damaged length": (b"\0\4" + _hello()[2:], "header's checksum does not match"),
     "no frame within": (seal(b"\xff" * 40), "not a wire.Frame"),
     "no hello first": (encode(Frame(messages=[b"\xff" * 40])), "messages before a hello"),
-    "a stranger": (_hello(), "not among the other members"),
-    "the node's own name": (_hello(self=Identity(node="n1")), "not among the other members"),
-    "another directory of a member": (_hello(self=Identity(node="n2")), "not the one recorded for that member"),
+    "a repeated replica ID": (_hello(self=Identity(replicas=[GroupReplica(replica=9)])), "one replica ID in each"),
+    "a stranger of an older release": (_hello(), "the release of node n9 is too old"),
     "another cluster": (_hello(cluster_name="other"), "belongs to cluster 'other'"),
     "another version": (_hello(format=2), "wire format 2"),
     "an unknown stage": (_hello(stage=99), "cluster formation stage (99)"),
@@ -88,6 +90,35 @@ def test_a_replica_connection_that_makes_no_sense_is_refused(cluster: Cluster, t
             assert victim.metric("ostraka_replica_connections_refused_total") == before + 1
 
     asyncio.run(refused())
+    assert re.search(rf"replica connection refused.*{re.escape(why)}", victim.log_text())
+
+
+@pytest.mark.parametrize(
+    ("name", "why"),
+    [
+        pytest.param("n9", "the connection back to node n9", id="a stranger"),
+        pytest.param("n1", "the name n1 is in use by a running node", id="the node's own name"),
+        pytest.param("n2", "the name n2 is in use by a running node", id="another directory of a member"),
+    ],
+)
+def test_an_unknown_node_is_not_accepted_as_a_peer(cluster: Cluster, tmp_path: Path, name: str, why: str) -> None:
+    victim = cluster["n1"]
+
+    async def rejected(address: str) -> None:
+        addresses = {"client_address": address, "replica_address": address}
+        hello = _hello(self=Identity(node=name), feature_level=HIGHEST, receiver="n1", **addresses)
+        async with undisturbed(cluster, tmp_path), cluster.client() as client:
+            before = victim.metric("ostraka_replica_connections_refused_total")
+            response = await _send(victim.node.replica_port, hello)
+            assert why in Frame.FromString(response[len(header(0, 0)) :]).rejection
+            assert victim.metric("ostraka_replica_connections_refused_total") == before + 1
+            admitted = [node for node in (await client.nodes()).nodes if node.state != Node.PENDING]
+            assert sorted(node.node for node in admitted) == [member.name for member in cluster]
+            assert address not in {node.replica_address for node in admitted}
+
+    with socket.socket() as reserved:  # The node connects back to the advertised address.
+        reserved.bind((HOST, 0))
+        asyncio.run(rejected(f"{HOST}:{reserved.getsockname()[1]}"))
     assert re.search(rf"replica connection refused.*{re.escape(why)}", victim.log_text())
 
 

@@ -83,8 +83,19 @@ REQUESTS: dict[str, Answer] = {
     "ostraka.v1.Cluster.Shards": {},
     "ostraka.v1.Cluster.TransferLeader": {"shard": SHARD, "node": "n2"},
     "ostraka.v1.Cluster.FinishUpgrade": {},
+    "ostraka.v1.Cluster.Nodes": {},
     "grpc.health.v1.Health.Check": {"service": "ostraka.v1.KV"},
     "grpc.health.v1.Health.Watch": {"service": f"shard-{SHARD}"},
+}
+# Each change of the nodes, with a request that is rejected, its status, and a part of its message.
+CHANGES: dict[str, tuple[Answer, str, str]] = {
+    "ostraka.v1.Cluster.AddNode": ({"node": "n8"}, "FailedPrecondition", "no node named 'n8' is waiting"),
+    "ostraka.v1.Cluster.ReplaceNode": (
+        {"oldNode": "n2", "newNode": "n8"},
+        "FailedPrecondition",
+        "no node named 'n8' is waiting",
+    ),
+    "ostraka.v1.Cluster.RemoveNodes": ({"nodes": ["n2"], "dryRun": True}, "FailedPrecondition", "replace"),
 }
 SPLIT = "ostraka.v1.Cluster.Split"
 WATCH_SECONDS = "1"
@@ -136,7 +147,7 @@ def test_every_rpc_that_the_nodes_list_is_called_here(cluster: Cluster) -> None:
     reflection = [service for service in services if service.startswith("grpc.reflection.")]
     assert reflection, "grpcurl itself works by it"
     rpcs = [rpc for service in set(services) - set(reflection) for rpc in _grpcurl(endpoint, "list", service).split()]
-    assert sorted(rpcs) == sorted((*REQUESTS, SPLIT))
+    assert sorted(rpcs) == sorted((*REQUESTS, *CHANGES, SPLIT))
 
 
 def test_a_shard_is_split(tmp_path: Path) -> None:
@@ -151,7 +162,16 @@ def test_a_shard_is_split(tmp_path: Path) -> None:
     asyncio.run(split())
 
 
-@pytest.mark.parametrize("rpc", REQUESTS)
+@pytest.mark.parametrize("rpc", CHANGES)
+def test_an_impossible_change_of_the_nodes_is_rejected_with_its_reason(cluster: Cluster, rpc: str) -> None:
+    request, status, why = CHANGES[rpc]
+    rejected = run(tool("grpcurl"), "-plaintext", "-d", json.dumps(request), cluster.endpoints[0], rpc)
+    assert rejected.returncode != 0
+    assert f"Code: {status}" in rejected.stderr
+    assert why in rejected.stderr
+
+
+@pytest.mark.parametrize("rpc", [*REQUESTS, *CHANGES])
 def test_an_rpc_and_its_messages_are_described(cluster: Cluster, rpc: str) -> None:
     endpoint = cluster.endpoints[0]
     service, _, method = rpc.rpartition(".")
@@ -181,6 +201,8 @@ def test_every_rpc_answers_on_every_node(cluster: Cluster) -> None:
         assert answers["ostraka.v1.Cluster.Status"][0]["ready"] is True
         assert len(answers["ostraka.v1.Cluster.Members"][0]["members"]) == len(cluster.endpoints)
         assert [shard["shard"] for shard in answers["ostraka.v1.Cluster.Shards"][0]["shards"]] == [SHARD]
+        active = [node["node"] for node in answers["ostraka.v1.Cluster.Nodes"][0]["nodes"] if node["state"] == "ACTIVE"]
+        assert sorted(active) == [member.name for member in cluster]
         assert answers["grpc.health.v1.Health.Check"] == [{"status": "SERVING"}]
         assert answers["grpc.health.v1.Health.Watch"] == [{"status": "SERVING"}]
 
