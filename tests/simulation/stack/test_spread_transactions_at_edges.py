@@ -9,6 +9,7 @@ import pytest
 
 from ostraka.errors import Fenced, FutureRevision, NoSuchLease, TooLarge
 from ostraka.txn import Get, Put, Range, absent, exists
+from ostraka_server.cluster.leader_balancer import LeaderBalancer
 from ostraka_server.coordination.txn.attempt import AttemptRun
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.gateway.shard_client import ShardClient
@@ -18,14 +19,21 @@ from tests.simulation.stack.test_spread_transactions import nothing_is_left, thr
 pytestmark = pytest.mark.simulation
 
 
+@pytest.fixture
+def without_leader_balancing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep leaders in place after splits. A transfer would also restart a transaction that is in progress."""
+    monkeypatch.setattr(LeaderBalancer, "_choose", lambda balancer, system: None)
+
+
+@pytest.mark.usefixtures("without_leader_balancing")
 def test_a_leader_that_has_not_come_to_the_split_yet_answers_a_repeated_transaction_truly() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, committed = cluster.client(timeout=60.0), []
         await client.txn(then=[Put("a", "0"), Put("i", "0")])
         await cluster.sleep(4.0)
         behind, other = sorted(cluster.followers, key=lambda node: node.up.replicas.groups[SYSTEM_GROUP].leads)
-        other.up.group.replica.may_lead = behind.up.group.replica.may_lead = False  # Keep the balancer from moving it.
-        behind.disk.slowness["store"] = 5000.0
+        other.up.group.replica.may_lead = behind.up.group.replica.may_lead = False
+        behind.disk.slowness["store"] = 10_000.0
         for key in "tph":
             await client.split(key)
         behind.up.group.replica.may_lead = True
@@ -46,6 +54,7 @@ def test_a_leader_that_has_not_come_to_the_split_yet_answers_a_repeated_transact
             await cluster.until(lambda: committed, 30.0)
             cluster.must_lead.kill()
             await cluster.until(lambda: behind.up.group.leads, 10.0)
+            assert behind.up.group.machine.key_range.has(b"i")
             await cluster.sleep(3.0)
             behind.disk.slowness["store"] = 1.0
             await adding
@@ -71,6 +80,7 @@ def test_what_cannot_be_done_is_no_matter_in_the_list_that_is_not_taken() -> Non
     run(scenario)
 
 
+@pytest.mark.usefixtures("without_leader_balancing")
 def test_a_commit_is_about_its_anchor_also_where_it_does_nothing_there() -> None:
     """Else a shard that has just split off the anchor would take it, and the new one would call it dead."""
 
