@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from tests.simulation.mutants.registry import MUTANTS
 from tests.simulation.subject import Subject
+from tests.simulation.violation import Violation
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,15 +25,27 @@ class Kill:
 
 def hunt(name: str, seeds: Iterable[int]) -> Kill:
     """Try seeds in turn."""
-    mutant = MUTANTS[name]
-    subject = Subject(mutant.tier, name)
     simulated_s, others = 0.0, list[str]()
     for seed in seeds:
-        outcome = subject.run(subject.draw(seed))
-        simulated_s += outcome.simulated_s
-        if outcome.failure is None:
-            continue
-        if outcome.failure.invariant in mutant.invariants:
-            return Kill(name, seed, outcome.failure.invariant, simulated_s, tuple(others))
-        others.append(outcome.failure.invariant)
+        broken, run_s = _run(name, seed)
+        simulated_s += run_s
+        if broken in MUTANTS[name].invariants:
+            return Kill(name, seed, broken, simulated_s, tuple(others))
+        if broken:
+            others.append(broken)
     return Kill(name, None, "", simulated_s, tuple(others))
+
+
+def _run(name: str, seed: int) -> tuple[str, float]:
+    """Return the invariant that a run with the bug breaks, or "", and the simulated time. Scripts are not timed."""
+    mutant = MUTANTS[name]
+    if mutant.script is None:
+        subject = Subject(mutant.tier, name)
+        outcome = subject.run(subject.draw(seed))
+        return outcome.failure.invariant if outcome.failure else "", outcome.simulated_s
+    try:
+        with mutant.alive():
+            mutant.script(seed)
+    except Violation as violation:
+        return violation.invariant, 0.0
+    return "", 0.0

@@ -28,6 +28,8 @@ class Mutant:
     number: int | None = None
     """In the table of goals, where it stands there."""
     tier: str = DEFAULT_TIER
+    script: Callable[[int], object] | None = None
+    """A scripted run that takes a seed. It replaces the tier's plans if those almost never reach the bug."""
 
     def alive(self) -> ExitStack:
         """Within it the bug is there."""

@@ -7,6 +7,7 @@ which watches from outside, that has to notice.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 from ostraka_server.paxos.messages import Accepted, Prepare, Promise
 from tests.simulation.faults import Fault
@@ -24,6 +25,7 @@ from tests.simulation.mutants import (
     surroundings,
 )
 from tests.simulation.mutants.mutant import Mutant, Patches
+from tests.simulation.stack.slow_child import seal_before_the_copy
 
 
 def _mutant(number: int | None, invariants: str, faults: set[Fault], *bugs: Callable[[], Patches]) -> Mutant:
@@ -175,7 +177,7 @@ MUTANTS: dict[str, Mutant] = {
     "positions guessed": _splitting("P10", set(), splitting.positions_guessed),
     "one revision for all": _splitting("P10", set(), splitting.one_revision_for_all),
     "notices enter epochs": _moving("M5", moving.notices_enter_epochs),
-    "borrower enters epoch": _moving("M5", moving.borrower_enters_epoch),
+    "borrower enters epoch": replace(_moving("M5", moving.borrower_enters_epoch), script=seal_before_the_copy),
     "admitted nodes vote": _moving("P15", moving.admitted_nodes_vote),
     "unknown shards not opened": _moving("P14", moving.unknown_shards_not_opened),
     "removed at the seal": _moving("M2", moving.removed_at_the_seal),

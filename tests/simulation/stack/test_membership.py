@@ -18,7 +18,8 @@ from ostraka_server.levels import HIGHEST
 from ostraka_server.paxos import replica
 from ostraka_server.paxos.messages import TakeOver
 from ostraka_server.peers.standing import NodeRemoved
-from tests.simulation.stack import move_sweep, older_release
+from tests.simulation.mutants.hunt import hunt
+from tests.simulation.stack import move_sweep, older_release, slow_child
 from tests.simulation.stack.callers import Load
 from tests.simulation.stack.cluster import LOG, Cluster, SimulatedClient, run
 from tests.simulation.stack.host import Host
@@ -259,6 +260,11 @@ def test_a_removal_that_is_cancelled_leaves_the_node_active() -> None:
         await cluster.until_level()
 
     run(scenario)
+
+
+def test_a_child_shard_enters_its_next_epoch_only_with_its_own_store() -> None:
+    slow_child.seal_before_the_copy(seed=0)
+    assert hunt("borrower enters epoch", [0]).invariant == "M5"
 
 
 def test_a_replacement_survives_a_crash_at_a_sample_of_its_crash_points() -> None:
