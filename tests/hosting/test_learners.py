@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 from ostraka_server.paxos.messages import Fetch
 from ostraka_server.shard.snapshots.messages import WantSnapshot
+from ostraka_server.shard.snapshots.source import KEPT_S
 from tests.client.virtual_time import virtual_time
 from tests.hosting.nodes import started
 from tests.shard.asking import get, local_get, put
@@ -93,6 +96,41 @@ async def test_a_child_enters_the_next_epoch_only_once_it_has_its_own_store(cloc
         assert slow.group(2).replica.epoch == 1
         slow.disk.runners["snapshot"].gate.set()
         await nodes.until(lambda: slow.group(2).replica.epoch == 2, within_s=0.05)
+
+
+async def waits_for_child_store(nodes, node):
+    """Split shard 3 from shard 2, delete both stores of a node, and return whether 2 waits for the snapshot of 3."""
+    await split(nodes, 2, 3, b"t")
+    await nodes.until(lambda: has_caught_up(nodes, node))
+    await nodes.clock.sleep(2 * KEPT_S)  # A snapshot from before the split must not be offered again.
+    await node.kill()
+    del node.disk.factories[2], node.disk.factories[3]
+    await node.start()
+    with patch.object(node.replicas.hosted[3].sink, "receive"):
+        await nodes.clock.sleep(5.0)
+        assert node.replicas.hosted[2].sink.received_bytes and node.group(3).lost
+        waits = node.group(2).lost
+    await nodes.until(lambda: has_caught_up(nodes, node))
+    return waits
+
+
+@virtual_time
+async def test_an_empty_parent_waits_for_its_childs_store_on_a_founder_but_not_on_a_learner(clock):
+    for number, waits in ((3, True), (4, False)):
+        async with started(clock) as nodes:
+            await nodes.admit(4)
+            await split(nodes, 1, 2, b"m")
+            assert await waits_for_child_store(nodes, nodes[number]) == waits
+
+
+@virtual_time
+async def test_after_a_move_an_empty_parent_waits_only_on_the_first_voters_of_its_child(clock):
+    for number, waits in ((3, False), (4, True)):
+        async with started(clock) as nodes:
+            await nodes.admit(4)
+            await split(nodes, 1, 2, b"m")
+            await nodes.move((1, 2, 4), group=2)
+            assert await waits_for_child_store(nodes, nodes[number]) == waits
 
 
 @virtual_time

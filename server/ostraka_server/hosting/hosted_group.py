@@ -238,7 +238,8 @@ class HostedGroup:
         """Install a snapshot once all child shards that it names have their own stores.
 
         The snapshot replaces the state from which those children can be created (rule 4 in `DESIGN.md`). A replica
-        with an empty store and a truncated log has nothing to lose, and does not wait.
+        with an empty store and a truncated log waits only for the children of which it is a first voter. It may still
+        get that state from its own parent's store, and those children rely on it.
         """
         try:
             records = await self._node.snapshot_runner.run(lambda: records_in(image))
@@ -249,11 +250,17 @@ class HostedGroup:
             return False
         children = children_in(records, self._descriptor.group)
         await self._node.services.host_all(children)
-        if self.group.machine.applied_slot or not self.group.applier.base:
-            await self._node.services.await_stores(children)
+        if self.group.applier.base and not self.group.machine.applied_slot:
+            children = tuple(filter(self._is_first_voter, children))
+        await self._node.services.await_stores(children)
         installed = await self._installer.install(image, slot)
         self._node.services.refresh()
         return installed
+
+    def _is_first_voter(self, child: ChildShard) -> bool:
+        """Return whether this node votes in the first epoch of a child shard, where it has the same replica ID."""
+        voters = self._descriptor.founders if child.configuration is None else child.configuration.voters
+        return self._descriptor.replica in voters
 
     # Called by the group
 
