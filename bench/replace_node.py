@@ -146,6 +146,7 @@ def main() -> None:
             cluster.fill(options.keys)
         for case in CASES * options.rounds:
             shutil.copytree(filled, copy)
+            os.sync()  # Otherwise the kernel would write the copy to disk during the measurement.
             with clusters.running(clusters.ostraka(), copy) as cluster:
                 figures = measure(cluster, case, workload)
             shutil.rmtree(copy)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from ostraka_server import file_system
-from ostraka_server.disk.store.snapshot import FileImage, Image, MemoryImage
+from ostraka_server.disk.store.snapshot import SYNC_BYTES, FileImage, Image, MemoryImage
 
 PAGE_BYTES = 8192
 """The SQLite page size of new store files, in bytes.
@@ -26,8 +26,8 @@ The copy syncs both files, which delays the Paxos log's syncs on the same disk, 
 changed several times is copied only once.
 """
 
-_SYNC_BYTES = 8 << 20
-"""A copy of a store is synced after each piece of this size, because one large sync would delay the log's syncs."""
+_PROGRESS_INSTRUCTIONS = 20_000
+"""How often SQLite reports the progress of a copy, in instructions of its virtual machine. A row takes about five."""
 
 
 class Connections(NamedTuple):
@@ -204,11 +204,19 @@ class FileFactory:
         return not busy
 
     def copy(self) -> FileImage:
-        path = self._beside("copy")
-        path.unlink(missing_ok=True)
+        image, synced_bytes = self._empty("copy"), 0
+
+        def sync_piece() -> None:
+            """Keep the kernel from writing the whole copy in one burst. The copy does not need to be durable."""
+            nonlocal synced_bytes
+            if (size := _size_of(image.path)) >= synced_bytes + SYNC_BYTES:
+                synced_bytes = size
+                image.sync()
+
         with closing(self._connect_reader()) as connection:
-            connection.execute("VACUUM INTO ?", (str(path),))
-        return FileImage(path)
+            connection.set_progress_handler(sync_piece, _PROGRESS_INSTRUCTIONS)
+            connection.execute("VACUUM INTO ?", (str(image.path),))
+        return image
 
     def copy_into(self, target: sqlite3.Connection) -> None:
         target.execute("PRAGMA synchronous = OFF")  # The caller does the final sync.
@@ -217,7 +225,7 @@ class FileFactory:
         try:
             with closing(self._connect_reader()) as connection:
                 (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
-                connection.backup(target, pages=_SYNC_BYTES // page_bytes, progress=lambda *_: file_system.sync(copied))
+                connection.backup(target, pages=SYNC_BYTES // page_bytes, progress=lambda *_: file_system.sync(copied))
         finally:
             os.close(copied)
         target.execute("PRAGMA journal_mode = DELETE")

@@ -16,6 +16,9 @@ from ostraka_server.disk.store.errors import UNDERLYING, DamagedStore, named
 from ostraka_server.disk.store.schema import Owner, adopt, read_state
 from ostraka_server.disk.store.verification import verify, verify_file
 
+SYNC_BYTES = 8 << 20
+"""A copy of a store is synced after each piece of this size, because one large sync would delay the log's syncs."""
+
 _PIECE_BYTES = 1 << 20
 
 
@@ -180,6 +183,8 @@ class FileImage:
             written = 0
             while written < len(data):
                 written += os.pwrite(descriptor, memoryview(data)[written:], offset + written)
+            if offset // SYNC_BYTES != (offset + written) // SYNC_BYTES:
+                file_system.sync(descriptor)
 
     def sync(self) -> None:
         with self._opened(os.O_RDWR) as descriptor:
