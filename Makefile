@@ -45,7 +45,7 @@ venv: $(DEV) ## Install all Python dependencies into .venv (other targets do thi
 run: $(RUN) ## Start a three-node cluster in the foreground, with its data in ./data
 	@$(BIN)/ostraka dev --nodes 3 --data-dir ./data
 
-check: static unit ## Run the static checks and the unit tests (about 2 minutes)
+check: static unit ## Run the static checks and the unit tests (about 3 minutes)
 
 # The static checks are independent of each other, so they run concurrently.
 STATIC := static-lint static-types static-types-darwin static-types-win32
@@ -71,7 +71,7 @@ static-types-win32:
 unit: tools $(DEV) ## Run all tests except the simulation, fuzz and end-to-end tests
 	$(BIN)/python -m pytest -q -n auto --dist worksteal -m 'not simulation and not fuzz and not e2e'
 
-test: tools static ## Run the static checks and all tests, as CI does (about 15 minutes)
+test: tools static ## Run the static checks and all tests, as CI does (about 20 minutes)
 	$(BIN)/python -m pytest -n $(WORKERS) --dist worksteal -m 'not alone'
 	$(BIN)/python -m pytest -m alone tests/e2e
 

@@ -15,7 +15,7 @@ from typing import Generic, Self, TypeVar
 
 
 class Outcome(Enum):
-    """What a client knows about whether its call to the store took effect. `OK` means that it did."""
+    """A client's knowledge of whether its call to the store took effect. `OK` means that it did."""
 
     OK = "ok"
     FAILED = "failed"

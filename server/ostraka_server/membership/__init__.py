@@ -1,1 +1,1 @@
-"""What a node knows about the cluster's nodes and their replicas. Nothing in this package performs I/O."""
+"""The node directory, and a node's view of the other nodes and their replicas. Nothing in this package performs I/O."""

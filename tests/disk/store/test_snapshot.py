@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from hashlib import sha256
 from pathlib import Path
@@ -204,3 +205,26 @@ def test_an_image_whose_own_text_is_damaged_is_refused_by_name(factories: Factor
     image.write(0, damaged)
     with pytest.raises(DamagedStore):
         complete(image, sha256(damaged).digest(), RECEIVER)
+
+
+def test_sent_and_received_snapshots_reach_the_disk_in_pieces(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One large sync would stall the syncs of the log, which shares the disk."""
+    piece, sizes = 256 << 10, []
+    monkeypatch.setattr("ostraka_server.disk.store.factory.SYNC_BYTES", piece)
+    monkeypatch.setattr("ostraka_server.disk.store.snapshot.SYNC_BYTES", piece)
+    sender = FileFactory(tmp_path / "sender.db")
+    store = Store.open(sender, SENDER)
+    write(store, 5, **{f"key{number}": bytes(100) for number in range(50_000)})
+    monkeypatch.setattr(
+        "ostraka_server.file_system.sync", lambda descriptor: sizes.append(os.fstat(descriptor).st_size)
+    )
+
+    image = sender.copy()
+    assert len(set(sizes)) >= 2 and sizes[0] < image.size / 2
+
+    sizes.clear()
+    received = FileFactory(tmp_path / "receiver.db").receive()
+    for offset in range(0, 2 * piece, piece // 4):
+        received.write(offset, image.read(offset, piece // 4))
+    assert sizes == [piece, 2 * piece]
+    store.close()
