@@ -17,6 +17,9 @@ from tests.simulation.violation import Violation
 
 PlanT = TypeVar("PlanT", bound=Plan)
 
+CRASH = "assertion"
+"""Takes the place of an invariant in the failure of a run that raised an exception."""
+
 
 @dataclass(frozen=True, slots=True)
 class Failure:
@@ -67,5 +70,5 @@ def conclude(plan: Plan, timeline: Timeline, trace: Trace, live: Callable[[], No
     except Violation as violation:
         failure = Failure(violation.invariant, violation.detail, tuple(trace.last), violation.at)
     except Exception:
-        failure = Failure("assertion", traceback.format_exc(), tuple(trace.last))
+        failure = Failure(CRASH, traceback.format_exc(), tuple(trace.last))
     return Outcome(plan, trace.digest, trace.events, timeline.now, trace.counts, failure)

@@ -7,7 +7,11 @@ from dataclasses import dataclass
 
 from tests.simulation.mutants.registry import MUTANTS
 from tests.simulation.subject import Subject
+from tests.simulation.tier import CRASH
 from tests.simulation.violation import Violation
+
+CRASHES_MAX = 20
+"""A search ends after this many runs have raised an exception, which usually means that the bug's patch is outdated."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +37,8 @@ def hunt(name: str, seeds: Iterable[int]) -> Kill:
             return Kill(name, seed, broken, simulated_s, tuple(others))
         if broken:
             others.append(broken)
+            if others.count(CRASH) == CRASHES_MAX:
+                break
     return Kill(name, None, "", simulated_s, tuple(others))
 
 

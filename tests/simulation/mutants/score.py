@@ -9,6 +9,7 @@ from typing import Any
 
 from tests.simulation.mutants.hunt import Kill, hunt
 from tests.simulation.mutants.registry import MUTANTS, PENDING
+from tests.simulation.tier import CRASH
 
 GOALS = 24
 """The number of entries in the table of bugs that a good simulator must detect."""
@@ -29,7 +30,9 @@ class Verdict:
     @property
     def text(self) -> str:
         """The result in one or two words."""
-        return "killed" if self.counts else "NOT FOUND"
+        if self.counts:
+            return "killed"
+        return "CRASHES" if CRASH in self.kill.others else "NOT FOUND"
 
 
 def judge(name: str, seeds: Iterable[int]) -> Verdict:

@@ -61,9 +61,9 @@ def ejected_still_asked() -> Patches:
     """The SDK notes which nodes are of no use, and asks them all the same."""
     original = Nodes.pick
 
-    def pick(self: Nodes, now: float) -> Endpoint:
+    def pick(self: Nodes, now: float, among: frozenset[str] | None = None) -> Endpoint:
         if sum(each.picks for each in self._all.values()) < WAKES_AFTER_READS:
-            return original(self, now)
+            return original(self, now, among)
         return self._policy.pick(list(self._all.values()), now)
 
     return [patch.object(Nodes, "pick", pick)]

@@ -126,7 +126,7 @@ def log_cut_before_the_snapshot() -> Patches:
 
     async def install(self: Installer, image: Image, slot: int) -> bool:
         if slot >= WAKES_AT - EARLIER and not self._group.replica.leads and slot >= self._group.needs_through:
-            await self._truncated(self._group.id, slot)
+            await self._truncate_log(self._group.id, slot)
             await self._clock.sleep(0.5)  # as a large one needs to be put in place
         return await original(self, image, slot)
 
@@ -148,13 +148,18 @@ def damage_is_a_torn_tail() -> Patches:
 
 
 def raises_before_all_know() -> Patches:
-    """A leader takes it that every node knows what it knows itself."""
-    original = Upgrade._known.fget
+    """A leader assumes that every node supports its own feature level, also when an operator finishes the upgrade."""
+    original, obstacle = Upgrade._known.fget, Upgrade._obstacle
     assert original is not None
 
-    def known(self: Upgrade) -> Sequence[Known]:
-        told: Sequence[Known] = original(self)
-        awake = any(group.machine.applied_slot >= WAKES_AT - EARLIER for group in self._groups.values())
-        return [Known(HIGHEST, each.since) for each in told] if awake else told
+    def is_awake(self: Upgrade) -> bool:
+        return any(group.machine.applied_slot >= WAKES_AT - EARLIER for group in self._groups.values())
 
-    return [patch.object(Upgrade, "_known", property(known))]
+    def known(self: Upgrade) -> Sequence[Known]:
+        reported: Sequence[Known] = original(self)
+        return [Known(HIGHEST, each.since) for each in reported] if is_awake(self) else reported
+
+    def overlook(self: Upgrade, node: str) -> str:
+        return "" if is_awake(self) and self._is_connected(node) else obstacle(self, node)
+
+    return [patch.object(Upgrade, "_known", property(known)), patch.object(Upgrade, "_obstacle", overlook)]

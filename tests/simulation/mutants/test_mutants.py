@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import pkgutil
+from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
 import pytest
 
-from tests.simulation.mutants.hunt import Kill
+from ostraka_server.paxos.replica import Replica
+from tests.simulation.mutants.hunt import CRASHES_MAX, Kill
 from tests.simulation.mutants.registry import MUTANTS, PENDING
-from tests.simulation.mutants.score import GOALS, Verdict, published, render
+from tests.simulation.mutants.score import GOALS, Verdict, judge, published, render
 from tests.simulation.tiers import TIERS
 
 
@@ -47,3 +49,10 @@ def test_the_report_counts_only_the_bugs_that_a_seed_detects() -> None:
     assert "1 of 2 seeded bugs killed; of the 24 goals 1, " in report
     assert "| 11 | nonce constant | killed | P10 | 13 | 500 |" in report
     assert "| 9 | hole not filled | NOT FOUND |" in report
+
+
+def test_a_bug_whose_patch_no_longer_fits_the_code_is_reported_as_crashing(monkeypatch: pytest.MonkeyPatch) -> None:
+    outdated = replace(MUTANTS["nonce constant"], patches=lambda: [patch.object(Replica, "tick", lambda self: None)])
+    monkeypatch.setitem(MUTANTS, "nonce constant", outdated)
+    verdict = judge("nonce constant", range(200))
+    assert (verdict.text, len(verdict.kill.others)) == ("CRASHES", CRASHES_MAX)
