@@ -17,8 +17,6 @@ Rules:
    calls of a batch are cancelled, the batch is cancelled too.
 6. A batch of writes is routed by its lowest key, as it is on the nodes. Its shard may have been split, and the session
    must belong to the resulting shard that responds.
-7. Each batch is sent by its own task, except that a read with no concurrent read is sent by its caller's task. That
-   saves an iteration of the event loop. A write needs its own task, because it continues if its caller is cancelled.
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ from ostraka._calls.caller import Caller
 from ostraka._calls.writer import Writer
 from ostraka._codec import by_key, get_result, put_result
 from ostraka.background import Background
-from ostraka.clock import Clock, next_turn
+from ostraka.clock import Clock
 from ostraka.errors import (
     ConnectionLost,
     InvalidRequest,
@@ -175,15 +173,12 @@ class _Call(Generic[Request, Result]):
 class _Batch(Generic[Request, Result]):
     """Calls that are sent together by one task, with a common deadline."""
 
-    def __init__(self, lane: Lane, deadline: float) -> None:
+    def __init__(self, lane: Lane, deadline: float, start: Callable[[_Batch[Request, Result]], Task]) -> None:
         self.lane = lane
         self.deadline = deadline
         self.calls: list[_Call[Request, Result]] = []
         self.sent_at = math.inf
-        self.task: Task | None = None
-        """The batch's own task, if it has one (rule 7)."""
-        self.ended: asyncio.Future[Any] | None = None
-        """Completes when the batch has ended. It is the task, or else the result of the only call."""
+        self.task = start(self)
 
     @property
     def waiting(self) -> list[_Call[Request, Result]]:
@@ -220,28 +215,18 @@ class _Queue(Generic[Request, Result]):
         self._in_flight: dict[Lane, _Batch[Request, Result]] = {}
         """The most recently sent batch for each shard and timeout, until it has its response."""
         self._pending_calls = 0
-        self._lone: _Batch[Request, Result] | None = None
-        """The unsent batch that has no task, because its call is the only one so far."""
 
     async def call(self, request: Request, key: bytes, timeout: float) -> Result:
         """Add a request to the batch for its shard and timeout, and return its result."""
         loop, lane = self._caller.check_loop(), (self._caller.router.shard_of(key), timeout)
-        if self._lone is not None:
-            self._start(self._lone)
-            self._lone = None
         batch = self._filling.get(lane)
         if batch is None or len(batch.calls) == CALLS_MAX:
-            batch = self._filling[lane] = _Batch(lane, self._clock.now() + timeout)
-            if self._writer is None and not self._pending_calls:
-                self._lone = batch
-            else:
-                self._start(batch, self._in_flight.get(lane) if self._caller.router.is_sharded else None)
+            start = partial(self._start, after=self._in_flight.get(lane) if self._caller.router.is_sharded else None)
+            batch = self._filling[lane] = _Batch(lane, self._clock.now() + timeout, start)
         call: _Call[Request, Result] = _Call(request, loop.create_future(), batch)
         batch.calls.append(call)
         self._pending_calls += 1
         try:
-            if batch is self._lone:
-                await self._run_if_alone(call)
             return await call.result
         except asyncio.CancelledError:
             self._cancel(call.batch, key)
@@ -256,36 +241,19 @@ class _Queue(Generic[Request, Result]):
 
     def _cancel(self, batch: _Batch[Request, Result], key: bytes) -> None:
         """Handle a cancelled call. An unsent batch leaves it out, and a sent batch continues for its other calls."""
-        if batch.task is not None and batch.sent_at < math.inf:
+        if batch.sent_at < math.inf:
             if self._writer is not None:
                 self._writer.abandon(batch.task, key)
             if not batch.waiting:
                 batch.task.cancel()
 
-    async def _run_if_alone(self, call: _Call[Request, Result]) -> None:
-        """Send a call in its caller's task, unless another call arrives in this iteration of the event loop."""
-        batch = call.batch
-        try:
-            await next_turn()
-            if batch is self._lone:
-                self._lone, batch.ended = None, call.result
-                await self._run(batch, None)
-        except asyncio.CancelledError:
-            call.result.cancel()
-            raise
-        finally:
-            if batch is self._lone:
-                self._lone = None
-            if batch.task is None:
-                self._end(batch)
-
-    def _start(self, batch: _Batch[Request, Result], after: _Batch[Request, Result] | None = None) -> None:
-        batch.task = batch.ended = self._background.start(self._run(batch, after))
-        batch.task.add_done_callback(partial(self._end, batch))
+    def _start(self, batch: _Batch[Request, Result], after: _Batch[Request, Result] | None = None) -> Task:
+        task = self._background.start(self._run(batch, after))
+        task.add_done_callback(partial(self._end, batch))
+        return task
 
     def _resend(self, calls: Sequence[_Call[Request, Result]], old: _Batch[Request, Result]) -> None:
-        batch: _Batch[Request, Result] = _Batch(old.lane, old.deadline)
-        self._start(batch)
+        batch = _Batch(old.lane, old.deadline, self._start)
         batch.calls.extend(calls)
         for call in calls:
             call.batch = batch
@@ -295,7 +263,7 @@ class _Queue(Generic[Request, Result]):
         if after is not None and len(batch.calls) < HALF_MIN:
             until = after.sent_at + min(HOLD_S, HOLD_SHARE * batch.lane[1])
             if until > self._clock.now():
-                await self._caller.pause(until, after.ended)
+                await self._caller.pause(until, after.task)
         _remove(self._filling, batch)
         if not (calls := batch.waiting):
             return
@@ -316,10 +284,10 @@ class _Queue(Generic[Request, Result]):
             completed = list(zip(calls, results, strict=False))
             await resolve_in_halves(completed, self._pending_calls, lambda each: each[0].complete(each[1]))
 
-    def _end(self, batch: _Batch[Request, Result], task: Task | None = None) -> None:
+    def _end(self, batch: _Batch[Request, Result], task: Task) -> None:
         _remove(self._filling, batch)
         _remove(self._in_flight, batch)
-        if task is not None and task.cancelled():
+        if task.cancelled():
             kind = ConnectionLost if self._writer is None else OutcomeUnknown
             batch.fail(kind("the task that carried this call was cancelled"))
         batch.calls = []  # The calls would otherwise form reference cycles with their batch.

@@ -345,43 +345,13 @@ async def test_who_cancels_the_tasks_inside_is_told(clock: VirtualClock) -> None
 @virtual_time
 async def test_a_call_ends_if_the_task_of_its_batch_is_cancelled_before_it_has_started(clock):
     async with client_of(FakeCluster(1), clock) as client:
-        gets = [asyncio.create_task(client.get(key)) for key in "kl"]
-        await turns(1)
-        (carrier,) = asyncio.all_tasks() - {asyncio.current_task(), *gets}
-        carrier.cancel()
-        for get in gets:
-            with pytest.raises(errors.ConnectionLost):
-                await get
-        assert await client.get("k") is None
-
-
-@virtual_time
-async def test_a_lone_get_starts_no_task_and_is_withdrawn_if_it_is_cancelled(clock):
-    cluster = FakeCluster(1)
-    (node,) = cluster.nodes
-    async with client_of(cluster, clock) as client:
-        await client.put("k", "v")
-        await turns()
-        node.behaviour, before = silent, asyncio.all_tasks()
         get = asyncio.create_task(client.get("k"))
-        await turns()
-        assert asyncio.all_tasks() - before == {get}
-        get.cancel()
-        await turns()
-        assert get.cancelled() and node.cancelled == [node.calls[-1].id]
-
-
-@virtual_time
-async def test_the_first_get_of_an_iteration_is_not_sent_if_it_is_cancelled_in_that_iteration(clock):
-    for others in range(3):
-        cluster = FakeCluster(1)
-        async with client_of(cluster, clock) as client:
-            first, *rest = [asyncio.create_task(client.get(f"k{i}")) for i in range(1 + others)]
-            asyncio.get_running_loop().call_soon(first.cancel)
-            await turns()
-            assert await asyncio.gather(*rest) == [None] * others
-            assert await client.get("k") is None
-            assert first.cancelled() and batch_sizes(cluster) == ([others, 1] if others else [1])
+        await turns(1)
+        (carrier,) = asyncio.all_tasks() - {asyncio.current_task(), get}
+        carrier.cancel()
+        with pytest.raises(errors.ConnectionLost):
+            await get
+        assert await client.get("k") is None
 
 
 @virtual_time
