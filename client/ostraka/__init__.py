@@ -55,13 +55,15 @@ if TYPE_CHECKING:
     from ostraka.position import Position
     from ostraka.sync import Client
     from ostraka.sync_locks import Election, Lease, Lock
-    from ostraka.values import DeleteResult, KeyValue, PutResult, RangeResult, Read, TxnResult
+    from ostraka.sync_watches import Cache, Subscription, Watch
+    from ostraka.values import DeleteResult, Event, KeyValue, PutResult, RangeResult, Read, TxnResult
 
     __version__: str
 
 __all__ = [
     "Aborted",
     "AnswerLost",
+    "Cache",
     "ChangeIncomplete",
     "ChangeRejected",
     "Client",
@@ -71,6 +73,7 @@ __all__ = [
     "DeadlineExceeded",
     "DeleteResult",
     "Election",
+    "Event",
     "Fenced",
     "FutureRevision",
     "InvalidRequest",
@@ -96,9 +99,11 @@ __all__ = [
     "Retryable",
     "ServerFault",
     "SessionExpired",
+    "Subscription",
     "TooLarge",
     "TxnResult",
     "Unsupported",
+    "Watch",
     "WrongShard",
     "__version__",
     "aio",
@@ -109,9 +114,13 @@ _HOMES = {
     "Election": "ostraka.sync_locks",
     "Lease": "ostraka.sync_locks",
     "Lock": "ostraka.sync_locks",
+    "Cache": "ostraka.sync_watches",
+    "Subscription": "ostraka.sync_watches",
+    "Watch": "ostraka.sync_watches",
     "Client": "ostraka.sync",
     "Position": "ostraka.position",
     "DeleteResult": "ostraka.values",
+    "Event": "ostraka.values",
     "KeyValue": "ostraka.values",
     "PutResult": "ostraka.values",
     "RangeResult": "ostraka.values",

@@ -10,7 +10,7 @@ from typing import Final, TypeAlias
 from google.protobuf.message import Message
 
 from ostraka._calls.caller import Caller
-from ostraka._calls.changes import ChangeWatch
+from ostraka._calls.changes import ChangeWaiter
 from ostraka._calls.scatter import scatter
 from ostraka._calls.writer import Writer
 from ostraka._codec import SMALLEST_KEY, as_bytes, check_revision
@@ -363,18 +363,18 @@ class AdminClient:
             ChangeIncomplete: `wait_timeout` has passed, no node has responded within `timeout`, or another request has
                 reversed the change.
         """
-        watch = self._watch(change, wait_timeout, timeout)
+        waiter = self._waiter(change, wait_timeout, timeout)
         while True:
-            report = await watch.poll()
+            report = await waiter.poll()
             if progress is not None:
                 progress(report)
-            if watch.is_complete:
+            if waiter.is_complete:
                 return report
 
-    def _watch(
+    def _waiter(
         self, change: cluster_pb2.ChangeResponse, wait_timeout: float | None, timeout: float | None
-    ) -> ChangeWatch:
-        return ChangeWatch(self._caller, self._clock, change, self._seconds(timeout), _wait_seconds(wait_timeout))
+    ) -> ChangeWaiter:
+        return ChangeWaiter(self._caller, self._clock, change, self._seconds(timeout), _wait_seconds(wait_timeout))
 
     async def _change(
         self,

@@ -14,7 +14,7 @@ import functools
 import inspect
 from collections.abc import Callable, Coroutine, Iterator
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar, cast, overload
 
 from ostraka import aio
 from ostraka._admin import Progress
@@ -27,8 +27,10 @@ from ostraka.balancing import Balancing
 from ostraka.position import Position
 from ostraka.sync_locks import Election, Lease, Lock, in_a_thread
 from ostraka.sync_transactions import Transaction, transact
+from ostraka.sync_watches import Cache, Subscription, Watch
 from ostraka.v1 import cluster_pb2
-from ostraka.values import KeyValue
+from ostraka.values import Event, KeyValue
+from ostraka.watches import MISSING_ARGUMENTS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -158,7 +160,7 @@ class Client(Wrapper[aio.Client], ClientFactories):
     by KeyboardInterrupt, is cancelled, but a write may still be applied.
 
     A client is closed automatically when the interpreter exits, or when neither the client nor any of its locks,
-    leases, scans and transactions is in use. In a process that was forked after the first call, calls raise
+    leases, scans, watches and transactions is in use. In a process that was forked after the first call, calls raise
     `ClientClosed`: fork before the first call, or use the `spawn` or `forkserver` start method.
 
     Example:
@@ -227,13 +229,37 @@ class Client(Wrapper[aio.Client], ClientFactories):
         wait_timeout: float | None = None,
         timeout: float | None = None,
     ) -> cluster_pb2.NodesResponse:
-        watch = self._inner._watch(change, wait_timeout, timeout)
+        waiter = self._inner._waiter(change, wait_timeout, timeout)
         while True:
-            report = self._portal.run(watch.poll())
+            report = self._portal.run(waiter.poll())
             if progress is not None:
                 progress(report)
-            if watch.is_complete:
+            if waiter.is_complete:
                 return report
+
+    @documented_like(aio.Client.on_change)
+    def on_change(
+        self,
+        key: bytes | str | None = None,
+        end: bytes | str | None = None,
+        *,
+        prefix: bytes | str | None = None,
+        after: int | Position | None = None,
+        initial: bool = False,
+        prev_kv: bool = False,
+        only: Literal["put", "delete"] | None = None,
+        on_error: Callable[[Exception], object] | None = None,
+        timeout: float | None = None,
+    ) -> Callable[[Callable[[Event], object]], Subscription]:
+        def subscribe(function: Callable[[Event], object]) -> Subscription:
+            watch = self.watch(
+                key, end, prefix=prefix, after=after, initial=initial, prev_kv=prev_kv, only=only, timeout=timeout
+            )
+            return Subscription(watch, function, on_error)
+
+        if callable(key):
+            raise TypeError(MISSING_ARGUMENTS)
+        return subscribe
 
     get = blocking_method(aio.Client.get)
     read = blocking_method(aio.Client.read)
@@ -244,6 +270,8 @@ class Client(Wrapper[aio.Client], ClientFactories):
     txn = blocking_method(aio.Client.txn)
     position = blocking_method(aio.Client.position)
     compact = blocking_method(aio.Client.compact)
+    watch = _making(aio.Client.watch, Watch)
+    cache = _making(aio.Client.cache, Cache)
     transaction = _making(aio.Client.transaction, Transaction)
     lease = _making(aio.Client.lease, Lease)
     lock = _making(aio.Client.lock, Lock)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Protocol, TypeVar, cast
+from typing import Any, Literal, NamedTuple, Protocol, TypeVar, cast
 
 Done = TypeVar("Done")
 _Done_co = TypeVar("_Done_co", covariant=True)
@@ -29,6 +29,28 @@ class KeyValue(NamedTuple):
     """The number of puts since the key was created. It is 1 for a new key."""
 
 
+class Event(NamedTuple):
+    """A change to one key, as delivered by a watch."""
+
+    kind: Literal["put", "delete"]
+    """Whether the key was put or deleted. A key whose lease or TTL ends is deleted."""
+    key: bytes
+    value: bytes
+    """The new value. It is empty for a delete."""
+    revision: int
+    """The revision of the key's shard that made the change. One transaction or range delete has one revision."""
+    create_revision: int = 0
+    """The revision at which the key was created, or 0 for a delete."""
+    version: int = 0
+    """The number of puts since the key was created. It is 1 for a new key, and 0 for a delete."""
+    lease: int = 0
+    """The id of the lease that the key was put with, or 0."""
+    prev: KeyValue | None = None
+    """The key before the change, if the watch requested it and the key existed."""
+    initial: bool = False
+    """True if the event is part of the state at the start of the watch, instead of a change."""
+
+
 @dataclass(frozen=True, slots=True)
 class Read:
     """The result of `Client.read`: a key, and the revision at which it was read."""
@@ -42,7 +64,7 @@ class Read:
     staleness: float | None
     """An upper bound on the age of the result in seconds, or None if the read had no `max_staleness`."""
     lease: int = 0
-    """The id of the key's lease. It is 0 if the key has no lease, and for a read of an older revision."""
+    """The id of the key's lease. It is 0 if the key had no lease at the revision that was read."""
 
 
 @dataclass(frozen=True, slots=True)

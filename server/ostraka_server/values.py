@@ -62,6 +62,8 @@ class Row(NamedTuple):
 
     1. `create_revision <= mod_revision`. Both are revisions of the shard.
     2. `version` is the number of puts since the key was created, starting at 1.
+    3. `lease` is the id of the lease that the put named, or 0. The checkpoint stores the leases of current rows in
+       records, so a current row that comes directly from the store has 0.
     """
 
     key: bytes
@@ -69,6 +71,7 @@ class Row(NamedTuple):
     create_revision: int
     mod_revision: int
     version: int
+    lease: int = 0
 
 
 row_of: Final[Callable[[Iterable[Any]], Row]] = partial(tuple.__new__, Row)
@@ -86,11 +89,19 @@ class PastRow(NamedTuple):
     create_revision: int
     mod_revision: int
     version: int
+    lease: int
     end_revision: int
 
 
-PastFields = tuple[bytes, bytes, int, int, int, int]
+PastFields = tuple[bytes, bytes, int, int, int, int, int]
 """The fields of a `PastRow`, in order. This is a plain tuple for speed, because every overwrite creates one."""
+
+MOD: Final = 3
+END: Final = 6
+"""The indexes of `mod_revision` and `end_revision` in `PastFields`. The fields before `END` are those of a `Row`."""
+
+PastCursor = tuple[int, bytes, int]
+"""A place in the store's table of old row versions, from which a scan continues. Only the store interprets it."""
 
 
 class MachineState(NamedTuple):

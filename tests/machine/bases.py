@@ -10,7 +10,7 @@ from ostraka.v1.kv_pb2 import RangeRequest
 from ostraka_server.commands.results import RangeResult, Result
 from ostraka_server.machine import Machine, read
 from ostraka_server.machine.mvcc.cache import Cache
-from ostraka_server.values import EMPTY_STATE, Delta, MachineState, PastFields, Row
+from ostraka_server.values import EMPTY_STATE, END, Delta, MachineState, PastFields, Row
 
 
 class DictBase:
@@ -78,7 +78,7 @@ class DictBase:
 
     def reclaim(self, compact_revision: int, blocks_max: int) -> bool:
         """All at once."""
-        self.past = {place: row for place, row in self.past.items() if row[5] > compact_revision}
+        self.past = {place: row for place, row in self.past.items() if row[END] > compact_revision}
         return False
 
     @property
@@ -98,7 +98,7 @@ class DictBase:
             yield rows[key]
 
     def _at(self, revision: int) -> dict[bytes, Row]:
-        ended = {row[0]: Row(*row[:5]) for row in self.past.values() if row[3] <= revision < row[5]}
+        ended = {row[0]: Row(*row[:END]) for row in self.past.values() if row[3] <= revision < row[END]}
         return ended | {key: row for key, row in self.rows.items() if row[3] <= revision}
 
 

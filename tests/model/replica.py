@@ -13,7 +13,7 @@ from ostraka_server.commands.table import RANGE
 from ostraka_server.disk.store import ConnectionFactory, Owner, Store, complete, take
 from ostraka_server.machine import Machine, ScanBudget, needs_scan
 from ostraka_server.machine.mvcc.cache import Cache
-from ostraka_server.shard.reads.local_reads import Scan
+from ostraka_server.shard.reads.local_reads import RangeRead
 from ostraka_server.values import EMPTY_STATE, Delta
 from tests import audit
 from tests.model.outcome import Outcome, Refusal
@@ -75,7 +75,7 @@ class Replica:
 
     def _walked(self, call: Call, answers: ReplyBuilder) -> Reply:
         """Row by row, and with steps of a flush in between."""
-        read = Scan(call, answers)
+        read = RangeRead(call, answers)
         while (reply := read.step(self.machine, ScanBudget(0), as_of=0.0, ballot_round=_BALLOT_ROUND)) is None:
             self.flush()
         return reply

@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 from google.protobuf.message import Message
 
 from ostraka._calls.discovery import REFRESH_TIMEOUT_S, Discovery
-from ostraka._calls.failover import Failover
+from ostraka._calls.failover import LONG_OVERDUE_S, OVERDUE_S, RECHECK_S, Failover
 from ostraka._calls.hedging import HedgedReads
 from ostraka._routing.failures import Failures, TimeoutWithoutLeader, no_node
 from ostraka._routing.retries import BACKOFF_MAX_S
@@ -44,6 +44,9 @@ REFRESH_POLL_S: Final = 0.01
 """The interval at which a call that waits for a refresh checks whether it has finished."""
 UNREACHABLE_WARNING_S: Final = 1.0
 """A call that has reached no node for this time logs a warning, and keeps trying."""
+
+_HEDGED_CHECKS: Final = LONG_OVERDUE_S, RECHECK_S
+"""A read is checked for a failed node only late, because hedging usually completes it first."""
 
 _logger: Final = logging.getLogger("ostraka")
 
@@ -109,6 +112,37 @@ class Caller:
         except TransportError as failed:
             failures = Failures(node.address, failed)
         return await self._retry(send, None, failures, write=False, timeout=timeout, began=began, reads=key)
+
+    async def find_replica(self, command: bytes, key: bytes, *, timeout: float) -> tuple[Reply, str]:
+        """Send a serialized read to any replica without hedging. Return its reply, and the address that served it."""
+
+        async def send(address: str, remaining: float) -> tuple[Reply, str]:
+            return await self._poll(address, command, key, remaining, OVERDUE_S), address
+
+        self._check_usable()
+        began = self._clock.now()
+        address = self.router.pick_to_read(key, began).address
+        try:
+            return await send(address, timeout)
+        except TransportError as failed:
+            failures = Failures(address, failed)
+        return await self._retry(send, None, failures, write=False, timeout=timeout, began=began, reads=key)
+
+    async def long_poll(self, address: str, command: bytes, key: bytes, timeout: float) -> Reply | None:
+        """Make one attempt of a read that waits at a replica. Return None, after a backoff, if it may be retried."""
+        self._check_usable()
+        try:
+            return await self._poll(address, command, key, timeout, LONG_OVERDUE_S)
+        except TransportError as failed:
+            now = self._clock.now()
+            step = self.router.after_failure(failed.error, address, None, write=False, attempt=1, now=now)
+        self._check_usable()
+        self._discovery.poll()
+        if isinstance(step, float):
+            await self.pause(now + step)
+        elif not isinstance(step, Retryable):
+            raise step
+        return None
 
     async def call_any(self, method: Method[Response], request: Message, *, write: bool, timeout: float) -> Response:
         """Make a unary call that any node can serve."""
@@ -293,7 +327,7 @@ class Caller:
         node.asked(began)
         self._hedged_reads.begin(pending, node, connection, began, is_small=is_small)
         abandon = functools.partial(connection.abandon, pending)
-        attempt = self._failover.watch(node.address, key, began, abandon, is_hedged=True)
+        attempt = self._failover.watch(node.address, key, began, abandon, checks=_HEDGED_CHECKS)
         try:
             reply = await pending.answer
         except asyncio.CancelledError:
@@ -318,6 +352,29 @@ class Caller:
         self.router.record_read(key, getattr(reply, result).header.shard)
         if is_own:
             self._reached(node.address)
+        return reply
+
+    async def _poll(self, address: str, command: bytes, key: bytes, timeout: float, check_s: float) -> Reply:
+        """Make one attempt of a watch's request, whose latency says nothing about the node. Raises TransportError."""
+        connection, began = self._connections.to(address), self._clock.now()
+        pending = connection.send(command, began + timeout, elsewhere=True)
+        abandon = functools.partial(connection.abandon, pending)
+        attempt = self._failover.watch(address, None, began, abandon, checks=(check_s, check_s))
+        connection.long_polls += 1
+        try:
+            reply = await pending.answer
+        except asyncio.CancelledError:
+            connection.withdraw(pending)
+            raise
+        finally:
+            connection.long_polls -= 1
+            self._failover.forget(attempt)
+        if not reply.HasField("changes"):
+            if reply.error.detail.reason == NO_LEADER:
+                self.router.record_no_leader(self._nodes.at(address), key, self._clock.now())
+            raise TransportError(reply.error)
+        self.router.record_read(key, reply.changes.header.shard)
+        self._reached(address)
         return reply
 
     async def _retry(

@@ -20,7 +20,7 @@ POLL_INTERVAL_S: Final = 0.2
 _ADMITTED: Final = frozenset((Node.ACTIVE, Node.LEAVING))
 
 
-class ChangeWatch:
+class ChangeWaiter:
     """Polls the state of one change. Call `poll` until `is_complete` is true."""
 
     def __init__(self, caller: Caller, clock: Clock, change: ChangeResponse, timeout: float, wait_s: float) -> None:

@@ -38,10 +38,7 @@ RECHECK_S: Final = 1.0
 """The time until a slow call is checked again, after its node has confirmed that the shard's leader is unchanged."""
 LONG_OVERDUE_S: Final = 2.0
 """The time after which a long poll, which is slow by design, is checked for a failed leader, and the interval between
-such checks. A read that any replica can serve also waits this long for its first check.
-
-Replica reads, which are hedged, use it instead of `OVERDUE_S`.
-"""
+such checks. A read that any replica can serve also waits this long for its first check."""
 QUERY_TIMEOUT_S: Final = 3.0
 SLOW_LINK_BYTES_PER_S: Final = 100_000
 """The slowest network speed that failover allows for.
@@ -99,12 +96,14 @@ class Failover:
         abandon: Callable[[Error], object],
         command: bytes = b"",
         *,
-        is_hedged: bool = False,
+        checks: tuple[float, float | None] = (OVERDUE_S, None),
     ) -> Attempt:
-        """Start monitoring an attempt of a call. `abandon` must end the attempt with the error that it is given."""
+        """Start monitoring an attempt of a call. `abandon` must end the attempt with the error that it is given.
+
+        `checks` has the seconds until the first check and between later ones. None derives the latter from `command`.
+        """
         leader = None if key is None else self._router.last_leader(key)
-        due, recheck_s = (now + LONG_OVERDUE_S, RECHECK_S) if is_hedged else (now + OVERDUE_S, None)
-        attempt = Attempt(address, key, leader, now, due, command, abandon, recheck_s)
+        attempt = Attempt(address, key, leader, now, now + checks[0], command, abandon, checks[1])
         self._attempts[attempt] = None
         if self._timer is None and not self._closed:
             self._timer = self._clock.call_at(now + OVERDUE_S, self._examine)

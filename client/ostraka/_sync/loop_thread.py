@@ -62,8 +62,8 @@ def called_here() -> Iterator[None]:
 class Portal:
     """A synchronous client's handle for running coroutines on the background event loop thread.
 
-    The client shares its portal with its locks, leases, scans and transactions. The client is closed when the last of
-    them has been garbage collected."""
+    The client shares its portal with its locks, leases, scans, watches and transactions. The client is closed when the
+    last of them has been garbage collected."""
 
     def __init__(self, close_client: Callable[[], Coroutine[Any, Any, None]]) -> None:
         link = _Link(close_client)

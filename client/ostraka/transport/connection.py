@@ -92,6 +92,8 @@ class Connection:
         on_stream_end: Callable[[], None] | None = None,
     ) -> None:
         self.address: Final = address
+        self.long_polls = 0
+        """The number of calls that belong to watches, which their callers count. They leave room for other calls."""
         self._on_stream_end = on_stream_end
         self._on_frame = on_frame
         self._on_failure = on_failure
@@ -181,7 +183,8 @@ class Connection:
         if size > COMMAND_BYTES_MAX:
             why = f"a request of {size} bytes exceeds the limit of {COMMAND_BYTES_MAX} bytes (COMMAND_BYTES_MAX)"
             return _failure(Status.INVALID_ARGUMENT, why, pb.TOO_LARGE)
-        if max(len(self._unanswered), len(self._queue)) >= UNANSWERED_CALLS_MAX:  # The queue can hold withdrawn calls.
+        calls = max(len(self._unanswered), len(self._queue))  # The queue can hold withdrawn calls.
+        if calls - self.long_polls >= UNANSWERED_CALLS_MAX:
             why = f"{UNANSWERED_CALLS_MAX} calls wait on this connection"
         elif self._queued_bytes >= QUEUED_BYTES_MAX:
             why = f"{QUEUED_BYTES_MAX} bytes wait to be sent on this connection"

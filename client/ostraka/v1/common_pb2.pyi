@@ -256,7 +256,9 @@ class KeyValue(_message.Message):
     version: _builtins.int
     """The number of puts since the key was created. A new key has version 1."""
     lease: _builtins.int
-    """The id of the lease that the key is attached to, or 0. Only reads of the current state set it."""
+    """The id of the lease that the key is attached to, or 0. It is also 0 for a version that was replaced or deleted
+    below feature level 10.
+    """
     def __init__(
         self,
         *,

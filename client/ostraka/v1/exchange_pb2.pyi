@@ -14,6 +14,7 @@ from ostraka.v1 import load_pb2 as _load_pb2
 from ostraka.v1 import lock_pb2 as _lock_pb2
 from ostraka.v1 import session_pb2 as _session_pb2
 from ostraka.v1 import transaction_pb2 as _transaction_pb2
+from ostraka.v1 import watch_pb2 as _watch_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -131,6 +132,7 @@ class Command(_message.Message):
     OUTCOME_FIELD_NUMBER: _builtins.int
     FORGET_FIELD_NUMBER: _builtins.int
     TOKEN_FLOOR_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
     client: _builtins.int
     """The id of a registered client (see the Session service), which makes a write take effect at most once however often
     it is sent. 0 means no session.
@@ -215,6 +217,8 @@ class Command(_message.Message):
     def token_floor(self) -> _lock_pb2.TokenFloorRequest:
         """From feature level 10 on."""
 
+    @_builtins.property
+    def changes(self) -> _watch_pb2.ChangesRequest: ...
     def __init__(
         self,
         *,
@@ -250,12 +254,13 @@ class Command(_message.Message):
         outcome: _transaction_pb2.OutcomeRequest | None = ...,
         forget: _transaction_pb2.ForgetRequest | None = ...,
         token_floor: _lock_pb2.TokenFloorRequest | None = ...,
+        changes: _watch_pb2.ChangesRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "request", b"request", "resolve", b"resolve", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "txn", b"txn", "wait", b"wait"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "request", b"request", "resolve", b"resolve", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "txn", b"txn", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "answered_below", b"answered_below", "attempt", b"attempt", "batch", b"batch", "client", b"client", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "request", b"request", "resolve", b"resolve", "revoke", b"revoke", "sequence", b"sequence", "stage", b"stage", "token_floor", b"token_floor", "txn", b"txn", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "answered_below", b"answered_below", "attempt", b"attempt", "batch", b"batch", "changes", b"changes", "client", b"client", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "request", b"request", "resolve", b"resolve", "revoke", b"revoke", "sequence", b"sequence", "stage", b"stage", "token_floor", b"token_floor", "txn", b"txn", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "range", "put", "delete", "txn", "compact", "register", "close", "puts", "gets", "leased_put", "fenced", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "wait", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "range", "put", "delete", "txn", "compact", "register", "close", "puts", "gets", "leased_put", "fenced", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "wait", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -381,6 +386,7 @@ class Reply(_message.Message):
     OUTCOME_FIELD_NUMBER: _builtins.int
     FORGET_FIELD_NUMBER: _builtins.int
     TOKEN_FLOOR_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """The id of the call."""
     @_builtins.property
@@ -431,6 +437,8 @@ class Reply(_message.Message):
     def forget(self) -> _transaction_pb2.ForgetResponse: ...
     @_builtins.property
     def token_floor(self) -> _lock_pb2.TokenFloorResponse: ...
+    @_builtins.property
+    def changes(self) -> _watch_pb2.ChangesResponse: ...
     def __init__(
         self,
         *,
@@ -459,12 +467,13 @@ class Reply(_message.Message):
         outcome: _transaction_pb2.OutcomeResponse | None = ...,
         forget: _transaction_pb2.ForgetResponse | None = ...,
         token_floor: _lock_pb2.TokenFloorResponse | None = ...,
+        changes: _watch_pb2.ChangesResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "error", b"error", "forget", b"forget", "get", b"get", "grant", b"grant", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "resolve", b"resolve", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "txn", b"txn"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "error", b"error", "forget", b"forget", "get", b"get", "grant", b"grant", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "resolve", b"resolve", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "txn", b"txn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "error", b"error", "forget", b"forget", "get", b"get", "grant", b"grant", "id", b"id", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "resolve", b"resolve", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "txn", b"txn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "error", b"error", "forget", b"forget", "get", b"get", "grant", b"grant", "id", b"id", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "resolve", b"resolve", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "txn", b"txn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["error", "get", "range", "put", "delete", "txn", "compact", "register", "close", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["error", "get", "range", "put", "delete", "txn", "compact", "register", "close", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 

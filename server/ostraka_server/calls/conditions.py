@@ -55,6 +55,7 @@ class Condition(Enum):
 
     # The node and its streams
     QUEUE_FULL = Status.RESOURCE_EXHAUSTED, Reason.OVERLOADED, 50
+    TOO_MANY_WATCHES = Status.RESOURCE_EXHAUSTED, Reason.OVERLOADED, 200
     DISK_LOW = Status.RESOURCE_EXHAUSTED, Reason.OVERLOADED, 1000
     RESPONSES_UNREAD = Status.RESOURCE_EXHAUSTED, Reason.OVERLOADED, 50
     STREAM_EXPIRED = Status.DEADLINE_EXCEEDED, Reason.DEADLINE
@@ -117,6 +118,11 @@ def is_transient(reply: Reply) -> bool:
 def is_overloaded(reply: Reply) -> bool:
     """Return whether a reply is an overload error, after which the request may be retried in `retry_after_ms`."""
     return reply.error.detail.reason == Reason.OVERLOADED
+
+
+def carries_rows(reply: Reply) -> bool:
+    """Return whether a reply is the possibly large result of a read, which an overload error may replace."""
+    return reply.WhichOneof("result") in ("get", "range", "changes")
 
 
 def is_timeout(reply: Reply) -> bool:

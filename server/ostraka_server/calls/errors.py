@@ -225,6 +225,14 @@ def overloaded(what: str) -> Reply:
     return Condition.QUEUE_FULL.reply(f"{what} is full: try again in {Condition.QUEUE_FULL.retry_after_ms} ms")
 
 
+def too_many_watches(node: str, limit: int) -> Reply:
+    """Build the error for a watch that exceeds the number of watches that a node serves."""
+    return Condition.TOO_MANY_WATCHES.reply(
+        f"node {node} already serves watches_max ({limit}) watches: close unused watches, watch one prefix instead of "
+        "many keys, or raise limits.watches_max"
+    )
+
+
 def disk_low(directory: str, free_bytes: int, needed_bytes: int) -> Reply:
     """Build the error for a write that would use the disk space that the node reserves to keep running."""
     return Condition.DISK_LOW.reply(

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from typing import Any
 
-from ostraka.v1.common_pb2 import KeyValue, ResponseHeader
+from ostraka.v1.common_pb2 import ResponseHeader
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.lease_pb2 import LeaseInfo, LeasesRequest
 from ostraka.v1.lock_pb2 import LockInfo, LockOwner, LocksRequest, WaitRequest
@@ -85,14 +85,6 @@ LEASE_READERS: Mapping[CommandSpec[Any], Callable[[Reply, Any, Lessor, int], Res
 
 Each fills in the response as of a group time (the clock for leases), and returns its header.
 """
-
-
-def fill_leases(kvs: Iterable[KeyValue], lessor: Lessor) -> None:
-    """Set the `lease` field of each key that is attached to a lease. The keys must be from the current state."""
-    attached = lessor.leases.attached
-    for kv in kvs:
-        if lease := attached.get(kv.key):
-            kv.lease = lease
 
 
 def _limit(requested: int) -> int:

@@ -6,7 +6,7 @@ building it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from ostraka.v1.common_pb2 import WRONG_SHARD, Reason, ResponseHeader
@@ -14,13 +14,14 @@ from ostraka.v1.exchange_pb2 import BatchResponse, Reply
 from ostraka.v1.kv_pb2 import Columns, GetRequest, GetsRequest, RangeRequest, TxnRequest
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
-from ostraka_server.calls.lease_responses import LEASE_READERS, fill_leases, fill_numbers
+from ostraka_server.calls.change_responses import fill_changes
+from ostraka_server.calls.lease_responses import LEASE_READERS, fill_numbers
 from ostraka_server.commands import results
 from ostraka_server.commands.result_codec import fill_range, fill_response, fill_row, fill_rows
 from ostraka_server.commands.results import Rejected, Result
 from ostraka_server.commands.spec import CommandSpec, CrossShard
 from ostraka_server.commands.table import COMMIT, GET, GETS, RANGE, TOKEN_FLOOR, TXN, WAIT
-from ostraka_server.machine import Machine, RangeScan, read
+from ostraka_server.machine import ChangePage, ChangeQuery, ChangeScan, KeyChange, Machine, RangeScan, page_of, read
 from ostraka_server.machine.mvcc.range_scan import MESSAGE_BYTES
 from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.machine.sessions import is_never_done
@@ -118,6 +119,28 @@ class ReplyBuilder:
         self._fill_header(reply.range.header, ballot_round, revision)
         return reply
 
+    def scan_changes(self, query: ChangeQuery, machine: Machine) -> ChangeScan:
+        """Return a scan that finds one response's worth of changes in the history."""
+        return machine.scan_changes(query, self._range_bytes_max)
+
+    def page_of(self, changes: Iterable[KeyChange], query: ChangeQuery) -> ChangePage:
+        """Return as many of the changes as fit in one response."""
+        return page_of(changes, query, self._range_bytes_max)
+
+    def to_changes(self, query: ChangeQuery, page: ChangePage, revision: int, ballot_round: int) -> Reply:
+        """Build the reply to a request for changes, while the shard is at `revision`."""
+        reply = Reply()
+        fill_changes(reply.changes, query, page)
+        self._fill_header(reply.changes.header, ballot_round, revision)
+        return reply
+
+    def to_progress(self, revision: int, ballot_round: int) -> Reply:
+        """Build the reply to a request for changes that has found none up to `revision`."""
+        reply = Reply()
+        reply.changes.through = revision
+        self._fill_header(reply.changes.header, ballot_round, revision)
+        return reply
+
     def _fill_header(self, header: ResponseHeader, ballot_round: int, revision: int) -> None:
         header.cluster = self.cluster
         header.shard = self._shard
@@ -181,8 +204,6 @@ def _read_key(reply: Reply, request: GetRequest, machine: Machine, bytes_max: in
     row = rows.get(request.key)
     if row is not None:
         fill_row(response.kv, row)
-        if machine.lessor.leases.attached and revision == machine.revision:
-            fill_leases((response.kv,), machine.lessor)
     return response.header
 
 
@@ -205,8 +226,6 @@ def _read_keys(reply: Reply, request: GetsRequest, machine: Machine, bytes_max: 
         _fill_columns(response.columns, rows)
     else:
         fill_rows(response.kvs, rows)
-        if machine.lessor.leases.attached:
-            fill_leases(response.kvs, machine.lessor)
     return response.header
 
 
@@ -217,8 +236,6 @@ def _read_range(reply: Reply, request: RangeRequest, machine: Machine, bytes_max
     response = reply.range
     response.read_revision = revision
     fill_range(response, read(rows, request, bytes_max))
-    if machine.lessor.leases.attached and revision == machine.revision:
-        fill_leases(response.kvs, machine.lessor)
     return response.header
 
 

@@ -39,7 +39,9 @@ class KeyValues(Protocol):
 
 def fill_row(kv: KeyValue, row: Row) -> None:
     """Copy a row into a KeyValue."""
-    kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version = row
+    kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, lease = row
+    if lease:
+        kv.lease = lease
 
 
 def fill_rows(kvs: KeyValues, rows: Iterable[Row]) -> None:
@@ -47,11 +49,13 @@ def fill_rows(kvs: KeyValues, rows: Iterable[Row]) -> None:
     add = kvs.add
     for row in rows:
         kv = add()
-        kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version = row
+        kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, lease = row
+        if lease:
+            kv.lease = lease
 
 
 def _row(kv: KeyValue) -> Row:
-    return Row(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version)
+    return Row(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
 
 
 def _rows(kvs: Iterable[KeyValue]) -> tuple[Row, ...]:

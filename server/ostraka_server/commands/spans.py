@@ -14,6 +14,7 @@ from ostraka.v1 import kv_pb2 as kv
 from ostraka.v1 import lock_pb2 as lock
 from ostraka.v1.lease_pb2 import GrantRequest, LeasesRequest, RenewRequest, RevokeRequest
 from ostraka.v1.transaction_pb2 import CommitRequest, ForgetRequest, OutcomeRequest, Part, ResolveRequest, StageRequest
+from ostraka.v1.watch_pb2 import ChangesRequest
 from ostraka_server.commands.bounds import Bounds, after_prefix, enclosing, key_bounds
 
 
@@ -82,6 +83,11 @@ def of_get(request: kv.GetRequest) -> Iterator[Span]:
 def of_range(request: kv.RangeRequest) -> Iterator[Span]:
     is_current = not (request.revision or request.at_unix_ms)
     yield Span(KEYS, *key_bounds(request.key, request.range_end), reads=True, isolated=is_current)
+
+
+def of_changes(request: ChangesRequest) -> Iterator[Span]:
+    """Yield the watched range. The request is routed by its first key, and that key's shard serves its own part."""
+    yield Span(KEYS, *key_bounds(request.key, request.range_end), reads=True)
 
 
 def of_put(request: kv.PutRequest) -> Iterator[Span]:
@@ -219,7 +225,7 @@ def declared_bounds(request: StageRequest | CommitRequest | ResolveRequest | loc
 # Shortcuts for the most frequent requests, which equal `bounds_of` their spans.
 
 
-def key_only_bounds(request: kv.GetRequest | kv.PutRequest) -> Bounds | None:
+def key_only_bounds(request: kv.GetRequest | kv.PutRequest | ChangesRequest) -> Bounds | None:
     key = request.key
     return Bounds(key, key + b"\0") if key else None
 

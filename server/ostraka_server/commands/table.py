@@ -12,6 +12,7 @@ from ostraka.v1 import lease_pb2 as lease
 from ostraka.v1 import lock_pb2 as lock
 from ostraka.v1 import session_pb2 as session
 from ostraka.v1 import transaction_pb2 as transaction
+from ostraka.v1 import watch_pb2 as watch
 from ostraka.v1.exchange_pb2 import BatchRequest, Command
 from ostraka_server.commands import spans, txn_validation, validation
 from ostraka_server.commands.bounds import Bounds, enclosing
@@ -121,6 +122,19 @@ TXN = CommandSpec(
     limits_first=True,
     cross_shard=CrossShard.TRANSACTION,
     read_only=txn_validation.is_read_only,
+)
+CHANGES = CommandSpec(
+    "changes",
+    watch.ChangesRequest,
+    spans=spans.of_changes,
+    custom_bounds=spans.key_only_bounds,
+    check=validation.check_changes,
+    check_limits=validation.limit_changes,
+    level=Level.WATCHES,
+    feature="a watch",
+    read_only=always,
+    any_replica=True,
+    long_poll=always,
 )
 
 # Commands that name a shard

@@ -17,6 +17,7 @@ from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, FencedRequest, ProclaimRequest, ReleaseRequest, TokenFloorRequest
 from ostraka.v1.session_pb2 import CloseRequest, RegisterRequest
 from ostraka.v1.transaction_pb2 import Part
+from ostraka.v1.watch_pb2 import ChangesRequest
 from ostraka_server.commands.bounds import FROM_KEY_ON
 from ostraka_server.commands.results import Rejected
 from ostraka_server.commands.txn_validation import OPERATORS, Piece, operations, pieces, problem_of
@@ -79,7 +80,7 @@ def check_key(request: _HasKey) -> Rejected | None:
     return None if request.key else invalid("key is empty: pass a key of at least one byte")
 
 
-def check_bounds(request: kv.RangeRequest | kv.DeleteRequest | kv.Compare) -> Rejected | None:
+def check_bounds(request: kv.RangeRequest | kv.DeleteRequest | kv.Compare | ChangesRequest) -> Rejected | None:
     end = request.range_end
     if end and end != FROM_KEY_ON and end < request.key:
         return invalid("range_end must not sort before key")
@@ -106,6 +107,14 @@ def check_range(request: kv.RangeRequest) -> Rejected | None:
     if request.sort_target not in kv.SortTarget.values():
         return invalid(f"sort_target {request.sort_target} is not a valid value: use one from the SortTarget enum")
     return None
+
+
+def check_changes(request: ChangesRequest) -> Rejected | None:
+    if 0 < request.until < request.after:
+        return invalid(f"until ({request.until}) must not be lower than after ({request.after})")
+    if request.no_puts and request.no_deletes:
+        return invalid("no_puts and no_deletes together exclude every event: set at most one of them")
+    return check_bounds(request)
 
 
 def check_keys(request: kv.GetsRequest | kv.PutsRequest) -> Rejected | None:
@@ -263,13 +272,19 @@ def limit_put(request: kv.PutRequest, limits: Limits) -> Rejected | None:
     return _limit_bytes(len(request.key), len(request.value), limits)
 
 
-def limit_range(request: kv.RangeRequest | kv.DeleteRequest | kv.Compare, limits: Limits) -> Rejected | None:
+def limit_range(
+    request: kv.RangeRequest | kv.DeleteRequest | kv.Compare | ChangesRequest, limits: Limits
+) -> Rejected | None:
     """Check the sizes of a range's bounds.
 
     They may be one byte longer than a key, so that a page can start right after any key.
     """
     end = len(request.range_end)
     return _limit_bytes(max(len(request.key), end), 0, limits, key_allowance=1 if end else 0)
+
+
+def limit_changes(request: ChangesRequest, limits: Limits) -> Rejected | None:
+    return limit_range(request, limits) or _limit_bytes(len(request.from_key), 0, limits)
 
 
 def limit_gets(request: kv.GetsRequest, limits: Limits) -> Rejected | None:

@@ -184,7 +184,8 @@ class Limits:
         4 * MiB
     )
     range_response_bytes_max: Annotated[
-        int, About("Maximum size of one page of a range. Clients fetch the rest in further pages.")
+        int,
+        About("Maximum size of one page of a range or of a watch's events. Clients fetch the rest in further pages."),
     ] = 2 * MiB
     txn_operations_max: Annotated[
         int,
@@ -224,7 +225,16 @@ class Limits:
             "long value counts as several rows, and 64 keys that are only counted count as one."
         ),
     ] = 500
-    calls_per_stream_max: Annotated[int, About("Maximum number of requests in flight on one Exchange stream.")] = 4096
+    calls_per_stream_max: Annotated[
+        int, About("Maximum number of requests in flight on one Exchange stream, not counting watches.")
+    ] = 4096
+    watches_max: Annotated[
+        int,
+        About(
+            "Number of watches above which a node rejects new ones. A watch counts once for each shard that it covers. "
+            "Watches that have already started are accepted up to twice this number."
+        ),
+    ] = 50_000
     unsent_bytes_per_stream_max: Annotated[
         int,
         About(

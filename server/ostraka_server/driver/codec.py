@@ -172,7 +172,9 @@ _ENCODERS: dict[type, Callable[[wire.Message, Any], object]] = {
     s.OfferSnapshot: _offer,
     s.RequestChunk: lambda to, x: to.request_chunk.CopyFrom(wire.RequestChunk(digest=x.digest, offset=x.offset)),
     s.Chunk: lambda to, x: to.chunk.CopyFrom(wire.Chunk(digest=x.digest, offset=x.offset, data=x.data)),
-    r.ReadIndexRequest: lambda to, x: to.ask_read_point.CopyFrom(wire.AskReadPoint(nonce=x.nonce)),
+    r.ReadIndexRequest: lambda to, x: to.ask_read_point.CopyFrom(
+        wire.AskReadPoint(nonce=x.nonce, is_watched=x.is_watched)
+    ),
     r.ReadIndexResponse: lambda to, x: to.read_point.CopyFrom(
         wire.ReadPoint(nonce=x.nonce, slot=x.slot, decided=x.decided)
     ),
@@ -199,7 +201,7 @@ _DECODERS: dict[str, Callable[[Ballot, Any], ReplicaMessage]] = {
     "offer_snapshot": lambda b, x: s.OfferSnapshot(b, x.slot, x.size, x.digest),
     "request_chunk": lambda b, x: s.RequestChunk(b, x.digest, x.offset),
     "chunk": lambda b, x: s.Chunk(b, x.digest, x.offset, x.data),
-    "ask_read_point": lambda b, x: r.ReadIndexRequest(b, x.nonce),
+    "ask_read_point": lambda b, x: r.ReadIndexRequest(b, x.nonce, x.is_watched),
     "read_point": lambda b, x: r.ReadIndexResponse(b, x.nonce, x.slot, x.decided),
     "ask_highest": lambda b, x: r.QuorumReadRequest(b, x.nonce),
     "highest": lambda b, x: r.QuorumReadDeclined(b, x.nonce),

@@ -22,7 +22,7 @@ from ostraka_server.calls.call import Call
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.request_levels import has_unknown_fields
 from ostraka_server.commands.spec import CrossShard, Routing
-from ostraka_server.commands.table import OUTCOME, RANGE
+from ostraka_server.commands.table import CHANGES, OUTCOME, RANGE
 from ostraka_server.commands.validation import Limits
 from ostraka_server.gateway.admission import Admission, AdmissionLimits, Tally
 from ostraka_server.gateway.routing import SHARDS, SYSTEM_GROUP, RoutingTable, Shard
@@ -55,6 +55,8 @@ class CallLimits(AdmissionLimits, Limits, Protocol):
     def default_timeout_ms(self) -> int: ...
     @property
     def timeout_ms_max(self) -> int: ...
+    @property
+    def watches_max(self) -> int: ...
 
 
 class Transactions(Protocol):
@@ -96,6 +98,7 @@ class Gateway:
         self._admission = Admission(limits, clock.now())
         self._admitted: dict[Call, int] = {}
         """The calls in flight, with the shard under which admission control counts each."""
+        self._watches: set[Call] = set()
         self._parked: dict[int, DeadlineQueue[None]] = {}
         self._is_retry_scheduled = False
         self._idle = asyncio.Event()
@@ -125,6 +128,11 @@ class Gateway:
     def parked(self) -> int:
         """The number of calls that wait for a leader."""
         return sum(map(len, self._parked.values()))
+
+    @property
+    def watches(self) -> int:
+        """The number of `changes` requests that have no reply yet."""
+        return len(self._watches)
 
     @property
     def forwarded_calls(self) -> int:
@@ -186,7 +194,7 @@ class Gateway:
             )
         else:
             target = self._locate(call)
-            rejection = None if call.is_long_poll else self._admit(call, target)  # A long poll is not load.
+            rejection = self._admit_long_poll(call) if call.is_long_poll else self._admit(call, target)
         if rejection is not None:
             self.tally.end(call, rejection)
             on_reply(rejection)
@@ -257,8 +265,22 @@ class Gateway:
         self._idle.clear()
         return None
 
+    def _admit_long_poll(self, call: Call) -> Reply | None:
+        """Count a watch, or return the error that rejects it. A long poll is not load, so no other limit applies.
+
+        A watch has no request between two polls. The higher limit keeps new watches from taking its place.
+        """
+        if call.spec is CHANGES:
+            limit = self._limits.watches_max
+            if len(self._watches) >= (2 * limit if call.parsed.changes.continuing else limit):
+                return errors.too_many_watches(self._node, limit)
+            self._watches.add(call)
+        return None
+
     def _ended(self, call: Call, reply: Reply) -> None:
-        if (shard := self._admitted.pop(call, None)) is not None:
+        if call.is_long_poll:
+            self._watches.discard(call)
+        elif (shard := self._admitted.pop(call, None)) is not None:
             self._admission.release(shard, len(call.command), call.size)
             if not self._admitted:
                 self._idle.set()
@@ -373,10 +395,10 @@ class Gateway:
     def _wait_for_leader_until(self, call: Call) -> float:
         """Return how long a call may wait on this node, which cannot reach a leader and may itself be cut off.
 
-        A call that can go to another node waits only long enough to bridge a leader transfer. A long poll never waits,
-        because a leader that is unknown to this node keeps a lock waiter's place in the queue for only a few seconds.
+        A call that can go to another node waits only long enough to bridge a leader transfer. A long poll for a lock
+        never waits, because a leader that is unknown to this node keeps a waiter's place for only a few seconds.
         """
-        if call.forwarded or call.is_long_poll:
+        if call.forwarded or (call.is_long_poll and not call.spec.any_replica):
             return -inf
         return call.received_at + self._limits.read_point_wait_ms / 1000 if call.can_redirect else inf
 

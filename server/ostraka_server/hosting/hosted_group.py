@@ -44,6 +44,7 @@ from ostraka_server.shard.snapshots.sink import SnapshotSink, Sources
 from ostraka_server.shard.snapshots.source import SnapshotSource
 from ostraka_server.shard.snapshots.space import Space
 from ostraka_server.shard.status import RequestRate
+from ostraka_server.shard.watches.buffer import ChangeBuffers
 from ostraka_server.values import EMPTY_STATE, Ballot, Faulty, ReplicaId
 
 log = logging.getLogger("ostraka.group")
@@ -78,6 +79,7 @@ class NodeParts:
     snapshot_runner: Runner
     caches: Caches
     memory: MemoryBudget
+    change_buffers: ChangeBuffers
     space: Space
     copies: CopyQueue
     services: NodeServices
@@ -345,6 +347,7 @@ class HostedGroup:
             unflushed_max=config.store.unflushed_entries_max,
             memory=node.memory,
             apply_budget=node.driver.apply_budget,
+            change_buffers=node.change_buffers,
             base=node.log.base(descriptor.group),
         )
 

@@ -39,6 +39,7 @@ from ostraka_server.shard.group import Group
 from ostraka_server.shard.snapshots.copy_queue import CopyQueue
 from ostraka_server.shard.snapshots.sink import Sources
 from ostraka_server.shard.transfer import hand_over, within
+from ostraka_server.shard.watches.buffer import ChangeBuffers
 from ostraka_server.wire.membership_pb2 import Notice, Notices
 
 STOP_GRACE_S = 5.0
@@ -97,6 +98,7 @@ class Replicas:
             memory=MemoryBudget(
                 lambda: len(self.groups), lambda: [each.machine.unflushed_bytes for each in self.groups.values()]
             ),
+            change_buffers=ChangeBuffers(),
             space=self.reserve,
             copies=CopyQueue(config.placement.copy_bytes_per_s, clock),
             services=self,

@@ -6,6 +6,8 @@ from ostraka_server.machine.lease.lessor import Lessor, lock_status
 from ostraka_server.machine.lease.locks import Change, Contender, Lock, LockChange, Locks
 from ostraka_server.machine.machine import Machine
 from ostraka_server.machine.mvcc.cache import Cache, Caches
+from ostraka_server.machine.mvcc.change_scan import ChangeScan
+from ostraka_server.machine.mvcc.changes import ChangePage, ChangeQuery, KeyChange, change_bytes, page_of
 from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, DELETE_PREV_BYTES_MAX
 from ostraka_server.machine.mvcc.range_scan import RangeScan, ScanBudget, needs_scan, read
 from ostraka_server.machine.mvcc.rows import Base, Rows
@@ -17,8 +19,12 @@ __all__ = [
     "Cache",
     "Caches",
     "Change",
+    "ChangePage",
+    "ChangeQuery",
+    "ChangeScan",
     "ChildShard",
     "Contender",
+    "KeyChange",
     "KeyRange",
     "Lessor",
     "Lock",
@@ -29,8 +35,10 @@ __all__ = [
     "Rows",
     "ScanBudget",
     "UnknownEntry",
+    "change_bytes",
     "children_in",
     "lock_status",
     "needs_scan",
+    "page_of",
     "read",
 ]

@@ -37,6 +37,8 @@ from ostraka_server.machine.key_range import KeyRange
 from ostraka_server.machine.lease.leases import LEASES_MAX
 from ostraka_server.machine.lease.lessor import Lessor
 from ostraka_server.machine.mvcc.cache import Cache
+from ostraka_server.machine.mvcc.change_scan import ChangeScan
+from ostraka_server.machine.mvcc.changes import ChangeQuery, KeyChange, changes_of
 from ostraka_server.machine.mvcc.deleting import rows_to_delete
 from ostraka_server.machine.mvcc.history import History
 from ostraka_server.machine.mvcc.layers import Layers, RowsAt
@@ -81,8 +83,11 @@ class Machine:
         self._configuration.begin_after(self.key_range.began)
         self._applied_slot, self._revision, self._digest, self._level = state
         self._flushed_slot = self._flushing_slot = state.applied_slot
-        self._flushed_compact_revision = self._flushing_compact_revision = self._history.compact_revision
+        self._flushed_revision = self._flushing_revision = self._revision_before_entry = state.revision
+        self._flushed_garbage = self._flushing_garbage = self._history.changes_after
         self._flushed_range = self._flushing_range = self.key_range.range
+        if self._level >= Level.WATCHES:
+            self._layers.keep_leases()
         self.handlers = self._create_handlers()
         """Maps each kind of write command to the function that executes it."""
 
@@ -171,7 +176,11 @@ class Machine:
             digest.raise_level(level)
             if previous < Level.LEASES <= level:
                 self.lessor.begin(level, wall_ms, digest)
+            if level >= Level.WATCHES:
+                self._layers.keep_leases()
         before, key_range = self._revision, self.key_range
+        self._revision_before_entry = before
+        self._layers.begin_entry()
         self.lessor.locks.changes.clear()
         if not key_range.has_all_keys and slot == key_range.split_slot + 1:
             self.lessor.finish_split()
@@ -275,14 +284,15 @@ class Machine:
         return Done(self._revision)
 
     def _put(self, request: PutRequest, digest: StateDigest) -> PutResult:
+        result = self._write(request, digest)
         self.lessor.leases.detach((request.key,))
-        return self._write(request, digest)
+        return result
 
-    def _write(self, request: PutRequest, digest: StateDigest) -> PutResult:
+    def _write(self, request: PutRequest, digest: StateDigest, lease: int = 0) -> PutResult:
         key = request.key
         prev = self._layers.get(key)
         self._revision = revision = self._revision + 1
-        row = row_put(key, request.value, prev, revision)
+        row = row_put(key, request.value, prev, revision, lease)
         self._layers.put(row, prev)
         digest.put(row)
         return PutResult(revision, prev if request.prev_kv else None)
@@ -294,7 +304,7 @@ class Machine:
         lease = self.lessor.lease_for(request)
         if isinstance(lease, Rejected):
             return lease
-        result = self._write(request.put, digest)
+        result = self._write(request.put, digest, lease.id)
         self.lessor.attach(request.put, lease, digest)
         return result
 
@@ -324,7 +334,7 @@ class Machine:
 
     def _compact(self, request: CompactRequest, digest: StateDigest) -> CompactResult | Rejected:
         revision = request.revision
-        rejected = self._history.compact(revision, self._revision)
+        rejected = self._history.compact(revision, self._revision, keep_changes=self._level >= Level.WATCHES)
         if rejected is not None:
             return rejected
         self._times.prune(revision)
@@ -346,6 +356,18 @@ class Machine:
             return self._layers
         return self._history.check_read(revision, self._revision) or RowsAt(self._layers, revision)
 
+    def last_changes(self) -> list[KeyChange]:
+        """Return the changes that the last entry made to keys. Call this directly after `apply`."""
+        return changes_of(self._layers.written, self._layers.ended_after(self._revision_before_entry))
+
+    def check_changes(self, after: int) -> Rejected | None:
+        """Return an error if compaction has discarded some of the changes after this revision, or else None."""
+        return self._history.check_changes(after)
+
+    def scan_changes(self, query: ChangeQuery, bytes_max: int) -> ChangeScan:
+        """Return a scan that finds changes in the history. `check_changes` must pass before each of its steps."""
+        return ChangeScan(self._layers, query, bytes_max, needs_checkpoint=query.after < self._flushed_revision)
+
     def revision_at(self, unix_ms: int) -> int:
         """Return the last revision created by this time, according to the leaders' clocks.
 
@@ -360,13 +382,12 @@ class Machine:
 
     @property
     def reclaimable_revision(self) -> int:
-        """The compaction revision in the last checkpoint on disk. Row versions that ended by this revision may be
-        deleted.
+        """The revision by which a row version must have ended to be garbage, according to the last checkpoint on disk.
 
         Versions that were compacted later must be kept, because after a restart they are readable until the log has
         been replayed.
         """
-        return self._flushed_compact_revision
+        return self._flushed_garbage
 
     @property
     def flushed_range(self) -> tuple[bytes, bytes]:
@@ -413,17 +434,17 @@ class Machine:
         if self._flushing_slot == self._applied_slot:
             return None
         frozen = self._layers.begin_flush(self._applied_slot)
-        self._flushing_slot = self._applied_slot
-        self._flushing_compact_revision, self._flushing_range = self._history.compact_revision, self.key_range.range
-        past = frozen.past(self._flushing_compact_revision)
+        self._flushing_slot, self._flushing_revision = self._applied_slot, self._revision
+        self._flushing_garbage, self._flushing_range = self._history.changes_after, self.key_range.range
+        past = frozen.past(self._flushing_garbage)
         state = MachineState(self._applied_slot, self._revision, self._digest, self._level)
         return Delta(frozen.rows, past, self._records.changed(), state)
 
     def end_flush(self) -> None:
         """Record that the changes returned by `begin_flush` have been written to the checkpoint on disk."""
         self._layers.end_flush()
-        self._flushed_slot = self._flushing_slot
-        self._flushed_compact_revision, self._flushed_range = self._flushing_compact_revision, self._flushing_range
+        self._flushed_slot, self._flushed_revision = self._flushing_slot, self._flushing_revision
+        self._flushed_garbage, self._flushed_range = self._flushing_garbage, self._flushing_range
 
 
 _UNKNOWN = Rejected(common_pb2.INVALID, "the command carries no write that is known here")

@@ -43,13 +43,13 @@ class StateDigest:
         self._hash = blake2b(_SLOT.pack(previous, slot), digest_size=DIGEST_BYTES)
 
     def put(self, row: Row) -> None:
-        key, value, create_revision, mod_revision, version = row
+        key, value, create_revision, mod_revision, version, _lease = row
         header = _PUT.pack(b"P", len(key), len(value), create_revision, mod_revision, version)
         self._hash.update(header + key + value)
 
     def put_many(self, rows: Sequence[Row]) -> None:
         """Add a batch of puts to the state hash. The rows are hashed column by column, for speed."""
-        keys, values, *numbers = zip(*rows, strict=True)
+        keys, values, *numbers, _leases = zip(*rows, strict=True)
         columns = chain(map(len, keys), map(len, values), *numbers)
         self._hash.update(_PUT_MANY.pack(b"p", len(rows)) + pack(f"<{5 * len(rows)}Q", *columns))
         self._hash.update(b"".join((*keys, *values)))

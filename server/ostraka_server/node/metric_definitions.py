@@ -208,6 +208,19 @@ OF_GROUP: tuple[Metric[Group], ...] = (
     Metric(H, "ostraka_group_entry_commands", "Commands per proposed log entry.", lambda g: g.stats.entry_commands),
     Metric(C, "ostraka_group_commands_applied_total", "Commands applied.", lambda g: g.stats.commands),
     Metric(C, "ostraka_group_reads_total", "Reads served by this replica.", lambda g: g.stats.reads),
+    Metric(C, "ostraka_group_watch_events_total", "Events sent to watches.", lambda g: g.stats.watch_events),
+    Metric(
+        C,
+        "ostraka_group_watch_replays_total",
+        "Responses to watches that were read from the history instead of from memory.",
+        lambda g: g.stats.watch_replays,
+    ),
+    Metric(
+        G,
+        "ostraka_group_watch_buffer_bytes",
+        "Memory of the recent changes that are kept for watches.",
+        lambda g: g.watches.buffered_bytes,
+    ),
     Metric(C, "ostraka_group_ignored_messages_total", "Consensus messages that were ignored.", ignored, ("reason",)),
 )
 OF_DIGEST_CHECK: tuple[Metric[DigestCheck], ...] = (
@@ -314,6 +327,7 @@ OF_GATEWAY: tuple[Metric[Gateway], ...] = (
     ),
     Metric(G, "ostraka_calls_in_flight_bytes", "Size of the requests in flight.", lambda g: g.in_flight_bytes),
     Metric(G, "ostraka_calls_parked", "Requests in flight that are waiting for a leader.", lambda g: g.parked),
+    Metric(G, "ostraka_watches", "Watches that are waiting for a change, counted per shard.", lambda g: g.watches),
     Metric(C, "ostraka_operations_total", "Requests completed.", operations, ("operation", "code")),
     Metric(C, "ostraka_operations_refused_total", "Requests that ended with an error.", rejected, ("reason",)),
     Metric(H, "ostraka_operation_seconds", "Request latency, from admission to response.", latency, ("operation",)),

@@ -24,6 +24,7 @@ from ostraka.transport.connection import NODE_TIMEOUT_SHARE, TIMEOUT_MS_MAX
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
+from ostraka_server.calls.conditions import carries_rows
 from ostraka_server.gateway.shard_client import Cancel, OnReply
 from ostraka_server.peers.frames import FRAME_BYTES_MAX, MalformedFrame, encode
 from ostraka_server.wire.replica_pb2 import Frame, Request
@@ -182,7 +183,7 @@ class RpcServer:
             return
         del self._calls[id_]
         data = reply.SerializeToString()
-        if reply.HasField("get") or reply.HasField("range"):
+        if carries_rows(reply):
             if len(data) > PAYLOAD_BYTES_MAX:
                 data = _too_large("response").SerializeToString()
             elif self._stream.unsent_bytes > UNSENT_READ_BYTES_MAX:

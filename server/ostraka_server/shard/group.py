@@ -14,6 +14,7 @@ from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.responses import ReplyBuilder, needs_other_shards
 from ostraka_server.commands.results import Result
+from ostraka_server.commands.table import CHANGES
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.epochs import SEAL_TAG, Configuration, Voters
 from ostraka_server.machine import Machine
@@ -26,6 +27,9 @@ from ostraka_server.shard.reads.local_reads import LocalReads
 from ostraka_server.shard.reads.read_index import ReadIndex, ReadIndexMessage
 from ostraka_server.shard.status import GroupStats
 from ostraka_server.shard.waits.waits import Waits
+from ostraka_server.shard.watches.buffer import ChangeBuffers
+from ostraka_server.shard.watches.replay import Replay
+from ostraka_server.shard.watches.watches import Watches
 from ostraka_server.values import Entry, ReplicaId
 
 INBOX_BYTES_MAX = 16 << 20
@@ -81,6 +85,7 @@ class Group:
         base: int = 0,
         memory: MemoryBudget | None = None,
         apply_budget: ApplyBudget | None = None,
+        change_buffers: ChangeBuffers | None = None,
     ) -> None:
         """Create a group. By default it has its own budgets instead of sharing them with other groups.
 
@@ -118,6 +123,8 @@ class Group:
         self._local = LocalReads(
             replies, self.read_index.pending, replica, clock, step_rows, self._waits.take_read, self.stats
         )
+        buffers = change_buffers or ChangeBuffers()
+        self.watches = Watches(replica, self.applier, self.read_index.pending, replies, buffers, clock, self._confirm)
         replica.may_lead = not self.lost
         self._inbox: list[tuple[ReplicaId, Message]] = []
         self._inbox_bytes = 0
@@ -184,8 +191,11 @@ class Group:
 
     def submit(self, call: Call) -> None:
         """Accept a write, or a read that needs a read index."""
-        if self._waits.take_new(call):
-            return
+        if call.spec is CHANGES:
+            if self.serves_reads and self.watches.can_serve(call):
+                return self.read_locally(call)
+        elif self._waits.take_new(call):
+            return None
         if not call.is_read:
             return self.proposer.add(call, lazily=self._waits.may_delay(call))
         self.read_index.pending.add(call)
@@ -201,6 +211,8 @@ class Group:
         """Serve a read from the current state, however old it is. The read is rerouted if the store is damaged."""
         if self.machine.key_range.check(call.spec, call.request) is not None:
             return self._host.reroute(call)  # The shard was split after the call had been routed.
+        if call.spec is CHANGES:
+            return self._serve_changes(call)
         if self._waits.take_read(call):
             return None
         self.stats.reads += 1
@@ -346,6 +358,7 @@ class Group:
 
     def install(self, machine: Machine, now: float) -> None:
         """Continue with a machine that was created from a snapshot."""
+        self.watches.reset()
         self.replica.may_lead = True
         configuration = machine.configuration or self.replica.configuration
         self.configure(configuration)
@@ -361,6 +374,18 @@ class Group:
     def _reroute(self, calls: Iterable[Call]) -> None:
         for call in calls:
             self._host.reroute(call)
+
+    def _serve_changes(self, call: Call) -> None:
+        if not self.watches.serve(call):
+            self._local.add(Replay(call, self._replies, self.stats))
+            self._host.wake()
+
+    def _confirm(self) -> None:
+        """Obtain a read index on behalf of the watches that this replica serves."""
+        if self.serves_reads:
+            self.read_index.pending.add_watches()
+            if not self.read_index.request_from_leader(self._clock.now()):
+                self._host.wake()
 
     def _without_useless_fetches(self, sends: list[Send]) -> list[Send]:
         """Drop the fetches of a learner without state, which waits for its turn to copy a snapshot instead."""
@@ -382,16 +407,24 @@ class Group:
         self._serve_reads()
 
     def _on_applied(self, entry: Entry, results: Sequence[Result]) -> None:
+        self.watches.on_applied()  # This comes first, because any reply below may lead to a new request for changes.
         carried, lost = self.proposer.writes.settle(entry)
         self.stats.proposal_failures += bool(lost)
         self._reroute(lost)
         if carried:
             self._reply_to_writes(carried, results)
-            if self.read_index.readers(self._clock.now()) and self._waits.unblocks_reads(carried):
-                self._announce_decided()
+        if self.replica.leads and self._followers_wait_for(entry, carried):
+            self._announce_decided()
         self._waits.on_applied(carried)
         if entry.payload.startswith(SEAL_TAG):
             self.enter_applied_epoch()
+
+    def _followers_wait_for(self, entry: Entry, carried: Sequence[Call]) -> bool:
+        """Return whether watches or reads on followers should learn of a decision before the next heartbeat."""
+        now, leadership = self._clock.now(), self.replica.leadership
+        if now < self.read_index.watched_until and leadership and not leadership.pending:  # No decision follows soon.
+            return entry.slot == self.replica.decided_through
+        return bool(carried and self.read_index.readers(now) and self._waits.unblocks_reads(carried))
 
     def _reply_to_writes(self, calls: Sequence[Call], results: Sequence[Result]) -> None:
         ballot_round = self.replica.ballot.round

@@ -49,6 +49,9 @@ class GroupStats:
     reads: int = 0
     keys_read: int = 0
     """The keys that gets requested and that ranges returned. A transaction counts as one key."""
+    watch_events: int = 0
+    watch_replays: int = 0
+    """The responses to watches that were read from the history, because their changes were not in memory."""
     damaged_stores: int = 0
     leaders: int = 0
     """The number of times that this replica learned of a leader, even if it was the previous leader again."""

@@ -33,16 +33,20 @@ class Compacted(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REVISION_FIELD_NUMBER: _builtins.int
+    KEEPS_CHANGES_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     """The oldest readable revision."""
+    keeps_changes: _builtins.bool
+    """True if the rows that ended at that revision are kept, which they are from feature level 10 on."""
     def __init__(
         self,
         *,
         revision: _builtins.int = ...,
+        keeps_changes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keeps_changes", b"keeps_changes", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -30,6 +30,8 @@ from ostraka_server.api.grpc.interceptor import Malformed, lenient
 from ostraka_server.api.grpc.orca import Load
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
+from ostraka_server.calls.conditions import carries_rows
+from ostraka_server.commands.table import CHANGES
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import Gateway
 
@@ -201,6 +203,8 @@ class _Stream:
         self._gateway = gateway
         self._limits = limits
         self._calls: dict[int, Call] = {}
+        self._watches = 0
+        """The number of `_calls` that belong to watches, which have their own limit."""
         self._replies: list[bytes] = []
         self._must_ask_to_retire = False
         self.unsent_bytes = 0
@@ -277,7 +281,7 @@ class _Stream:
         if call_id in self._calls:
             why = f"call id {call_id} is in use on this stream: give each call in flight a unique id"
             return self._reject(call_id, errors.invalid(why))
-        if len(self._calls) >= (limit := self._limits.calls_per_stream_max):
+        if len(self._calls) - self._watches >= (limit := self._limits.calls_per_stream_max):
             return self._reject(
                 call_id, errors.overloaded(f"this stream's quota of concurrent calls, calls_per_stream_max ({limit}),")
             )
@@ -287,6 +291,7 @@ class _Stream:
         )
         if submitted is not None and not submitted.is_done:
             self._calls[call_id] = submitted
+            self._watches += submitted.spec is CHANGES
 
     def _cancel(self, call_ids: Iterable[int]) -> None:
         for call_id in call_ids:
@@ -298,7 +303,8 @@ class _Stream:
         self._send(call_id, rejection)
 
     def _on_reply(self, call_id: int, reply: Reply) -> None:
-        self._calls.pop(call_id, None)
+        if (call := self._calls.pop(call_id, None)) is not None:
+            self._watches -= call.spec is CHANGES
         self._send(call_id, reply)
 
     def _send(self, call_id: int, reply: Reply) -> None:
@@ -307,7 +313,7 @@ class _Stream:
         reply.id = call_id
         data = reply.SerializeToString()
         limit = self._exceeded_limit(len(data)) if self.unsent_bytes else None
-        if limit is not None and (reply.HasField("get") or reply.HasField("range")):
+        if limit is not None and carries_rows(reply):
             self._service.replies_dropped += 1
             return self._send(call_id, errors.overloaded(limit))
         self._enqueue(data)

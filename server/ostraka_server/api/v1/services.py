@@ -7,15 +7,17 @@ from random import Random
 import grpc
 
 from ostraka.clock import Clock
-from ostraka.v1 import cluster_pb2, exchange_pb2, kv_pb2, lease_pb2, lock_pb2, session_pb2
+from ostraka.v1 import cluster_pb2, exchange_pb2, kv_pb2, lease_pb2, lock_pb2, session_pb2, watch_pb2
 from ostraka.v1.cluster_pb2_grpc import add_ClusterServicer_to_server
 from ostraka.v1.kv_pb2_grpc import add_KVServicer_to_server
 from ostraka.v1.lease_pb2_grpc import add_LeaseServicer_to_server
 from ostraka.v1.lock_pb2_grpc import add_LockServicer_to_server
 from ostraka.v1.session_pb2_grpc import add_SessionServicer_to_server
+from ostraka.v1.watch_pb2_grpc import add_WatchServicer_to_server
 from ostraka_server.api.v1.cluster_service import ClusterService
 from ostraka_server.api.v1.command_services import KvService, LeaseService, LockService, SessionService
 from ostraka_server.api.v1.exchange_service import ExchangeService
+from ostraka_server.api.v1.watch_service import WatchService
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.status.node_load import NodeLoad
@@ -23,14 +25,17 @@ from ostraka_server.status.node_status import NodeStatus
 
 
 class Services:
-    """All gRPC services of the `ostraka.v1` API: KV, Lease, Lock, Session, Exchange and Cluster."""
+    """All gRPC services of the `ostraka.v1` API: KV, Watch, Lease, Lock, Session, Exchange and Cluster."""
 
-    files = tuple(module.DESCRIPTOR for module in (kv_pb2, lease_pb2, lock_pb2, session_pb2, exchange_pb2, cluster_pb2))
+    files = tuple(
+        module.DESCRIPTOR for module in (kv_pb2, watch_pb2, lease_pb2, lock_pb2, session_pb2, exchange_pb2, cluster_pb2)
+    )
 
     def __init__(
         self, gateway: Gateway, status: NodeStatus, load: NodeLoad, limits: Limits, clock: Clock, random: Random
     ) -> None:
         self.kv = KvService(gateway, clock)
+        self.watch = WatchService(gateway, limits, clock)
         self.lease = LeaseService(gateway, random)
         self.lock = LockService(gateway, clock, random)
         self.session = SessionService(gateway)
@@ -40,6 +45,7 @@ class Services:
     def add_to(self, server: grpc.aio.Server) -> None:
         """Register every service with `server`."""
         add_KVServicer_to_server(self.kv, server)
+        add_WatchServicer_to_server(self.watch, server)
         add_LeaseServicer_to_server(self.lease, server)
         add_LockServicer_to_server(self.lock, server)
         add_SessionServicer_to_server(self.session, server)

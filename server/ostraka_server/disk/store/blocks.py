@@ -7,6 +7,8 @@ Rule 1: The versions in a block are sorted by key and then by end revision, whic
 deleted the version. The last version identifies the block.
 Rule 2: The CRC of a block covers its content, its identifying version and its run, which is the sorted sequence of
 blocks that it belongs to (see `past.py`).
+Rule 3: The lease ids of the versions are an optional last column. A block in which no version has a lease omits it, and
+then has the same bytes as in a release without that column.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from itertools import accumulate, chain
+from operator import itemgetter
 from struct import Struct
 from typing import Any, Final
 from zlib import crc32
@@ -36,6 +39,7 @@ COLUMNS: Final = "run, key, end_revision, rows, block, crc"
 """The columns of the SQLite table `past`, which holds old row versions, in the order that `sealed` and `Block` use."""
 
 _NUMBERS: Final = Struct(">qqII").pack
+_LEASE: Final = itemgetter(5)
 
 
 _ROW_BYTES: Final = 40
@@ -51,7 +55,8 @@ def cut(rows: Sequence[PastFields], page_bytes: int) -> Iterator[Sequence[PastFi
     first = 0
     while first < len(rows):
         block = rows[first : first + BLOCK_ROWS_MAX]
-        sizes = list(accumulate([_ROW_BYTES + len(row[0]) + len(row[1]) for row in block]))
+        row_bytes = _ROW_BYTES + (_lease_column(1).size if any(map(_LEASE, block)) else 0)
+        sizes = list(accumulate([row_bytes + len(row[0]) + len(row[1]) for row in block]))
         count = min(bisect_left(sizes, BLOCK_BYTES_MAX) + 1, len(block))
         overhead = _CELL_BYTES + len(block[count - 1][0])
         filling = _filling_bytes(sizes[count - 1] + overhead, page_bytes) - overhead
@@ -97,6 +102,7 @@ class Block:
         )
         self._ends = list(accumulate(numbers[4 * rows :], initial=head.size))  # Offsets of keys and values.
         self._places = range(rows)
+        self._leases = _lease_column(rows).unpack_from(block, self._ends[-1]) if len(block) > self._ends[-1] else None
 
     def rows(self) -> Iterator[PastFields]:
         """Return an iterator over all old row versions in this block of rows."""
@@ -104,7 +110,8 @@ class Block:
 
     def row(self, place: int) -> PastFields:
         """Decode and return the old row version at index `place` of this block."""
-        numbers = self._created[place], self._modified[place], self._version[place], self._ended[place]
+        lease = self._leases[place] if self._leases else 0
+        numbers = self._created[place], self._modified[place], self._version[place], lease, self._ended[place]
         return self._key(place), self._text(len(self._places) + place), *numbers
 
     def find(self, key: bytes, revision: int) -> PastFields | None:
@@ -116,10 +123,26 @@ class Block:
 
     def alive(self, start: bytes, end: bytes | None, revision: int) -> list[int]:
         """Return the indexes of the rows in `[start, end)` that were current at `revision`."""
+        return [place for place, modified, ended in self._lifetimes(start, end) if modified <= revision < ended]
+
+    def changed(self, start: bytes, end: bytes | None, after: int, through: int) -> list[PastFields]:
+        """Return the rows in `[start, end)` that were written or ended after revision `after`, up to `through`."""
+        return [
+            self.row(place)
+            for place, modified, ended in self._lifetimes(start, end)
+            if after < modified <= through or after < ended <= through
+        ]
+
+    @property
+    def last_mod_revision(self) -> int:
+        """The revision that wrote the last row."""
+        return int(self._modified[-1])
+
+    def _lifetimes(self, start: bytes, end: bytes | None) -> Iterator[tuple[int, int, int]]:
+        """Return the index, mod revision and end revision of each row in `[start, end)`."""
         first = bisect_left(self._places, start, key=self._key)
         last = len(self._places) if end is None else bisect_left(self._places, end, key=self._key)
-        spans = zip(self._places[first:last], self._modified[first:last], self._ended[first:last], strict=True)
-        return [place for place, modified, ended in spans if modified <= revision < ended]
+        return zip(self._places[first:last], self._modified[first:last], self._ended[first:last], strict=True)
 
     def _name(self, place: int) -> tuple[bytes, int]:
         return self._key(place), self._ended[place]
@@ -149,9 +172,15 @@ def _crc(run: int, key: bytes, end_revision: int, rows: int, block: bytes) -> in
 
 
 def _packed(rows: Sequence[PastFields]) -> bytes:
-    keys, values, *numbers = zip(*rows, strict=True)
+    keys, values, *numbers, leases, ended = zip(*rows, strict=True)
     texts = (*keys, *values)
-    return _head(len(rows)).pack(*chain.from_iterable(numbers), *map(len, texts)) + b"".join(texts)
+    block = _head(len(rows)).pack(*chain.from_iterable(numbers), *ended, *map(len, texts)) + b"".join(texts)
+    return block + _lease_column(len(rows)).pack(*leases) if any(leases) else block
+
+
+@lru_cache(BLOCK_ROWS_MAX)
+def _lease_column(rows: int) -> Struct:
+    return Struct(f">{rows}Q")
 
 
 @lru_cache(BLOCK_ROWS_MAX)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import repeat
 from struct import Struct
 from typing import Any, Final, NamedTuple
 from zlib import crc32
@@ -47,7 +48,7 @@ _NUMBERS: Final = Struct(">qqqI").pack
 
 def sealed(rows: Iterable[Row]) -> list[tuple[Any, ...]]:
     """Return `rows`, which must not be empty, with their CRCs. Raises TypeError or struct.error for invalid rows."""
-    keys, values, *numbers = zip(*rows, strict=True)
+    keys, values, *numbers, _leases = zip(*rows, strict=True)
     value_crcs = tuple(map(crc32, values))
     return list(zip(keys, values, *numbers, value_crcs, _crcs(keys, numbers, value_crcs), strict=True))
 
@@ -58,7 +59,7 @@ def checked(row: Sequence[Any], name: str, *, with_value: bool = True) -> Row:
     try:
         intact = crc == crc32(_NUMBERS(*numbers, value_crc), crc32(key))
         if intact and (not with_value or crc32(value) == value_crc):
-            return row_of(row[:-2])
+            return row_of((key, value, *numbers, 0))
     except (TypeError, struct.error):  # Corruption can also change the type of a column value.
         pass
     raise DamagedStore(name, f"checksum mismatch in the row of key {key!r:.80}")
@@ -71,7 +72,7 @@ def all_checked(rows: Iterable[Sequence[Any]], name: str, *, with_value: bool = 
     """
     columns = list(zip(*rows, strict=True))
     check_all(columns, name, with_value=with_value)
-    return list(map(row_of, zip(*columns[:-2], strict=True)))
+    return list(map(row_of, zip(*columns[:-2], repeat(0))))
 
 
 def check_all(columns: Sequence[tuple[Any, ...]], name: str, *, with_value: bool = True) -> Total:

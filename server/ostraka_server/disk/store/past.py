@@ -25,7 +25,7 @@ from ostraka_server.disk.store.blocks import COLUMNS, Block
 from ostraka_server.disk.store.checksums import Total
 from ostraka_server.disk.store.schema import remove
 from ostraka_server.disk.store.statements import insert, parts, transaction
-from ostraka_server.values import PastFields, Row, row_of
+from ostraka_server.values import END, PastCursor, PastFields, Row, row_of
 
 RUN_ROWS_MAX = 32_768
 """The maximum number of old versions in a run, which is a sorted sequence that is written together.
@@ -41,7 +41,8 @@ PAGES_MAX = 256
 """The maximum number of free SQLite pages that one transaction returns to the file system."""
 
 _KEY: Final = itemgetter(0)
-_END: Final = itemgetter(5)
+_END: Final = itemgetter(END)
+_LAST_REVISION: Final = (1 << 63) - 1
 
 
 def append(connection: sqlite3.Connection, rows: Sequence[PastFields], before: Total, name: str) -> Total:
@@ -56,7 +57,7 @@ def append(connection: sqlite3.Connection, rows: Sequence[PastFields], before: T
     total = before.less(gone)
     (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
     for run in [[*earlier, *rows]] if earlier else _cut(rows):
-        last = run[-1][5]
+        last = run[-1][END]
         by_key = sorted(run, key=_KEY)  # The sort is stable, so the rows of one key stay in order.
         cells = [blocks.sealed(last, block) for block in blocks.cut(by_key, page_bytes)]
         for part in parts(cells):
@@ -69,7 +70,7 @@ def _cut(rows: Sequence[PastFields]) -> Iterator[Sequence[PastFields]]:
     first = 0
     while first < len(rows):
         last = min(first + RUN_ROWS_MAX, len(rows)) - 1
-        end = bisect_right(rows, rows[last][5], lo=last, key=_END)  # Never split an end revision across runs.
+        end = bisect_right(rows, rows[last][END], lo=last, key=_END)  # Never split an end revision across runs.
         yield rows[first:end]
         first = end
 
@@ -114,7 +115,7 @@ def find(connection: sqlite3.Connection, key: bytes, revision: int, name: str) -
         for cells in found:
             row = Block(cells, name).find(key, revision)
             if row is not None:
-                return row_of(row[:5])
+                return row_of(row[:END])
     return None
 
 
@@ -139,6 +140,39 @@ def count(connection: sqlite3.Connection, start: bytes, end: bytes | None, revis
     with _runs(connection, start, end, revision, name, descending=False) as runs:
         return sum(len(alive) for run in runs for _, alive in run)
 
+
+def changed(
+    connection: sqlite3.Connection,
+    start: bytes,
+    end: bytes | None,
+    after: int,
+    through: int,
+    cursor: PastCursor | None,
+    name: str,
+) -> tuple[list[PastFields], PastCursor | None]:
+    """Read one block, and return its versions in `[start, end)` that were written or ended in `(after, through]`.
+
+    Also return the cursor for the next call, or None if no block is left. The first call passes None. Flushes between
+    the calls only move versions to later runs, so a version may be returned twice but is never skipped. Raises
+    DamagedStore, sqlite3.Error.
+    """
+    cursor = cursor or (after + 1, start, 0)
+    cells = connection.execute(_NEXT_BLOCK, cursor).fetchone()
+    if cells is None:
+        return [], None
+    block, (run, key, end_revision) = Block(cells, name), cells[:3]
+    if key < start:  # This is the first block of another run.
+        return [], (run, start, 0)
+    is_key_done = block.last_mod_revision > through  # The key's remaining versions are newer still.
+    if end is not None and (key + b"\0" if is_key_done else key) >= end:
+        cursor = run + 1, start, 0
+    else:
+        cursor = run, key, _LAST_REVISION if is_key_done else end_revision
+    return block.changed(start, end, after, through), cursor
+
+
+_NEXT_BLOCK = f"""SELECT {COLUMNS} FROM past WHERE (run, key, end_revision) > (?, ?, ?)
+ORDER BY run, key, end_revision LIMIT 1"""
 
 _RUNS = """
 WITH RECURSIVE runs (run) AS (
@@ -192,7 +226,7 @@ def _opened(found: Iterable[Any], start: bytes, end: bytes | None, revision: int
 def _rows(run: _Run, *, descending: bool) -> Iterator[Row]:
     for block, alive in run:
         for place in reversed(alive) if descending else alive:
-            yield row_of(block.row(place)[:5])
+            yield row_of(block.row(place)[:END])
 
 
 def reclaim(connection: sqlite3.Connection, compact_revision: int, blocks_max: int, name: str) -> bool:

@@ -35,7 +35,7 @@ from ostraka_server.disk.store.schema import (
 from ostraka_server.disk.store.statements import reading, transaction
 from ostraka_server.disk.store.verification import verify
 from ostraka_server.overlay_merge import merge_overlay
-from ostraka_server.values import Delta, MachineState, Row, row_of
+from ostraka_server.values import Delta, MachineState, PastCursor, PastFields, Row, row_of
 
 _SIZES = "page_count", "freelist_count", "page_size"
 
@@ -143,6 +143,24 @@ class Store:
         ):
             ended_too = ((row[0], row if values else row_of((row[0], b"", *row[2:]))) for row in ended)
             yield merge_overlay(ended_too, current, descending=descending)
+
+    @contextmanager
+    def scan_written(
+        self, start: bytes, end: bytes | None, after: int, through: int
+    ) -> Iterator[Iterator[Sequence[Row]]]:
+        """Provide an iterator over batches of the rows in `[start, end)` that were written in `(after, through]`."""
+        where, bounds = _between(start, end)
+        written = f"{where} AND mod_revision > :after AND mod_revision <= :through"
+        bounds |= {"after": after, "through": through}
+        with translating_errors(self._name), self._current(written, bounds, values=True, descending=False) as batches:
+            yield batches
+
+    def past_changed(
+        self, start: bytes, end: bytes | None, after: int, through: int, cursor: PastCursor | None
+    ) -> tuple[Sequence[PastFields], PastCursor | None]:
+        """Return some old versions in `[start, end)` that were written or ended in `(after, through]`, and a cursor."""
+        with translating_errors(self._name):
+            return past.changed(self._reader, start, end, after, through, cursor, self._name)
 
     def count(self, start: bytes, end: bytes | None) -> tuple[int, int]:
         """Return the number of keys in `[start, end)`, and the last log slot that the store includes (or 0)."""

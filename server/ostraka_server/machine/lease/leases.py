@@ -64,17 +64,18 @@ class Lease:
 class Leases:
     """The table of one shard's leases, with their deadlines and attached keys. It is saved in checkpoints."""
 
-    def __init__(self, is_claimed: Callable[[int], bool]) -> None:
+    def __init__(self, is_claimed: Callable[[int], bool], attached: dict[bytes, int]) -> None:
         """Create an empty table of one shard's leases.
 
-        `is_claimed` returns whether an unfinished cross-shard transaction puts a key with the given lease.
+        `is_claimed` returns whether an unfinished cross-shard transaction puts a key with the given lease. `attached`
+        is an empty dictionary, which this object fills and from which the rows get their lease ids.
         """
         self._is_claimed = is_claimed
         self.time_ms = 0
         """The group time, which is the clock that expires leases, as of the last log entry that carried it."""
         self.generation = 0
         """The high bits of every fencing token that this shard issues. `locks.py` explains how tokens are composed."""
-        self.attached: dict[bytes, int] = {}
+        self.attached = attached
         """The lease of each key that has one."""
         self._table: dict[int, Lease] = {}
         self._order: list[tuple[int, int]] = []
@@ -197,15 +198,14 @@ class Leases:
         self._touched[lease.id] = None
         return lease.deadline_ms - self.time_ms
 
-    def end(self, lease: Lease) -> Iterable[bytes]:
-        """Remove a lease, and return its attached keys in sorted order."""
+    def end(self, lease: Lease) -> None:
+        """Remove a lease, and detach its keys."""
         del self._table[lease.id]
         self._drop_stale()
         self._touched[lease.id] = None
         for key in lease.keys:
             del self.attached[key]
             self._touched_keys[key] = None
-        return sorted(lease.keys)
 
     def attach(self, key: bytes, lease: Lease, size: int, spared: Container[int] = ()) -> None:
         """Attach a key to a lease. `spared` lists leases that must not end, because they are about to get a key."""

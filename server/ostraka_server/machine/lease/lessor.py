@@ -45,7 +45,7 @@ class Lessor:
 
         `claims` are the intents of cross-shard transactions. A lease does not end while one of them depends on it.
         """
-        self.leases = Leases(self._is_claimed)
+        self.leases = Leases(self._is_claimed, layers.leases)
         self.overdue = Overdue(self.leases)
         self.locks = Locks(self.leases)
         self.expired = 0
@@ -267,7 +267,8 @@ class Lessor:
 
     def _end(self, lease: Lease, revision: int, digest: StateDigest, *, lost: bool) -> int:
         """End a lease, delete its keys and pass its lock to the next waiter. Return the new revision."""
-        rows = [row for row in map(self._layers.get, self.leases.end(lease)) if row is not None]
+        rows = [row for row in map(self._layers.get, sorted(lease.keys)) if row is not None]
+        self.leases.end(lease)
         revision += bool(rows or lease.lock)
         digest.lease(lease.id, 0)
         if rows:

@@ -18,18 +18,22 @@ class History:
     def __init__(self) -> None:
         self.compact_revision = 0
         """The oldest readable revision, or 0 if the shard was never compacted."""
+        self.changes_after = 0
+        """The revision after which all changes are kept. Row versions that ended by this revision are garbage."""
         self._changed = False
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
         stored = records.get(_NAME)
         if stored is not None:
-            self.compact_revision = decoded(Compacted, stored).revision
+            record = decoded(Compacted, stored)
+            self.compact_revision, self.changes_after = record.revision, record.revision - record.keeps_changes
 
     def changed(self) -> Mapping[bytes, bytes | None]:
         if not self._changed:
             return {}
         self._changed = False
-        return {_NAME: Compacted(revision=self.compact_revision).SerializeToString()}
+        record = Compacted(revision=self.compact_revision, keeps_changes=self.changes_after < self.compact_revision)
+        return {_NAME: record.SerializeToString()}
 
     def check_read(self, revision: int, current: int) -> Rejected | None:
         """Return an error if a shard at revision `current` cannot be read at `revision`, or else None."""
@@ -37,13 +41,21 @@ class History:
             return _future(revision, current)
         return self._compacted(f"revision {revision} has been compacted") if revision < self.compact_revision else None
 
-    def compact(self, revision: int, current: int) -> Rejected | None:
-        """Discard the history before `revision`, or return an error. The rules are those of etcd."""
+    def check_changes(self, after: int) -> Rejected | None:
+        """Return an error if some of the changes after this revision have been discarded, or else None."""
+        is_kept = after >= self.changes_after
+        return None if is_kept else self._compacted(f"the changes after revision {after} have been compacted")
+
+    def compact(self, revision: int, current: int, *, keep_changes: bool) -> Rejected | None:
+        """Discard the history before `revision`, or return an error. The rules are those of etcd.
+
+        With `keep_changes`, the rows that `revision` itself replaced or deleted are kept, so a watch can start there.
+        """
         if revision > current:
             return _future(revision, current)
         if revision <= self.compact_revision:
             return self._compacted(f"the history before revision {revision} has already been compacted")
-        self.compact_revision, self._changed = revision, True
+        self.compact_revision, self.changes_after, self._changed = revision, revision - keep_changes, True
         return None
 
     def _compacted(self, what: str) -> Rejected:

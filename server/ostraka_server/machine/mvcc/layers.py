@@ -10,25 +10,47 @@ from ostraka_server.machine.mvcc.cache import Cache
 from ostraka_server.machine.mvcc.overlay import Overlay
 from ostraka_server.machine.mvcc.rows import UNKNOWN, Base, Unknown
 from ostraka_server.overlay_merge import merge_overlay
-from ostraka_server.values import Row
+from ostraka_server.values import PastFields, Row, row_of
 
 
 class Layers:
     """The rows of a shard, stored in layers: recent changes in memory, a cache, and the checkpoint on disk.
 
-    A read uses the topmost layer that has the key. Writes go to the layer of recent changes.
+    A read uses the topmost layer that has the key. Writes go to the layer of recent changes. Every row that this class
+    returns has its lease id, so a writer must read a key's previous row before it detaches the key from its lease.
     """
 
     def __init__(self, base: Base, cache: Cache) -> None:
         self._base = base
         self._cache = cache
-        self._active = Overlay()
+        self.leases: dict[bytes, int] = {}
+        """The lease of each current row that has one. `Leases` maintains it."""
+        self.written: list[Row] = []
+        """The rows that were put since `begin_entry`."""
+        self._active = Overlay(keeps_leases=False)
         self._flushing: Overlay | None = None
         self._flushing_slot = 0
 
     def rebase(self, base: Base) -> None:
         """Read rows from `base` from now on. It must have the same contents as the checkpoint that it replaces."""
         self._base = base
+
+    @property
+    def base(self) -> Base:
+        """The checkpoint."""
+        return self._base
+
+    def keep_leases(self) -> None:
+        """Let the rows that end from now on keep their lease ids."""
+        self._active.keeps_leases = True
+
+    def begin_entry(self) -> None:
+        """Start a new list of `written` rows."""
+        self.written = []
+
+    def ended_after(self, revision: int) -> Sequence[PastFields]:
+        """Return the rows that have ended after `revision`, which must not be older than the last `begin_flush`."""
+        return self._active.past(revision)
 
     @property
     def size_bytes(self) -> int:
@@ -48,24 +70,42 @@ class Layers:
             row = self._cache.get(key)
         if row is UNKNOWN:
             row = self._base.get(key)
+            if row is not None and key in self.leases:
+                row = row._replace(lease=self.leases[key])
             self._cache.put(key, row)
         return row
 
     def get_at(self, key: bytes, revision: int) -> Row | None:
         """The row of `key` as of `revision`, if it existed then."""
-        for overlay in self._overlays():
+        for overlay in self.overlays():
             row = overlay.at(key, revision)
             if row is not UNKNOWN:
                 return row
-        return self._base.get_at(key, revision)
+        stored = self._base.get_at(key, revision)
+        return stored and self._leased_if_current(stored)
+
+    def _leased_if_current(self, row: Row) -> Row:
+        """Add the lease id to a stored version of a row. Old versions are stored with theirs."""
+        current = self.get(row.key) if row.key in self.leases else None
+        return row._replace(lease=current.lease) if current and current.mod_revision == row.mod_revision else row
+
+    def leased(self, row: Row) -> Row:
+        """Add the lease id to a row that the checkpoint lists as current, even if a recent change has replaced it."""
+        for overlay in self.overlays():
+            if isinstance(found := overlay.at(row.key, row.mod_revision), Row):
+                return found
+        return row._replace(lease=self.leases[row.key]) if row.key in self.leases else row
 
     def put(self, row: Row, prev: Row | None) -> None:
         """Store a row. `prev` is the key's previous row, if it existed."""
         self._active.set(row.key, row, prev, row.mod_revision)
+        self.written.append(row)
 
     def put_many(self, keys: Sequence[bytes], values: Sequence[bytes], revision: int) -> list[Row]:
         """Put the keys in order, starting at `revision + 1`, and return their rows."""
-        return self._active.put_many(keys, values, revision, self._below)
+        rows = self._active.put_many(keys, values, revision, self._below)
+        self.written += rows
+        return rows
 
     def delete(self, row: Row, revision: int) -> None:
         """Delete an existing key. `row` must be its current row, including the value."""
@@ -90,13 +130,22 @@ class Layers:
         else:
             stored = self._base.scan_at(start, end, revision, values=values, descending=descending)
         with stored as found:
-            batches = found
-            for overlay in reversed(self._overlays()):
+            batches = self._with_leases(found, is_current=revision is None) if self.leases else found
+            for overlay in reversed(self.overlays()):
                 changes = overlay.scan(start, end, revision, descending=descending)
                 if not values:
                     changes = ((key, row and row._replace(value=b"")) for key, row in changes)
                 batches = merge_overlay(changes, batches, descending=descending)
             yield chain.from_iterable(batches)
+
+    def _with_leases(self, stored: Iterator[Sequence[Row]], *, is_current: bool) -> Iterator[Sequence[Row]]:
+        """Add the lease ids to batches of stored rows. A row that an overlay hides may get a wrong one."""
+        leases = self.leases
+        for batch in stored:
+            if is_current:
+                yield [row_of((*row[:5], leases[row[0]])) if row[0] in leases else row for row in batch]
+            else:
+                yield list(map(self._leased_if_current, batch))
 
     def count(self, start: bytes, end: bytes | None, revision: int | None = None) -> int:
         """Count the keys in `[start, end)` at `revision`, or in the current state."""
@@ -121,7 +170,8 @@ class Layers:
         Later changes go to a new layer.
         """
         assert self._flushing is None, "a flush is in progress"
-        self._flushing, self._flushing_slot, self._active = self._active, slot, Overlay()
+        self._flushing, self._flushing_slot = self._active, slot
+        self._active = Overlay(keeps_leases=self._active.keeps_leases)
         return self._flushing
 
     def end_flush(self) -> None:
@@ -130,7 +180,7 @@ class Layers:
         self._cache.absorb(self._flushing.rows, self._flushing.rows_bytes)
         self._flushing = None
 
-    def _overlays(self) -> Sequence[Overlay]:
+    def overlays(self) -> Sequence[Overlay]:
         """Return the non-empty layers of unflushed changes, topmost first."""
         return [each for each in (self._active, self._flushing) if each is not None and each.rows]
 

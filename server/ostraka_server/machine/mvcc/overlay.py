@@ -5,12 +5,11 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from typing import Final
 
 from sortedcontainers import SortedList
 
 from ostraka_server.machine.mvcc.rows import UNKNOWN, Unknown
-from ostraka_server.values import PastFields, Row, row_of
+from ostraka_server.values import END, MOD, PastFields, Row, row_of
 
 ROW_OVERHEAD_BYTES = 400
 """The estimated memory of one changed row in bytes, apart from its key and value: Python objects and container entries.
@@ -19,10 +18,6 @@ ROW_OVERHEAD_BYTES = 400
 PAST_OVERHEAD_BYTES = 300
 """The memory of a replaced row apart from its value. Its key is shared with the current row."""
 
-_MOD: Final = 3
-_END: Final = 5
-"""The indexes of two fields in the tuple for an old row version: the revisions that wrote it and that replaced it."""
-
 
 class Overlay:
     """A shard's recent changes that are not on disk yet: rows by key, with None marking a deleted key.
@@ -30,7 +25,9 @@ class Overlay:
     The sort order and the history index are built lazily by the reads that need them, so writes do not pay for them.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, keeps_leases: bool = True) -> None:
+        self.keeps_leases = keeps_leases
+        """Whether a row that ends keeps its lease id, which it does from feature level 10 on."""
         self.rows: dict[bytes, Row | None] = {}
         self.rows_bytes = 0
         """Estimated memory of `rows`."""
@@ -60,7 +57,7 @@ class Overlay:
         self.rows_bytes += size
         self.rows[key] = row
         if prev is not None:
-            self._past.append((*prev, revision))
+            self._past.append((*prev, revision) if self.keeps_leases else (*prev[:5], 0, revision))
             self._past_bytes += PAST_OVERHEAD_BYTES + len(prev[1])
 
     def put_many(
@@ -85,10 +82,10 @@ class Overlay:
             elif prev is not None:
                 rows_bytes -= len(prev[1])
             if prev is None:
-                row = row_of((key, value, revision, revision, 1))
+                row = row_of((key, value, revision, revision, 1, 0))
             else:
-                row = row_of((key, value, prev[2], revision, prev[4] + 1))
-                self._past.append((*prev, revision))
+                row = row_of((key, value, prev[2], revision, prev[4] + 1, 0))
+                self._past.append((*prev, revision) if self.keeps_leases else (*prev[:5], 0, revision))
                 past_bytes += PAST_OVERHEAD_BYTES + len(prev[1])
             known[key] = row
             put.append(row)
@@ -97,10 +94,17 @@ class Overlay:
         self._past_bytes += past_bytes
         return put
 
-    def past(self, compact_revision: int) -> Sequence[PastFields]:
-        """Return the old row versions that were replaced or deleted after `compact_revision`, oldest first."""
-        first = bisect_right(self._past, compact_revision, key=lambda past: past[_END])
+    def past(self, revision: int) -> Sequence[PastFields]:
+        """Return the old row versions that were replaced or deleted after `revision`, oldest first."""
+        first = bisect_right(self._past, revision, key=lambda past: past[END])
         return self._past[first:] if first else self._past
+
+    def versions(self, key: bytes, after: int, through: int) -> tuple[Row | None, Sequence[PastFields]]:
+        """Return the row and the old versions of `key` that were written or ended in `(after, through]`."""
+        row, ended = self.rows[key], self._ended(key)
+        first = bisect_right(ended, after, key=lambda past: past[END])
+        last = bisect_right(ended, through, key=lambda past: past[MOD])
+        return row if row is not None and after < row.mod_revision <= through else None, ended[first:last]
 
     def at(self, key: bytes, revision: int) -> Row | Unknown | None:
         """Return the row of `key` at `revision`, or None if the key did not exist then.
@@ -111,11 +115,11 @@ class Overlay:
         if row is UNKNOWN or (row is not None and row.mod_revision <= revision):
             return row
         ended = self._ended(key)
-        before = bisect_right(ended, revision, key=lambda past: past[_MOD])
+        before = bisect_right(ended, revision, key=lambda past: past[MOD])
         if not before:
             return UNKNOWN
         last = ended[before - 1]
-        return row_of(last[:_END]) if revision < last[_END] else None
+        return row_of(last[:END]) if revision < last[END] else None
 
     def scan(
         self, start: bytes, end: bytes | None, revision: int | None = None, *, descending: bool = False
@@ -127,8 +131,8 @@ class Overlay:
         """
         rows = self.rows
         if revision is None:
-            return ((key, rows[key]) for key in self._keys(start, end, descending))
-        known = ((key, self.at(key, revision)) for key in self._keys(start, end, descending))
+            return ((key, rows[key]) for key in self.keys(start, end, descending))
+        known = ((key, self.at(key, revision)) for key in self.keys(start, end, descending))
         return ((key, row) for key, row in known if row is not UNKNOWN)
 
     def added(self, start: bytes, end: bytes | None, revision: int | None = None) -> int:
@@ -137,7 +141,8 @@ class Overlay:
         new = self._new
         return sum((row is not None) - (key not in new) for key, row in self.scan(start, end, revision))
 
-    def _keys(self, start: bytes, end: bytes | None, descending: bool) -> Iterator[bytes]:
+    def keys(self, start: bytes, end: bytes | None, descending: bool = False) -> Iterator[bytes]:
+        """Return an iterator over the changed keys in `[start, end)`. A write invalidates it."""
         if self._unsorted:
             self._sorted.update(self._unsorted)
             self._unsorted.clear()

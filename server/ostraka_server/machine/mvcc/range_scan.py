@@ -88,6 +88,10 @@ class ScanBudget:
         """Subtract the cost of reading one row, which grows with its size, from the scan's budget."""
         self.left -= ROW_COST + (len(row[0]) + len(row[1]) >> _BYTES_COST_BITS)
 
+    def charge_rows(self, rows: int) -> None:
+        """Subtract the cost of reading `rows` short rows from the scan's budget."""
+        self.left -= rows * ROW_COST
+
     def charge_count(self, keys: int) -> None:
         """Subtract the cost of counting `keys` keys from the scan's budget."""
         self.left -= keys

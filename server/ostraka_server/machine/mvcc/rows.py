@@ -10,14 +10,14 @@ from contextlib import AbstractContextManager
 from enum import Enum
 from typing import Final, Protocol
 
-from ostraka_server.values import Row, row_of
+from ostraka_server.values import PastCursor, PastFields, Row, row_of
 
 
-def row_put(key: bytes, value: bytes, prev: Row | None, revision: int) -> Row:
+def row_put(key: bytes, value: bytes, prev: Row | None, revision: int, lease: int = 0) -> Row:
     """Return the row that a put at `revision` creates. `prev` is the key's previous row, if it existed."""
     if prev is None:
-        return row_of((key, value, revision, revision, 1))
-    return row_of((key, value, prev.create_revision, revision, prev.version + 1))
+        return row_of((key, value, revision, revision, 1, lease))
+    return row_of((key, value, prev.create_revision, revision, prev.version + 1, lease))
 
 
 class Unknown(Enum):
@@ -93,6 +93,19 @@ class Base(Protocol):
     def count_at(self, start: bytes, end: bytes | None, revision: int) -> tuple[int, int]:
         """Return the number of keys in `[start, end)` at `revision`, and the last log slot that the checkpoint
         includes.
+        """
+
+    def scan_written(
+        self, start: bytes, end: bytes | None, after: int, through: int
+    ) -> AbstractContextManager[Iterator[Sequence[Row]]]:
+        """Provide a lazy iterator over batches of the rows in a range that were written in `(after, through]`."""
+
+    def past_changed(
+        self, start: bytes, end: bytes | None, after: int, through: int, cursor: PastCursor | None
+    ) -> tuple[Sequence[PastFields], PastCursor | None]:
+        """Return some of the old versions in a range that were written or ended in `(after, through]`, in any order.
+
+        Pass None as the first cursor, and then the returned one until that is None. A version may be returned twice.
         """
 
     def records(self) -> Mapping[bytes, bytes]:

@@ -132,7 +132,7 @@ def apply_staged(writes: Iterable[Operation], workspace: Workspace, lessor: Less
             put, lease = write.leased_put.put, lessor.leases.get(write.leased_put.lease)
             if lease is not None:
                 workspace.leased.append((put, lease))
-                workspace.put(put.key, put.value)
+                workspace.put(put.key, put.value, lease.id)
             # The lease has expired, but the limit on expiries per entry has kept it from being postponed.
             elif (row := workspace.get(put.key)) is not None:
                 workspace.delete((row,))
@@ -204,8 +204,8 @@ class _Execution:
             raise _too_large()
         return self._read_result(request.revision, found)
 
-    def _put(self, request: PutRequest) -> PutResult:
-        prev = self._workspace.put(request.key, request.value)
+    def _put(self, request: PutRequest, lease: int = 0) -> PutResult:
+        prev = self._workspace.put(request.key, request.value, lease)
         if prev is None or not request.prev_kv:
             return PutResult(self._workspace.revision, None)
         self._spend(response_bytes(prev))
@@ -219,7 +219,7 @@ class _Execution:
         if isinstance(lease, Rejected):
             raise _Abort(lease)
         self._workspace.leased.append((request.put, lease))
-        return self._put(request.put)
+        return self._put(request.put, lease.id)
 
     def _delete(self, request: DeleteRequest) -> DeleteResult:
         found = rows_to_delete(self._workspace, request, self._deletes_left)

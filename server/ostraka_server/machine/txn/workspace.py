@@ -74,12 +74,12 @@ class Workspace(Rows):
     def milestone(self, start: bytes, end: bytes | None, keys: int) -> bytes | None:
         return self._below.milestone(start, end, keys)
 
-    def put(self, key: bytes, value: bytes) -> Row | None:
+    def put(self, key: bytes, value: bytes, lease: int = 0) -> Row | None:
         """Put a key, and return its previous row."""
         prev = self.get(key)
         if prev is None:
             self._new.add(key)
-        self._changes[key] = row = row_put(key, value, prev, self._begun + 1)
+        self._changes[key] = row = row_put(key, value, prev, self._begun + 1, lease)
         self.writes.append(Put(row, prev))
         return prev
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from math import ceil, inf
+from typing import Protocol
 
 from ostraka.clock import Clock
 from ostraka.v1.common_pb2 import BOUNDED
@@ -34,19 +35,35 @@ PAGES_MAX = 4
 """The number of long range scans that one group runs concurrently. Each of them holds one page of rows."""
 
 
-class Scan:
-    """The progress of one range read that runs in steps."""
+class Scan(Protocol):
+    """The progress of one read that runs in steps."""
+
+    call: Call
+    as_of: float
+    """The scanned state contains every write that was acknowledged before this time on the node's clock."""
+
+    @property
+    def may_block(self) -> bool:
+        """Whether the read must wait for conflicting cross-shard transactions before its next step."""
+
+    def step(self, machine: Machine, budget: ScanBudget, *, as_of: float, ballot_round: int) -> Reply | None:
+        """Examine rows within the budget, and return the reply once finished. `as_of` is for the current state."""
+
+    def reset(self) -> None:
+        """Discard the rows found so far. The next step starts again."""
+
+
+class RangeRead:
+    """The `Scan` of a range read."""
 
     def __init__(self, call: Call, replies: ReplyBuilder) -> None:
         self.call = call
         self.as_of = -inf
-        """The scanned state contains every write that was acknowledged before this time on the node's clock."""
         self._replies = replies
         self._scan: RangeScan | None = None
         self._revision = self._read_revision = 0
 
     def step(self, machine: Machine, budget: ScanBudget, *, as_of: float, ballot_round: int) -> Reply | None:
-        """Examine rows within the budget, and return the reply once finished. `as_of` is for the current state."""
         rows = self._rows(machine, as_of)
         if isinstance(rows, Rejected):
             return errors.rejected(rows)
@@ -59,12 +76,10 @@ class Scan:
         )
 
     @property
-    def has_started(self) -> bool:
-        """Whether the scan has chosen the revision that it reads."""
-        return self._scan is not None
+    def may_block(self) -> bool:
+        return self._scan is None  # It has not chosen its revision yet.
 
     def reset(self) -> None:
-        """Discard the rows found so far. The next step starts again."""
         self._scan = None
 
     def _rows(self, machine: Machine, as_of: float) -> Rows | Rejected:
@@ -122,12 +137,16 @@ class LocalReads:
             )
             call.respond(errors.future_revision(message))
         elif call.spec is RANGE and needs_scan(call.parsed.range):
-            self._new.add(call, Scan(call, self._replies))
+            self.add(RangeRead(call, self._replies))
             return False
         else:
             reply = self._replies.to_read(call, machine, self._replica.ballot.round)
             self._respond(call, reply, self._pending.as_of(machine.applied_slot))
         return True
+
+    def add(self, scan: Scan) -> None:
+        """Queue a scan for `step`."""
+        self._new.add(scan.call, scan)
 
     def step(self, machine: Machine) -> None:
         """Run one step for all new range scans and one for a long scan. Each iteration of the driver calls this."""
@@ -159,7 +178,7 @@ class LocalReads:
 
     def _step(self, scan: Scan, machine: Machine, budget: ScanBudget) -> bool:
         """Advance a scan within the budget. Return whether it has left its queue, with a reply or to wait elsewhere."""
-        if not scan.has_started and self._take_blocked(scan.call):
+        if scan.may_block and self._take_blocked(scan.call):
             return True
         as_of, ballot_round = self._pending.as_of(machine.applied_slot), self._replica.ballot.round
         reply = scan.step(machine, budget, as_of=as_of, ballot_round=ballot_round)

@@ -33,6 +33,12 @@ BACKOFF_DOUBLINGS = 4
 READER_S = 1.0
 """A follower counts as serving reads for this long after it has requested a read index."""
 
+WATCHED_INTERVAL_S = 1.0
+"""The interval at which a replica that serves watches requests a read index."""
+
+WATCHER_S = 2.5 * WATCHED_INTERVAL_S
+"""A follower counts as serving watches for this long after it has said so."""
+
 
 @dataclass(frozen=True, slots=True)
 class ReadIndexRequest:
@@ -40,6 +46,8 @@ class ReadIndexRequest:
 
     ballot: Ballot
     nonce: int
+    is_watched: bool = False
+    """Whether the follower serves watches, and therefore needs to learn of each decision immediately."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,6 +181,7 @@ class PendingReads:
         self._next_number = first_number
         self._requested_at: dict[int, float] = {}
         self._confirmed: dict[int, _Confirmed] = {}
+        self._number_for_watches = -1
         self._fresh = _Confirmed(0, -inf)
         """The most recently requested read index that has been applied."""
 
@@ -181,8 +190,17 @@ class PendingReads:
 
     @property
     def has_queued(self) -> bool:
-        """Whether reads are waiting for the next read index request."""
-        return self._calls.newest() == self._next_number  # The numbers ascend in the order of the queue.
+        """Whether reads or watches are waiting for the next read index request."""
+        # The numbers ascend in the order of the queue.
+        return self._next_number in (self._calls.newest(), self._number_for_watches)
+
+    def add_watches(self) -> None:
+        """Make the next read index request due even without a read, so that `as_of` advances."""
+        self._number_for_watches = self._next_number
+
+    def is_for_watches(self, number: int) -> bool:
+        """Return whether `add_watches` has asked for the read index request with this number."""
+        return number == self._number_for_watches
 
     def add(self, call: Call) -> None:
         """Queue a read for the next read index request."""
@@ -253,12 +271,14 @@ class ReadIndex:
         self._send = send
         self._outgoing = OutgoingRequest(2 * replica.config.heartbeat_s)
         self._incoming = IncomingRequests()
-        self._last_request_at: dict[ReplicaId, float] = {}
+        self._reads_until: dict[ReplicaId, float] = {}
+        self.watched_until = -inf
+        """The time until which some follower counts as serving watches."""
         self._decided: tuple[ReplicaId, ReadIndexResponse] | None = None
 
     def readers(self, now: float) -> Sequence[ReplicaId]:
-        """Return the followers that are serving reads."""
-        return [replica for replica, at in self._last_request_at.items() if now < at + READER_S]
+        """Return the followers that are serving reads or watches."""
+        return [replica for replica, until in self._reads_until.items() if now < until]
 
     @property
     def deadline(self) -> float:
@@ -298,7 +318,7 @@ class ReadIndex:
         if self.pending.has_queued and not self._outgoing.is_in_flight:
             nonce = self.pending.start_request(now)
             self._outgoing.start(nonce, leader, now)
-            self._send(leader, ReadIndexRequest(self._replica.ballot, nonce))
+            self._send(leader, ReadIndexRequest(self._replica.ballot, nonce, self.pending.is_for_watches(nonce)))
         return True
 
     def receive(self, sender: ReplicaId, message: ReadIndexMessage, now: float) -> bool:
@@ -306,7 +326,10 @@ class ReadIndex:
         if message.ballot.epoch != self._replica.epoch:
             return True
         if isinstance(message, ReadIndexRequest):
-            self._last_request_at[sender] = now
+            if message.is_watched:
+                self.watched_until = self._reads_until[sender] = now + WATCHER_S
+            elif self._reads_until.get(sender, -inf) < now + READER_S:
+                self._reads_until[sender] = now + READER_S
             leadership = self._replica.leadership
             slot = None if leadership is None else leadership.read_index_for(sender, message.ballot)
             if slot is None:

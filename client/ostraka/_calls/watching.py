@@ -1,0 +1,79 @@
+"""Sends the requests of one watch, and finds another node for it after a failure.
+
+Rule 1. Each part of a watch stays with one node, which then has the part's next changes in memory.
+Rule 2. After a failure, a request that does not wait finds the next node. A node that cannot serve the watch is
+therefore noticed within the client's timeout, and not only after a long poll.
+Rule 3. A watch that has started is retried for as long as the client is open. An outage is logged once.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from ostraka._calls.caller import Caller
+from ostraka.clock import Clock
+from ostraka.errors import Retryable
+from ostraka.v1.exchange_pb2 import Command, Reply
+
+LONG_POLL_S: Final = 40.0
+"""The timeout of a request that waits for changes. The node responds after 30 seconds at the latest."""
+
+RETRY_PAUSE_S: Final = 0.2
+
+_logger: Final = logging.getLogger("ostraka")
+
+
+class WatchSource:
+    """The `Source` of one watch's feed. `name` describes the watch in log messages."""
+
+    def __init__(self, caller: Caller, clock: Clock, timeout: float, name: str) -> None:
+        self._caller = caller
+        self._clock = clock
+        self._timeout = timeout
+        self._name = name
+        self._addresses: dict[bytes, str] = {}
+        """The node that serves each part, by the part's first key."""
+        self._failing: set[bytes] = set()
+
+    async def follow(self, command: Command) -> Reply:
+        key = command.changes.key
+        while True:
+            try:
+                reply = await (self._poll(command) if key else self.call(command))
+            except Retryable as error:
+                if not self._failing:
+                    _logger.warning("%s is interrupted, and will continue where it stopped: %s", self._name, error)
+                self._failing.add(key)
+                await self._caller.pause(self._clock.now() + RETRY_PAUSE_S)
+                continue
+            if reply is not None:
+                self._recovered(key)
+                return reply
+
+    async def call(self, command: Command) -> Reply:
+        data, timeout = command.SerializeToString(), self._timeout
+        if not (key := command.changes.key):
+            return await self._caller.read(data, command.range.key, timeout=timeout, is_small=False)
+        reply, self._addresses[key] = await self._caller.find_replica(data, key, timeout=timeout)
+        return reply
+
+    async def _poll(self, command: Command) -> Reply | None:
+        """Make one attempt of a `changes` request. Return None if it should be repeated."""
+        request = command.changes
+        key = request.key
+        if key not in self._addresses:
+            probe = Command(changes=request)
+            probe.changes.until, probe.changes.from_key = request.after, b""
+            await self.call(probe)
+            self._recovered(key)
+        reply = await self._caller.long_poll(self._addresses[key], command.SerializeToString(), key, LONG_POLL_S)
+        if reply is None:
+            self._addresses.pop(key, None)
+        return reply
+
+    def _recovered(self, key: bytes) -> None:
+        if key in self._failing:
+            self._failing.remove(key)
+            if not self._failing:
+                _logger.warning("%s has resumed", self._name)

@@ -1,0 +1,71 @@
+"""The progress of a watch: one revision for each part of its key range. This module does no I/O."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator
+from itertools import pairwise
+from typing import NamedTuple
+
+from ostraka.v1.common_pb2 import Position
+
+
+class Cursor(NamedTuple):
+    """An immutable position. The parts begin at `starts`, and the last one ends at `end`, where b"" means unbounded.
+
+    Parts are divided when shards split, and are never merged. Both halves of a shard continue its revisions, so a
+    revision stays valid for every piece of its part.
+    """
+
+    starts: tuple[bytes, ...]
+    revisions: tuple[int, ...]
+    end: bytes
+
+    @classmethod
+    def within(cls, position: Position, start: bytes, end: bytes) -> Cursor:
+        """Return the part of a position that covers the keys `[start, end)`. Raises ValueError if there is none."""
+        starts = tuple(part.start for part in position.parts)
+        whole = cls(starts, tuple(part.revision for part in position.parts), position.end)
+        if not starts or not all(whole.revisions) or any(a >= b for a, b in pairwise(starts)):
+            raise ValueError("the position is invalid: use one that a watch or a read has returned")
+        if start < starts[0] or (whole.end and not b"" < end <= whole.end):
+            raise ValueError(
+                "the position does not cover the watched keys: use one from a watch or a read of the same keys, or "
+                "the position of all keys"
+            )
+        return cls((start,), (0,), end).divided(starts)._with_revisions_of(whole)
+
+    def wire(self) -> Position:
+        """Return the cursor as a protobuf message."""
+        parts = [Position.Part(start=start, revision=revision) for start, _, revision in self.parts()]
+        return Position(parts=parts, end=self.end)
+
+    def parts(self) -> Iterator[tuple[bytes, bytes, int]]:
+        """Return the start, the end and the revision of each part, in key order."""
+        return zip(self.starts, (*self.starts[1:], self.end), self.revisions, strict=True)
+
+    def revision_of(self, key: bytes) -> int:
+        """Return the revision of the part that contains `key`."""
+        return self.revisions[bisect_right(self.starts, key) - 1]
+
+    def divided(self, keys: Iterable[bytes]) -> Cursor:
+        """Return the same position, with parts that also begin at those of `keys` that lie inside the range."""
+        inside = (key for key in keys if self.starts[0] < key and (not self.end or key < self.end))
+        return self._replace(starts=tuple(sorted({*self.starts, *inside})))._with_revisions_of(self)
+
+    def advanced(self, start: bytes, end: bytes, revision: int) -> Cursor:
+        """Return a cursor in which the keys `[start, end)` have reached at least `revision`."""
+        if len(self.starts) == 1 and (start, end) == (self.starts[0], self.end):  # This is the common case.
+            return Cursor(self.starts, (max(revision, self.revisions[0]),), end)
+        cursor = self.divided((start, end))
+        revisions = (
+            max(revision, own) if start <= key and (not end or key < end) else own for key, _, own in cursor.parts()
+        )
+        return cursor._replace(revisions=tuple(revisions))
+
+    def has_reached(self, other: Cursor) -> bool:
+        """Return whether no key is at a lower revision than in `other`, which must cover the same keys."""
+        return all(self.revision_of(key) >= other.revision_of(key) for key in (*self.starts, *other.starts))
+
+    def _with_revisions_of(self, other: Cursor) -> Cursor:
+        return self._replace(revisions=tuple(map(other.revision_of, self.starts)))

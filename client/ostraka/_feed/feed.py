@@ -1,0 +1,301 @@
+"""Follows the changes to a key range, with one loop of `changes` requests for each shard that the range overlaps.
+
+Rule 1. The feed needs no shard layout. A response says where its shard ends, and the feed then follows the remaining
+keys separately, from the same revision.
+Rule 2. A batch holds whole revisions of one shard. If a split interrupts a revision that takes several responses, both
+halves read that revision again.
+Rule 3. A part of the range has at most one batch that has not been taken, and sends no request meanwhile. A consumer
+that stops therefore costs the nodes nothing.
+Rule 4. Every request names its own position, so it can be repeated at any node without a gap or a duplicate.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from math import inf
+from typing import Any, Final, NamedTuple, Protocol
+
+from ostraka._feed.cursor import Cursor
+from ostraka.background import Background
+from ostraka.clock import Clock
+from ostraka.errors import Compacted
+from ostraka.v1.common_pb2 import SERIALIZABLE, ResponseHeader
+from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.kv_pb2 import RangeRequest
+from ostraka.v1.watch_pb2 import ChangesResponse, Event, WatchRequest
+
+INITIAL_PAGE_KEYS: Final = 2000
+_END_OF_KEYS: Final = b"\0"
+
+
+class Source(Protocol):
+    """Sends a feed's reads to the cluster. Both methods return a successful reply, or raise an OstrakaError."""
+
+    async def call(self, command: Command) -> Reply:
+        """Send a read for which the user is waiting, and fail if the cluster is unavailable."""
+
+    async def follow(self, command: Command) -> Reply:
+        """Send a read of a running watch, and keep trying during an outage."""
+
+
+class Batch(NamedTuple):
+    """The events of the keys `[start, end)` up to the revision `through`. It may be empty."""
+
+    start: bytes
+    end: bytes
+    events: Sequence[Event]
+    through: int
+
+
+class InitialPage(NamedTuple):
+    """Some of the keys that exist at the start of a watch, as puts. All pages precede all batches."""
+
+    events: Sequence[Event]
+    is_last: bool
+
+
+@dataclass(slots=True, eq=False)
+class _Part:
+    """A part of the key range that lies in one shard, as far as the feed knows."""
+
+    start: bytes
+    end: bytes
+    after: int
+    until: float = inf
+    goal: int = 0
+    """A revision that the part must report as soon as it has reached it, even without events."""
+    task: asyncio.Task[None] | None = None
+
+
+class Feed:
+    """Produces the batches of one watch. Call `start`, and then `wait` and `take` in turn, and finally `close`."""
+
+    def __init__(self, request: WatchRequest, source: Source, background: Background, clock: Clock) -> None:
+        """Create a feed. Raises ValueError if the options contradict each other, or a position is unsuitable."""
+        _check(request)
+        self._request = request
+        self._source = source
+        self._background = background
+        self._clock = clock
+        self._start = request.key
+        self._end = {b"": request.key + b"\0", _END_OF_KEYS: b""}.get(request.range_end, request.range_end)
+        self._after = Cursor.within(request.after, self._start, self._end) if request.HasField("after") else None
+        self._until = Cursor.within(request.until, self._start, self._end) if request.HasField("until") else None
+        self.cluster = 0
+        """The id of the cluster that has responded, or 0."""
+        self._parts: list[_Part] = []
+        self._ready: dict[_Part, Batch] = {}
+        self._page: InitialPage | None = None
+        self._page_task: asyncio.Task[None] | None = None
+        self._error: Exception | None = None
+        self._is_closed = False
+        self._changed = asyncio.Event()
+
+    async def start(self) -> Cursor:
+        """Determine and return the position at which the watch starts, and check that it can start there."""
+        request = self._request
+        origin = self._after or await self._at_revision(request.after_revision) or await self.current_position()
+        until = self._until or await self._at_revision(request.until_revision)
+        origin = origin.divided(until.starts if until else ())
+        self._parts = [
+            _Part(start, end, revision, until.revision_of(start) if until else inf)
+            for start, end, revision in origin.parts()
+        ]
+        for part in self._parts:  # The list grows if a part spans shards.
+            response = (await self._source.call(self._changes(part, part.after, until=part.after))).changes
+            self._check_cluster(response.header)
+            if response.end:
+                self._divide(part, response.end)
+        self._after = origin = origin.divided(part.start for part in self._parts)
+        if request.initial:
+            self._page_task = self._run(self._read_page, self._start)
+        else:
+            self._follow_all()
+        return origin
+
+    async def current_position(self) -> Cursor:
+        """Return a position that includes every write to the watched keys that has been acknowledged.
+
+        A linearizable read provides it, because such a read also waits for cross-shard transactions to be resolved.
+        """
+        response = (await self._source.call(self._count_nothing())).range
+        self._check_cluster(response.header)
+        if response.HasField("position"):
+            return Cursor.within(response.position, self._start, self._end)
+        return Cursor((self._start,), (response.read_revision,), self._end)
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the feed was closed, or has reached its end position and everything has been taken."""
+        if self._is_closed or self._ready or self._page_task or self._error:
+            return self._is_closed
+        return all(part.after >= part.until for part in self._parts)
+
+    async def wait(self, until: float = inf) -> None:
+        """Wait until `take` has a result or an error, the feed has ended, or the clock has reached `until`."""
+        if self._ready or self._page or self._error or self.has_ended:
+            return
+        self._changed.clear()
+        timer = None if until == inf else self._clock.call_at(until, self._changed.set)
+        try:
+            await self._changed.wait()
+        finally:
+            if timer is not None:
+                timer.cancel()
+
+    def take(self) -> Sequence[Batch | InitialPage]:
+        """Return what has arrived, and request more. Once all has been taken, raise the error that ended the feed."""
+        if (page := self._page) is not None:
+            self._page = self._page_task = None
+            if page.is_last:
+                self._follow_all()
+            else:
+                self._page_task = self._run(self._read_page, page.events[-1].kv.key + b"\0")
+            return (page,)
+        ready, self._ready = self._ready, {}
+        if not ready and self._error is not None:
+            raise self._error
+        for part, batch in ready.items():
+            if batch.events:
+                self._follow(part)
+        return list(ready.values())
+
+    def hurry(self, goal: Cursor) -> None:
+        """Produce batches up to `goal` without waiting for a change. The initial state must have been taken."""
+        for key in goal.starts:
+            for part in [each for each in self._parts if each.start < key and (not each.end or key < each.end)]:
+                self._follow(self._divide(part, key))
+                self._restart(part)
+        for part in self._parts:
+            was_waiting = part.goal <= part.after
+            part.goal = max(part.goal, goal.revision_of(part.start))
+            if was_waiting and part.goal > part.after:
+                self._restart(part)
+
+    def close(self) -> None:
+        """Withdraw all requests, and discard the batches that have not been taken."""
+        self._is_closed, self._ready, self._page, self._error = True, {}, None, None
+        self._stop()
+
+    # Starting
+
+    async def _at_revision(self, revision: int) -> Cursor | None:
+        """Return the position for a revision number, or None for 0. This fails if it is ambiguous across shards."""
+        if not revision:
+            return None
+        command = self._count_nothing()
+        command.range.revision = revision
+        with suppress(Compacted):  # The changes reach back one revision further than reads.
+            await self._source.call(command)
+        return Cursor((self._start,), (revision,), self._end)
+
+    def _count_nothing(self) -> Command:
+        key, range_end = self._request.key, self._request.range_end
+        return Command(range=RangeRequest(key=key, range_end=range_end, count_only=True, without_count=True))
+
+    async def _read_page(self, start: bytes) -> None:
+        assert self._after is not None, "`start` must have determined the position"
+        request = RangeRequest(key=start, range_end=self._request.range_end, position=self._after.wire())
+        request.limit, request.strength, request.without_count = INITIAL_PAGE_KEYS, SERIALIZABLE, True
+        response = (await self._source.follow(Command(range=request))).range
+        self._check_cluster(response.header)
+        self._page = InitialPage([Event(kv=kv) for kv in response.kvs], is_last=not response.more)
+        self._changed.set()
+
+    # Following
+
+    def _follow_all(self) -> None:
+        for part in self._parts:
+            self._follow(part)
+
+    def _follow(self, part: _Part) -> None:
+        part.task = self._run(self._poll, part) if part.after < part.until else None
+
+    def _restart(self, part: _Part) -> None:
+        """Replace the request that a part has in flight, if it has one."""
+        if part.task is not None and part.task.cancel():
+            self._follow(part)
+
+    async def _poll(self, part: _Part) -> None:
+        """Request a part's changes until there are events. A batch without events is replaced by the next one."""
+        while part.after < part.until:
+            events, through = await self._read_revisions(part)
+            part.after, self._ready[part] = through, Batch(part.start, part.end, events, through)
+            self._changed.set()
+            if events:
+                return
+
+    async def _read_revisions(self, part: _Part) -> tuple[Sequence[Event], int]:
+        """Return the next events of a part, in whole revisions, and the revision that they reach."""
+        until = part.goal if part.goal > part.after else 0 if part.until == inf else int(part.until)
+        response = await self._read(part, part.after, b"", until)
+        if response.end:
+            self._follow(self._divide(part, response.end))
+        events: Sequence[Event] = response.events
+        while response.next_key:
+            response = await self._read(part, response.through, response.next_key, until)
+            if response.end:
+                self._follow(self._divide(part, response.end))
+                return (), part.after
+            events = [*events, *response.events]
+        return events, response.through
+
+    async def _read(self, part: _Part, after: int, from_key: bytes, until: int) -> ChangesResponse:
+        command = self._changes(part, after, until=until)
+        command.changes.from_key, command.changes.continuing = from_key, True
+        response = (await self._source.follow(command)).changes
+        self._check_cluster(response.header)
+        return response
+
+    def _changes(self, part: _Part, after: int, *, until: int) -> Command:
+        command, options = Command(), self._request
+        request = command.changes
+        request.key, request.after, request.until = part.start, after, until
+        if options.range_end:
+            request.range_end = part.end or _END_OF_KEYS
+        if options.prev_kv or options.no_puts or options.no_deletes:
+            request.prev_kv, request.no_puts, request.no_deletes = options.prev_kv, options.no_puts, options.no_deletes
+        return command
+
+    def _divide(self, part: _Part, key: bytes) -> _Part:
+        """Move the keys from `key` on to a new part at the same revision, and return that part."""
+        self._parts.append(upper := _Part(key, part.end, part.after, part.until, part.goal))
+        part.end = key
+        return upper
+
+    def _check_cluster(self, header: ResponseHeader) -> None:
+        self.cluster = self.cluster or header.cluster
+        if header.cluster != self.cluster:
+            raise Compacted("another cluster has replaced the one that was watched, so the watch cannot continue")
+
+    def _run(self, step: Callable[[Any], Coroutine[Any, Any, None]], argument: object) -> asyncio.Task[None] | None:
+        """Run a step in the background, unless the feed has stopped. If it fails, the feed ends with its error."""
+
+        async def run() -> None:
+            try:
+                await step(argument)
+            except Exception as error:
+                self._error = error
+                self._stop()
+
+        return None if self._is_closed or self._error else self._background.start(run())
+
+    def _stop(self) -> None:
+        for task in (self._page_task, *(part.task for part in self._parts)):
+            if task is not None:
+                task.cancel()
+        self._changed.set()
+
+
+def _check(request: WatchRequest) -> None:
+    if not request.key:
+        raise ValueError("the key is empty: pass a key of at least one byte, or watch a prefix")
+    if request.range_end not in (b"", _END_OF_KEYS) and request.range_end <= request.key:
+        raise ValueError("the range to watch is empty: its end must sort after its first key")
+    if request.WhichOneof("stop") and not request.WhichOneof("start"):
+        raise ValueError("a watch with an end position needs a start position: pass `after` as well as `until`")
+    if request.no_puts and request.initial:
+        raise ValueError("the initial state is delivered as puts: do not filter out puts, or do not request that state")

@@ -1,0 +1,396 @@
+"""Watches for asyncio: iterating over the changes to keys, and calling a function for each of them."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+import logging
+import weakref
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Generator, Sequence
+from contextlib import suppress
+from math import inf
+from types import TracebackType
+from typing import Any, Final, Literal, Self
+
+from ostraka._calls.caller import Caller
+from ostraka._calls.watching import WatchSource
+from ostraka._codec import check_revision, key_or_range, key_value, prefix_end
+from ostraka._feed.cursor import Cursor
+from ostraka._feed.feed import Batch, Feed, InitialPage
+from ostraka.background import Background
+from ostraka.clock import Clock
+from ostraka.errors import ClientClosed
+from ostraka.position import Position
+from ostraka.v1 import watch_pb2
+from ostraka.v1.watch_pb2 import WatchRequest
+from ostraka.values import Event
+
+MISSING_ARGUMENTS: Final = 'on_change needs the keys to watch: write, for example, @client.on_change(prefix="flags/")'
+
+_logger: Final = logging.getLogger("ostraka")
+
+
+def watch_request(
+    key: bytes | str | None,
+    end: bytes | str | None,
+    prefix: bytes | str | None,
+    after: int | Position | None,
+    until: int | Position | None,
+    only: Literal["put", "delete"] | None,
+    *,
+    initial: bool,
+    prev_kv: bool,
+) -> WatchRequest:
+    """Convert the arguments of `Client.watch` to a request. Raises ValueError or TypeError."""
+    if callable(key):
+        raise TypeError(MISSING_ARGUMENTS)
+    if only not in (None, "put", "delete"):
+        raise ValueError(f'only must be "put", "delete" or None; got {only!r:.100}')
+    request = WatchRequest(initial=initial, prev_kv=prev_kv, no_puts=only == "delete", no_deletes=only == "put")
+    request.key, request.range_end = key_or_range(key, end, prefix)
+    for name, point in (("after", after), ("until", until)):
+        check_revision(name, point)
+        if isinstance(point, Position):
+            getattr(request, name).CopyFrom(point.wire)
+        elif isinstance(point, int) and not isinstance(point, bool):
+            setattr(request, f"{name}_revision", point)
+        elif point is not None:
+            raise TypeError(f"{name} must be a Position or a revision number; got {point!r:.100}")
+    return request
+
+
+def describe_keys(request: WatchRequest) -> str:
+    """Describe the keys that a request watches, for log messages."""
+    key, end = request.key, request.range_end
+    if not end:
+        return f"the key {key!r}"
+    if key == end == b"\0":
+        return "all keys"
+    return f"the prefix {key!r}" if end == prefix_end(key) else f"the keys from {key!r} to {end!r}"
+
+
+class Watching:
+    """What the watches and caches of one client share."""
+
+    def __init__(self, caller: Caller, clock: Clock) -> None:
+        self.caller = caller
+        self.clock = clock
+        self.background = Background()
+        """The tasks that send requests. They end when the client is closed."""
+        self.callbacks = Background()
+        """The tasks that run the user's functions. Nothing waits for them, because a function may close the client."""
+
+    def feed(self, request: WatchRequest, timeout: float, name: str) -> Feed:
+        """Create the feed of a watch. Raises ValueError."""
+        return Feed(request, WatchSource(self.caller, self.clock, timeout, name), self.background, self.clock)
+
+
+def close_when_dropped(owner: object, close: Callable[[], None]) -> None:
+    """Call `close` on the running event loop once `owner` has been garbage collected."""
+    loop = asyncio.get_running_loop()
+
+    def schedule() -> None:
+        with suppress(RuntimeError):  # The loop has been closed.
+            loop.call_soon_threadsafe(close)
+
+    weakref.finalize(owner, schedule).atexit = False
+
+
+class Delivery:
+    """The events that have arrived for a watch, and the position of those that were delivered. It does no I/O.
+
+    One thread may append to `batches` while another takes events.
+    """
+
+    def __init__(self, cursor: Cursor, *, initial: bool) -> None:
+        self.batches: deque[Batch | InitialPage] = deque()
+        self._cursor = cursor
+        self._has_position = not initial
+        self._current: tuple[Batch | InitialPage, deque[Event]] | None = None
+
+    @property
+    def position(self) -> Position | None:
+        """The position up to which every event has been taken, or None during the initial state."""
+        if not self._has_position:
+            return None
+        cursor, current = self._cursor, self._current
+        if current is not None and isinstance(batch := current[0], Batch):
+            with suppress(IndexError):
+                cursor = cursor.advanced(batch.start, batch.end, current[1][0].revision - 1)
+        return Position(cursor.wire())
+
+    def take(self) -> Event | None:
+        """Remove and return the next event, or None if none has arrived."""
+        while self._current is None:
+            if not self.batches:
+                return None
+            batch = self.batches.popleft()
+            if batch.events:
+                self._current = batch, _events_of(batch)
+            else:
+                self._finish(batch)
+        batch, events = self._current
+        event = events.popleft()
+        if not events:
+            self._finish(batch)
+        return event
+
+    def take_revision(self) -> list[Event]:
+        """Remove and return the events of the next revision, or the next page of the initial state."""
+        if (first := self.take()) is None:
+            return []
+        taken = [first]
+        while self._current is not None and (first.initial or self._current[1][0].revision == first.revision):
+            taken.append(self.take() or first)
+        return taken
+
+    def _finish(self, batch: Batch | InitialPage) -> None:
+        if isinstance(batch, Batch):
+            self._cursor = self._cursor.advanced(batch.start, batch.end, batch.through)
+        else:
+            self._has_position = batch.is_last
+        self._current = None
+
+
+def _events_of(batch: Batch | InitialPage) -> deque[Event]:
+    initial, events = isinstance(batch, InitialPage), deque[Event]()
+    for event in batch.events:
+        kv, prev = event.kv, key_value(event.prev_kv) if event.HasField("prev_kv") else None
+        kind = "delete" if event.kind == watch_pb2.Event.DELETE else "put"
+        fields = kind, kv.key, kv.value, kv.mod_revision, kv.create_revision, kv.version, kv.lease, prev, initial
+        events.append(tuple.__new__(Event, fields))
+    return events
+
+
+def seconds_to_wait(timeout: float | None) -> float:
+    """Validate the time limit of a wait for events. Raises ValueError."""
+    if timeout is not None and not timeout >= 0:
+        raise ValueError(f"timeout must be 0 or more seconds, or None to wait indefinitely; got {timeout}")
+    return inf if timeout is None else timeout
+
+
+class Watch(AsyncIterator[Event]):
+    """An iterator over the changes to a key or a key range. Get one from `Client.watch`.
+
+    The iteration waits for the next event, also during an outage, and ends when the watch is closed or reaches its end
+    position. Only one task at a time may take events, but any may close the watch. Cancelling a wait loses no event.
+
+    The watch starts when you enter its block, await it, or first wait for an event. It is closed at the end of the
+    block, or when nothing references it any more.
+
+    Example:
+        async with client.watch(prefix="orders/", after=saved) as watch:
+            async for event in watch:
+                handle(event)
+                saved = watch.position
+    """
+
+    def __init__(self, watching: Watching, request: WatchRequest, timeout: float) -> None:
+        """Create a watch. Applications use `Client.watch` instead."""
+        self._watching = watching
+        self._is_initial = request.initial
+        self._name = f"the watch of {describe_keys(request)}"
+        self._feed = watching.feed(request, timeout, self._name)
+        self._delivery: Delivery | None = None
+        self._is_closed = False
+
+    def __repr__(self) -> str:
+        return f"<ostraka.Watch: {self._name}>"
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        return self.__aenter__().__await__()
+
+    async def __aenter__(self) -> Self:
+        await self._start()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.close()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Event:
+        if (event := await self.poll()) is None:
+            raise StopAsyncIteration
+        return event
+
+    @property
+    def position(self) -> Position | None:
+        """The position up to which every event has been delivered. Pass it as `after` to resume from there.
+
+        It passes a revision only with the last event of that revision, so a watch that resumes from the middle of a
+        revision delivers the whole revision again. It is None until the watch has started and has delivered its initial
+        state.
+        """
+        return None if self._delivery is None else self._delivery.position
+
+    @property
+    def closed(self) -> bool:
+        """Whether the watch was closed, or has delivered everything up to its end position."""
+        return self._is_closed
+
+    async def poll(self, timeout: float | None = None) -> Event | None:
+        """Wait for the next event.
+
+        Args:
+            timeout: The longest wait in seconds. By default there is no limit.
+
+        Returns:
+            The event, or None if none arrived in time or the watch is `closed`.
+
+        Raises:
+            Compacted: The cluster no longer keeps the changes after the watch's position.
+            ClientClosed: The client was closed.
+        """
+        if (event := self._take()) is not None:
+            return event
+        until = self._watching.clock.now() + seconds_to_wait(timeout)
+        while await self._receive(until) and (event := self._take()) is None:
+            pass
+        return event
+
+    async def poll_revision(self, timeout: float | None = None) -> Sequence[Event]:
+        """Wait for the next revision, and return all of its events. The argument and exceptions are those of `poll`.
+
+        Use this to apply a transaction's or a range delete's changes in one shard together. The initial state is
+        returned in pages instead.
+
+        Returns:
+            The events in key order. There are none if none arrived in time or the watch is `closed`.
+        """
+        until = self._watching.clock.now() + seconds_to_wait(timeout)
+        while not (events := self._take_revision()) and await self._receive(until):
+            pass
+        return events
+
+    async def events(self, timeout: float | None = None) -> AsyncIterator[Event]:
+        """Iterate over the events until none has arrived for `timeout` seconds. The watch then stays open."""
+        while (event := await self.poll(timeout)) is not None:
+            yield event
+
+    async def close(self) -> None:
+        """Stop the watch, and end the iteration. `position` stays valid. Closing a closed watch has no effect."""
+        self._is_closed = True
+        self._feed.close()
+
+    async def _start(self) -> Delivery:
+        if self._delivery is None:
+            self._delivery = Delivery(await self._feed.start(), initial=self._is_initial)
+            close_when_dropped(self, self._feed.close)
+        return self._delivery
+
+    def _take(self) -> Event | None:
+        return None if self._is_closed or self._delivery is None else self._delivery.take()
+
+    def _take_revision(self) -> list[Event]:
+        return [] if self._is_closed or self._delivery is None else self._delivery.take_revision()
+
+    async def _receive(self, until: float) -> bool:
+        """Wait for more batches, once all events have been taken. Return False after a timeout or at the end."""
+        if self._is_closed:
+            return False
+        delivery, feed = self._delivery or await self._start(), self._feed
+        await feed.wait(until)
+        delivery.batches += (batches := feed.take())
+        self._is_closed |= not batches and feed.has_ended
+        return bool(batches)
+
+
+class BaseSubscription:
+    """The part of a subscription that asyncio and threads have in common."""
+
+    def __init__(
+        self, name: str, function: Callable[[Event], object], on_error: Callable[[Exception], object] | None
+    ) -> None:
+        if not callable(function):
+            raise TypeError(f"on_change must decorate a function that takes an event; got {function!r:.100}")
+        functools.update_wrapper(self, function, updated=())
+        self.error: Exception | None = None
+        """The error that has ended the subscription, such as `Compacted`, or None."""
+        self._name = name
+        self._function = function
+        self._on_error = on_error
+
+    def __call__(self, event: Event) -> object:
+        """Call the decorated function directly."""
+        return self._function(event)
+
+    def _log_callback_failure(self, cause: object) -> None:
+        _logger.exception("the callback of %s raised an exception for %.200r", self._name, cause)
+
+    def _record_failure(self, error: Exception) -> None:
+        self.error = error
+        _logger.error("%s has ended, and its callback is no longer called: %s", self._name, error)
+
+
+class Subscription(BaseSubscription):
+    """Calls a function with each event of a watch, in a task. `Client.on_change` creates one.
+
+    The function may be a coroutine function. The subscription runs until it or its client is closed, even if nothing
+    references it. It starts in the background; await `started` before you make a change that it must see.
+    """
+
+    def __init__(
+        self, watch: Watch, function: Callable[[Event], object], on_error: Callable[[Exception], object] | None
+    ) -> None:
+        """Start a subscription. Applications use `Client.on_change` instead."""
+        super().__init__(watch._name, function, on_error)
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            raise RuntimeError(
+                "the asyncio client's on_change needs a running event loop: use it in a coroutine"
+            ) from None
+        self._watch = watch
+        self._has_started = asyncio.Event()
+        self._task = watch._watching.callbacks.start(self._run())
+
+    @property
+    def position(self) -> Position | None:
+        """The position of the watch, including the event with which the function is being called."""
+        return self._watch.position
+
+    async def started(self) -> None:
+        """Wait until the watch has started. Raises the exceptions of `Client.watch`."""
+        await self._has_started.wait()
+        if self.error is not None:
+            raise self.error
+
+    async def wait(self) -> None:
+        """Wait until the subscription has ended, and raise its `error` if it has one."""
+        await asyncio.wait((self._task,))
+        if self.error is not None:
+            raise self.error
+
+    async def close(self) -> None:
+        """Stop calling the function, and wait for a call that is in progress, unless that call is the caller."""
+        await self._watch.close()
+        if self._task is not asyncio.current_task():
+            await asyncio.wait((self._task,))
+
+    async def _run(self) -> None:
+        try:
+            async with self._watch as watch:
+                self._has_started.set()
+                async for event in watch:
+                    await self._call(self._function, event)
+        except ClientClosed:
+            pass
+        except Exception as error:
+            self._record_failure(error)
+            if self._on_error is not None:
+                await self._call(self._on_error, error)
+        finally:
+            self._has_started.set()
+
+    async def _call(self, function: Callable[[Any], object], argument: object) -> None:
+        try:
+            if inspect.isawaitable(result := function(argument)):
+                await result
+        except Exception:
+            self._log_callback_failure(argument)

@@ -1,0 +1,115 @@
+"""The Watch service, which runs the SDK's watch loop on the node and streams its events to the client."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator, Sequence
+from functools import partial
+from typing import Any
+
+from ostraka._feed.cursor import Cursor
+from ostraka._feed.feed import Batch, Feed, InitialPage
+from ostraka.background import Background
+from ostraka.clock import Clock
+from ostraka.errors import OstrakaError, from_wire
+from ostraka.v1.exchange_pb2 import Command, Error, Reply
+from ostraka.v1.watch_pb2 import Event, WatchRequest, WatchResponse
+from ostraka.v1.watch_pb2_grpc import WatchServicer
+from ostraka_server.api.grpc.context import abort
+from ostraka_server.calls import errors
+from ostraka_server.calls.call import await_reply
+from ostraka_server.calls.conditions import is_transient
+from ostraka_server.config import Limits
+from ostraka_server.gateway.gateway import Gateway
+
+RETRY_PAUSE_S = 0.1
+
+
+class WatchService(WatchServicer):
+    """Implements `ostraka.v1.Watch`, the gRPC service that streams the changes to keys."""
+
+    def __init__(self, gateway: Gateway, limits: Limits, clock: Clock) -> None:
+        self._gateway = gateway
+        self._limits = limits
+        self._clock = clock
+
+    async def Watch(self, request: WatchRequest, context: Any) -> AsyncIterator[WatchResponse]:
+        source = _GatewaySource(self._gateway, self._limits, self._clock)
+        try:
+            feed = Feed(request, source, Background(), self._clock)
+        except ValueError as problem:
+            await abort(context, errors.invalid(str(problem)).error)
+        context.add_done_callback(lambda _: feed.close())  # gRPC does not close the generator of a cancelled RPC.
+        try:
+            cursor = await feed.start()
+            if not request.initial:
+                yield WatchResponse(position=cursor.wire())
+            while not feed.has_ended:
+                await feed.wait()
+                for batch in feed.take():
+                    if isinstance(batch, Batch):
+                        cursor = cursor.advanced(batch.start, batch.end, batch.through)
+                    for response in _responses(batch, cursor, self._limits.range_response_bytes_max):
+                        yield response
+        except OstrakaError as failure:
+            await abort(context, source.errors[failure])
+        finally:
+            feed.close()
+
+
+class _GatewaySource:
+    """Sends the requests of one watch through this node's gateway.
+
+    A request is retried for `default_timeout_ms`, which outlasts an election. After that, this node may be cut off, so
+    the stream ends and its client can resume on another node.
+    """
+
+    def __init__(self, gateway: Gateway, limits: Limits, clock: Clock) -> None:
+        self.errors: dict[OstrakaError, Error] = {}
+        """The error reply behind each exception that was raised."""
+        self._gateway = gateway
+        self._limits = limits
+        self._clock = clock
+
+    async def call(self, command: Command) -> Reply:
+        return await self._send(command, self._limits.default_timeout_ms)
+
+    async def follow(self, command: Command) -> Reply:
+        return await self._send(command, self._limits.timeout_ms_max)
+
+    async def _send(self, command: Command, timeout_ms: int) -> Reply:
+        submit = partial(self._gateway.submit, command.SerializeToString(), timeout_ms, prefers_other_node=True)
+        retry_s, failing_since = self._limits.default_timeout_ms / 1000, 0.0
+        while True:
+            sent_at = self._clock.now()
+            if not (reply := await await_reply(submit)).HasField("error"):
+                return reply
+            now = self._clock.now()
+            if not failing_since or now - sent_at > retry_s:  # A request that has waited this long had been accepted.
+                failing_since = now
+            if not is_transient(reply) or now >= failing_since + retry_s:
+                self.errors[failure := from_wire(reply.error, write=False, origin="this node")] = reply.error
+                raise failure
+            await self._clock.sleep(RETRY_PAUSE_S)
+
+
+def _responses(batch: Batch | InitialPage, cursor: Cursor, bytes_max: int) -> Iterator[WatchResponse]:
+    """Yield the responses for a batch, after which the watch is at `cursor`."""
+    if isinstance(batch, InitialPage):
+        yield WatchResponse(events=batch.events, initial=True, position=cursor.wire() if batch.is_last else None)
+        return
+    *fragments, last = _divide(batch.events, bytes_max)
+    for events in fragments:
+        yield WatchResponse(events=events, fragment=True)
+    yield WatchResponse(events=last, position=cursor.wire())
+
+
+def _divide(events: Sequence[Event], bytes_max: int) -> Iterator[Sequence[Event]]:
+    """Divide events into one or more lists that fit in a response."""
+    part, size = list[Event](), 0
+    for event in events:
+        size += (event_bytes := event.ByteSize())
+        if size > bytes_max and part:
+            yield part
+            part, size = [], event_bytes
+        part.append(event)
+    yield part

@@ -1,0 +1,43 @@
+"""Converts `changes` requests to queries of a shard's history, and the resulting changes to events."""
+
+from __future__ import annotations
+
+from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse, Event
+from ostraka_server.commands.bounds import key_bounds
+from ostraka_server.commands.result_codec import fill_row
+from ostraka_server.machine import ChangePage, ChangeQuery, Machine
+from ostraka_server.values import END, row_of
+
+
+def query_of(request: ChangesRequest, machine: Machine) -> ChangeQuery:
+    """Return the query for the part of a request that lies within the shard and its current revision."""
+    start, end = key_bounds(request.key, request.range_end)
+    shard_end = machine.key_range.end
+    is_clipped = bool(shard_end) and (end is None or end > shard_end)
+    return ChangeQuery(
+        start,
+        shard_end if is_clipped else end,
+        request.after,
+        request.until or machine.revision,
+        request.from_key,
+        not request.no_puts,
+        not request.no_deletes,
+        request.prev_kv,
+        is_clipped,
+    )
+
+
+def fill_changes(response: ChangesResponse, query: ChangeQuery, page: ChangePage) -> None:
+    """Copy a page of changes into its response."""
+    response.through, response.next_key = page.through, page.next_key
+    if query.is_clipped:
+        response.end = query.end or b""
+    add, with_prev = response.events.add, query.prev
+    for revision, key, row, past in page.changes:
+        event = add()
+        if row is None:
+            event.kind, event.kv.key, event.kv.mod_revision = Event.DELETE, key, revision
+        else:
+            fill_row(event.kv, row)
+        if with_prev and past is not None:
+            fill_row(event.prev_kv, row_of(past[:END]))

@@ -1,0 +1,87 @@
+"""An index of key ranges that finds the ranges that contain a key, at a cost that hardly depends on their number.
+
+A single key is looked up directly. Any other range is filed under the longest prefix that all of its keys share. A
+lookup tries each prefix length that is in use, and tests only the ranges under the key's own prefixes. At most 256
+disjoint ranges can share a prefix, because each of them has to contain keys that differ in the next byte.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import Generic, TypeVar
+
+from ostraka_server.commands.bounds import after_prefix
+from ostraka_server.machine import KeyChange
+
+Range = tuple[bytes, bytes | None]
+"""The keys `[start, end)`, where an end of None means unbounded."""
+
+T = TypeVar("T")
+
+
+class RangeIndex(Generic[T]):
+    """Holds items, each with a key range. Items with equal ranges are matched together."""
+
+    def __init__(self) -> None:
+        self._items: dict[Range, dict[T, None]] = {}
+        self._singles: dict[bytes, Range] = {}
+        self._by_prefix: dict[bytes, dict[Range, None]] = {}
+        self._lengths: Counter[int] = Counter()
+        """The number of ranges under the prefixes of each length."""
+
+    def add(self, keys: Range, item: T) -> None:
+        """Add an item."""
+        if keys not in self._items:
+            self._items[keys] = {}
+            if _is_single(keys):
+                self._singles[keys[0]] = keys
+            else:
+                self._by_prefix.setdefault(prefix := _shared_prefix(keys), {})[keys] = None
+                self._lengths[len(prefix)] += 1
+        self._items[keys][item] = None
+
+    def remove(self, keys: Range, item: T) -> None:
+        """Remove an item that was added with this range."""
+        del self._items[keys][item]
+        if self._items[keys]:
+            return
+        del self._items[keys]
+        if _is_single(keys):
+            del self._singles[keys[0]]
+            return
+        prefix = _shared_prefix(keys)
+        del self._by_prefix[prefix][keys]
+        if not self._by_prefix[prefix]:
+            del self._by_prefix[prefix]
+        self._lengths[len(prefix)] -= 1
+        if not self._lengths[len(prefix)]:
+            del self._lengths[len(prefix)]
+
+    def match(self, changes: Iterable[KeyChange]) -> list[tuple[list[T], list[KeyChange]]]:
+        """Return the items and the changes of each range that contains some of the changed keys."""
+        matched: dict[Range, list[KeyChange]] = {}
+        singles, by_prefix, lengths = self._singles, self._by_prefix, self._lengths
+        for change in changes:
+            key = change[1]
+            if key in singles:
+                matched.setdefault(singles[key], []).append(change)
+            for length in lengths:
+                if length <= len(key):
+                    for keys in by_prefix.get(key[:length], ()):
+                        if keys[0] <= key and (keys[1] is None or key < keys[1]):
+                            matched.setdefault(keys, []).append(change)
+        return [(list(self._items[keys]), found) for keys, found in matched.items()]
+
+
+def _is_single(keys: Range) -> bool:
+    return keys[1] == keys[0] + b"\0"
+
+
+def _shared_prefix(keys: Range) -> bytes:
+    """Return a prefix that every key of the range has."""
+    start, end = keys
+    if end is None:
+        return b""
+    length = next((index for index, (a, b) in enumerate(zip(start, end, strict=False)) if a != b), len(start))
+    return start[: length + 1] if end == after_prefix(start[: length + 1]) else start[:length]

@@ -1,0 +1,50 @@
+"""Serves a request for changes that are no longer in memory, by scanning the shard's history in steps."""
+
+from __future__ import annotations
+
+from math import inf
+
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.calls import errors
+from ostraka_server.calls.call import Call
+from ostraka_server.calls.change_responses import query_of
+from ostraka_server.calls.responses import ReplyBuilder
+from ostraka_server.machine import ChangeQuery, ChangeScan, Machine, ScanBudget
+from ostraka_server.shard.status import GroupStats
+
+
+class Replay:
+    """The progress of one such request. `LocalReads` schedules it together with the scans of range reads."""
+
+    def __init__(self, call: Call, replies: ReplyBuilder, stats: GroupStats) -> None:
+        self.call = call
+        self.as_of = -inf
+        self._replies = replies
+        self._stats = stats
+        self._started: tuple[Machine, ChangeQuery, ChangeScan] | None = None
+
+    @property
+    def may_block(self) -> bool:
+        """Whether the request must first wait for cross-shard transactions. Reading the history never does."""
+        return False
+
+    def reset(self) -> None:
+        """Discard the changes found so far. The next step starts again."""
+        self._started = None
+
+    def step(self, machine: Machine, budget: ScanBudget, *, as_of: float, ballot_round: int) -> Reply | None:
+        """Examine rows within the budget, and return the reply once finished."""
+        request = self.call.parsed.changes
+        if (rejected := machine.check_changes(request.after)) is not None:
+            return errors.rejected(rejected)
+        if self._started is None or self._started[0] is not machine:  # A snapshot may have replaced the machine.
+            if max(request.after, request.until) > machine.revision:
+                return errors.no_read_index()  # That snapshot is older than the state that the replica had lost.
+            query = query_of(request, machine)
+            self._started = machine, query, self._replies.scan_changes(query, machine)
+        _, query, scan = self._started
+        if (page := scan.advance(budget)) is None:
+            return None
+        self._stats.watch_events += len(page.changes)
+        self._stats.watch_replays += 1
+        return self._replies.to_changes(query, page, machine.revision, ballot_round)

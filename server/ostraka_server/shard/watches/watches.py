@@ -1,0 +1,202 @@
+"""Serves the `changes` requests of one replica: from recent changes in memory, or by holding them until a key changes.
+
+DESIGN.md has the invariants.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from math import inf
+
+from ostraka.clock import Clock
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.calls import errors
+from ostraka_server.calls.call import Call
+from ostraka_server.calls.change_responses import query_of
+from ostraka_server.calls.deadlines import DeadlineQueue
+from ostraka_server.calls.responses import ReplyBuilder
+from ostraka_server.machine import ChangePage, ChangeQuery, KeyChange
+from ostraka_server.paxos import Replica
+from ostraka_server.shard.applier import Applier
+from ostraka_server.shard.reads.read_index import WATCHED_INTERVAL_S, PendingReads
+from ostraka_server.shard.watches.buffer import ChangeBuffer, ChangeBuffers
+from ostraka_server.shard.watches.index import RangeIndex
+
+WAIT_S_MAX = 30.0
+"""The longest time for which a request waits for a change. It then gets a response without events."""
+
+STALE_S = 2.5
+"""A replica holds no request if it has not confirmed for this long that its state is current."""
+
+UNWATCHED_S = 60.0
+"""A replica stops buffering its changes when it has had no request for this long."""
+
+
+class Watches:
+    """The waiting `changes` requests and the change buffer of one replica. It is inactive until the first request."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        applier: Applier,
+        reads: PendingReads,
+        replies: ReplyBuilder,
+        buffers: ChangeBuffers,
+        clock: Clock,
+        confirm: Callable[[], None],
+    ) -> None:
+        """Create the component.
+
+        Args:
+            reads: Reports how recent the state is.
+            confirm: Requests a read index, and asks the leader to announce its decisions without delay.
+        """
+        self._replica = replica
+        self._applier = applier
+        self._reads = reads
+        self._replies = replies
+        self._buffers = buffers
+        self._clock = clock
+        self._confirm = confirm
+        self._buffer: ChangeBuffer | None = None
+        self._waiting = DeadlineQueue[ChangeQuery](clock, self._report_progress, self._unindex)
+        self._index = RangeIndex[Call]()
+        self._queries: dict[Call, ChangeQuery] = {}
+        self._compact_revision = 0
+        self._requested_at = -inf
+        self._has_timer = False
+        self._last_reply: tuple[bytes, Reply] | None = None
+        """The last request that got events from the buffer, and its reply, for the identical requests that follow."""
+
+    @property
+    def buffered_bytes(self) -> int:
+        """The estimated memory of the buffered changes."""
+        return 0 if self._buffer is None else self._buffer.size_bytes
+
+    def can_serve(self, call: Call) -> bool:
+        """Return whether a request can be served without first obtaining a read index."""
+        request = call.parsed.changes
+        return max(request.after, request.until) <= self._applier.machine.revision and self._is_current()
+
+    def serve(self, call: Call) -> bool:
+        """Reply to a request or hold it. Return False if its changes have to be replayed from the history."""
+        request, machine, buffer = call.parsed.changes, self._applier.machine, self._activate()
+        if self._last_reply is not None and self._last_reply[0] == call.command:
+            self._respond(call, self._last_reply[1])
+        elif (named := max(request.after, request.until)) > machine.revision:
+            why = f"revision {named} does not exist yet: the shard is at revision {machine.revision}"
+            call.respond(errors.future_revision(f"{why}, so use a revision or position that this shard has returned"))
+        elif not request.continuing and (rejected := machine.check_changes(request.after)) is not None:
+            call.respond(errors.rejected(rejected))
+        elif (query := query_of(request, machine)).after < min(buffer.after, query.through):
+            return False
+        else:
+            self._serve_buffered(call, query, self._replies.page_of(buffer.select(query), query))
+        return True
+
+    def on_applied(self) -> None:
+        """Buffer the changes of the entry that was just applied, and reply to the requests that wait for them."""
+        if (buffer := self._buffer) is None:
+            return
+        machine = self._applier.machine
+        self._last_reply = None
+        if machine.revision != buffer.through:
+            changes = machine.last_changes()
+            self._buffers.append(buffer, changes, machine.revision)
+            if self._waiting:
+                for calls, matching in self._index.match(changes):
+                    self._wake(calls, matching)
+        if machine.compact_revision != self._compact_revision:
+            self._compact_revision = machine.compact_revision
+            self._release(call for call, query in self._waiting.items() if self._is_near_compaction(query))
+        if machine.key_range.was_split_at(machine.applied_slot):
+            end = machine.key_range.end
+            self._release(call for call, query in self._waiting.items() if query.end is None or query.end > end)
+
+    def reset(self) -> None:
+        """Reply to all waiting requests and drop the buffer, because the machine is about to be replaced."""
+        self._release(self._waiting)
+        if self._buffer is not None:
+            self._buffers.close(self._buffer)
+        self._buffer = self._last_reply = None
+
+    def _activate(self) -> ChangeBuffer:
+        now, machine = self._clock.now(), self._applier.machine
+        if self._buffer is None:
+            self._buffer, self._compact_revision = self._buffers.open(machine.revision), machine.compact_revision
+        was_idle, self._requested_at = not self._is_watched(now), now
+        if was_idle:
+            self._confirm()
+        if not self._has_timer:
+            self._has_timer = True
+            self._clock.call_at(now + WATCHED_INTERVAL_S, self._tick)
+        return self._buffer
+
+    def _tick(self) -> None:
+        """Confirm that the replica is current while it is watched, and deactivate it once it is not."""
+        now, self._last_reply = self._clock.now(), None
+        if self._applier.lost or now >= self._requested_at + UNWATCHED_S:
+            self.reset()
+        elif self._is_watched(now):
+            if not self._is_current():
+                self._release(self._waiting)
+            self._confirm()
+        self._has_timer = self._buffer is not None
+        if self._has_timer:
+            self._clock.call_at(now + WATCHED_INTERVAL_S, self._tick)
+
+    def _is_watched(self, now: float) -> bool:
+        return bool(self._waiting) or now < self._requested_at + WATCHED_INTERVAL_S
+
+    def _is_current(self) -> bool:
+        return self._clock.now() - self._reads.as_of(self._applier.machine.applied_slot) < STALE_S
+
+    def _is_near_compaction(self, query: ChangeQuery) -> bool:
+        """Return whether the watcher's position is in the older half of a history that is being compacted."""
+        machine = self._applier.machine
+        return machine.compact_revision > 0 and query.after < (machine.compact_revision + machine.revision) // 2
+
+    def _serve_buffered(self, call: Call, query: ChangeQuery, page: ChangePage) -> None:
+        request = call.parsed.changes
+        if page.changes:
+            self._last_reply = call.command, self._reply(query, page)
+            self._respond(call, self._last_reply[1])
+        elif request.until or request.from_key or query.is_clipped or self._is_near_compaction(query):
+            call.respond(self._reply(query, page))
+        elif not call.is_done:
+            self._waiting.add(call, query, min(call.deadline, call.received_at + WAIT_S_MAX))
+            self._index.add(query[:2], call)
+            self._queries[call] = query
+
+    def _wake(self, calls: Sequence[Call], changes: Sequence[KeyChange]) -> None:
+        """Reply to the requests that wait for one key range, unless their filters exclude all of these changes."""
+        replies: dict[tuple[bool, bool, bool], Reply | None] = {}
+        for call in calls:
+            if (query := self._queries.get(call)) is None:  # An earlier reply has cancelled this request.
+                continue
+            if (options := (query.puts, query.deletes, query.prev)) not in replies:
+                query = query._replace(through=self._applier.machine.revision)
+                page = self._replies.page_of(changes, query)
+                replies[options] = self._reply(query, page) if page.changes else None
+            if (reply := replies[options]) is not None:
+                self._respond(call, reply)
+
+    def _release(self, calls: Iterable[Call]) -> None:
+        for call in list(calls):
+            self._report_progress(call)
+
+    def _report_progress(self, call: Call) -> None:
+        """Reply to a waiting request without events. None of the changes since it arrived concerns it."""
+        assert self._buffer is not None, "requests wait only while changes are buffered"
+        call.respond(self._replies.to_progress(self._buffer.through, self._replica.ballot.round))
+
+    def _reply(self, query: ChangeQuery, page: ChangePage) -> Reply:
+        return self._replies.to_changes(query, page, self._applier.machine.revision, self._replica.ballot.round)
+
+    def _respond(self, call: Call, reply: Reply) -> None:
+        self._applier.stats.watch_events += len(reply.changes.events)
+        call.respond(reply)
+
+    def _unindex(self, call: Call, query: ChangeQuery) -> None:
+        self._index.remove(query[:2], call)
+        del self._queries[call]
