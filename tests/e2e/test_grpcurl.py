@@ -51,11 +51,12 @@ FRAME = {
 }
 CLIENT = str(0x0123456789ABCDEF)
 LEASE = "4711"
-# Each RPC, in this order; the Watch of health goes on until its time is up. Compact is told the revision of the Put.
+# The RPCs are called in this order. Watch and Observe run until their deadline. Compact gets the revision of the Put.
 REQUESTS: dict[str, Answer] = {
     "ostraka.v1.KV.Put": PUT,
     "ostraka.v1.KV.Get": {"key": KEY},
     "ostraka.v1.KV.Range": READ,
+    "ostraka.v1.Watch.Watch": {**READ, "initial": True},
     "ostraka.v1.KV.Txn": TXN,
     "ostraka.v1.KV.Delete": READ,
     "ostraka.v1.KV.Compact": {},
@@ -187,6 +188,7 @@ def test_every_rpc_answers_on_every_node(cluster: Cluster) -> None:
         answers = _call_all(endpoint)
         assert answers["ostraka.v1.KV.Get"][0]["kv"]["value"] == VALUE
         assert [kv["key"] for kv in answers["ostraka.v1.KV.Range"][0]["kvs"]] == [KEY]
+        assert [event["kv"]["key"] for event in answers["ostraka.v1.Watch.Watch"][0]["events"]] == [KEY]
         _check_transaction(answers["ostraka.v1.KV.Txn"][0])
         assert answers["ostraka.v1.KV.Delete"][0]["deleted"] == "1"
         assert answers["ostraka.v1.Lease.Describe"][0]["leases"][0]["keys"] == [KEY]
@@ -227,6 +229,16 @@ def _check_exchange(frames: list[Answer]) -> None:
         "3": "range",
         "4": "delete",
     }
+
+
+def test_a_watch_replays_the_changes_between_two_revisions_and_ends(cluster: Cluster) -> None:
+    endpoint, key = cluster.endpoints[0], {"key": _bytes("grpcurl-watched")}
+    put = _call(endpoint, "ostraka.v1.KV.Put", json.dumps({**key, "value": VALUE}))[0]["header"]["revision"]
+    deleted = _call(endpoint, "ostraka.v1.KV.Delete", json.dumps(key))[0]["header"]["revision"]
+    request = json.dumps({**key, "afterRevision": put, "untilRevision": deleted, "prevKv": True})
+    started, last = _messages(_grpcurl("-d", request, endpoint, "ostraka.v1.Watch/Watch"))
+    assert [(event["kind"], event["prevKv"]["value"]) for event in last["events"]] == [("DELETE", VALUE)]
+    assert [each["position"]["parts"][0]["revision"] for each in (started, last)] == [put, deleted]
 
 
 def test_a_refusal_says_why(cluster: Cluster) -> None:

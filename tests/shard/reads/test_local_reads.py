@@ -165,7 +165,7 @@ def test_few_of_them_hold_rows_at_a_time() -> None:
         script.turn()
         reads = script.group._local
         scans = [scan for queue in (reads._new, reads._running, reads._waiting) for _, scan in queue.items()]
-        assert sum(scan.has_started for scan in scans) <= PAGES_MAX
+        assert sum(not scan.may_block for scan in scans) <= PAGES_MAX
 
 
 def test_how_old_a_bounded_answer_is_counts_from_the_state_that_it_saw() -> None:
