@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import NamedTuple
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
 
 from ostraka.v1 import common_pb2
 from ostraka.v1.transaction_pb2 import Attempt, Others, Staged
@@ -171,6 +171,22 @@ def content_bytes(result: Result | OperationResult) -> int:
     if isinstance(result, TxnResult):
         return sum(_NESTED_BYTES + content_bytes(each) for each in result.results)
     return sum(_ROW_BYTES + len(row.key) + len(row.value) for row in _rows_in(result))
+
+
+def without_leases(result: Any) -> Any:
+    """Return a result, or a part of one, with the lease ids of all its rows set to 0."""
+    match result:
+        case Row():
+            return result._replace(lease=0)
+        case PutResult() | DeleteResult() if result.prev:
+            return result._replace(prev=without_leases(result.prev))
+        case ReadResult():
+            return result._replace(found=without_leases(result.found))
+        case RangeResult():
+            return replace(result, rows=without_leases(result.rows))
+        case TxnResult() | StagedResult() | CommitResult():
+            return result._replace(results=without_leases(result.results))
+    return type(result)(map(without_leases, result)) if type(result) in (list, tuple) else result
 
 
 def _rows_in(result: Result | OperationResult) -> Sequence[Row]:

@@ -25,6 +25,7 @@ from ostraka_server.commands.results import (
     Rejected,
     Result,
     TxnResult,
+    without_leases,
 )
 from ostraka_server.commands.spec import CommandSpec, CrossShard
 from ostraka_server.commands.txn_validation import needs_leases
@@ -251,7 +252,9 @@ class Machine:
         if claims and not (spec.internal or spec is table.TXN) and claims.conflict_with(self.claims_of(spec, request)):
             return CLAIMED
         handler = self.handlers.get(spec)
-        return _UNKNOWN if handler is None else spec.check(request) or handler(request, digest)
+        result = _UNKNOWN if handler is None else spec.check(request) or handler(request, digest)
+        # Results are replicated in sessions, and the release of level 9 reports no leases in them.
+        return without_leases(result) if self._level == Level.LEASES else result
 
     def claims_of(self, spec: CommandSpec[Any], request: Any) -> Sequence[Claim]:
         """Return the claims (intents) on the keys, locks and leases that a request would access in the current state.
