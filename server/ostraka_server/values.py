@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
+from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from ostraka_server.levels import Level
@@ -76,6 +77,17 @@ class Row(NamedTuple):
 
 row_of: Final[Callable[[Iterable[Any]], Row]] = partial(tuple.__new__, Row)
 """Builds a `Row` from its fields. It is about twice as fast as `Row._make`, because it does not check their number."""
+
+
+LeaseIds = Mapping[bytes, int]
+"""The lease id of each key whose current row has one."""
+
+NO_LEASES: Final[LeaseIds] = MappingProxyType({})
+
+
+def with_leases(rows: Iterable[Row], leases: LeaseIds) -> list[Row]:
+    """Return current rows from the store with their lease ids."""
+    return [row_of((*row[:5], leases[row[0]])) if row[0] in leases else row for row in rows]
 
 
 class PastRow(NamedTuple):

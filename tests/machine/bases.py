@@ -10,7 +10,18 @@ from ostraka.v1.kv_pb2 import RangeRequest
 from ostraka_server.commands.results import RangeResult, Result
 from ostraka_server.machine import Machine, read
 from ostraka_server.machine.mvcc.cache import Cache
-from ostraka_server.values import EMPTY_STATE, END, Delta, MachineState, PastFields, Row
+from ostraka_server.values import (
+    EMPTY_STATE,
+    END,
+    NO_LEASES,
+    Delta,
+    LeaseIds,
+    MachineState,
+    PastCursor,
+    PastFields,
+    Row,
+    with_leases,
+)
 
 
 class DictBase:
@@ -30,10 +41,10 @@ class DictBase:
 
     @contextmanager
     def scan(
-        self, start: bytes, end: bytes | None, *, values: bool, descending: bool = False
+        self, start: bytes, end: bytes | None, *, values: bool, descending: bool = False, leases: LeaseIds = NO_LEASES
     ) -> Iterator[Iterator[Sequence[Row]]]:
         self.scans_open += 1
-        found = self._read(self.rows, _between(self.rows, start, end)[:: -1 if descending else 1])
+        found = self._read(self.rows, _between(self.rows, start, end)[:: -1 if descending else 1], leases)
         yield zip(found if values else (row._replace(value=b"") for row in found), strict=True)
         self.scans_open -= 1
 
@@ -48,16 +59,36 @@ class DictBase:
 
     @contextmanager
     def scan_at(
-        self, start: bytes, end: bytes | None, revision: int, *, values: bool, descending: bool = False
+        self,
+        start: bytes,
+        end: bytes | None,
+        revision: int,
+        *,
+        values: bool,
+        descending: bool = False,
+        leases: LeaseIds = NO_LEASES,
     ) -> Iterator[Iterator[Sequence[Row]]]:
         self.scans_open += 1
         rows = self._at(revision)
-        found = self._read(rows, _between(rows, start, end)[:: -1 if descending else 1])
+        found = self._read(rows, _between(rows, start, end)[:: -1 if descending else 1], leases)
         yield zip(found if values else (row._replace(value=b"") for row in found), strict=True)
         self.scans_open -= 1
 
     def count_at(self, start: bytes, end: bytes | None, revision: int) -> tuple[int, int]:
         return len(_between(self._at(revision), start, end)), self.state.applied_slot
+
+    @contextmanager
+    def scan_written(
+        self, start: bytes, end: bytes | None, after: int, through: int
+    ) -> Iterator[Iterator[Sequence[Row]]]:
+        rows = self._read(self.rows, _between(self.rows, start, end))
+        yield ((row,) for row in rows if after < row.mod_revision <= through)
+
+    def past_changed(
+        self, start: bytes, end: bytes | None, after: int, through: int, cursor: PastCursor | None
+    ) -> tuple[Sequence[PastFields], PastCursor | None]:
+        within = (row for row in self.past.values() if row[0] >= start and (end is None or row[0] < end))
+        return [row for row in within if after < row[3] <= through or after < row[END] <= through], None
 
     def records(self) -> dict[bytes, bytes]:
         return dict(self.all_records)
@@ -67,7 +98,7 @@ class DictBase:
             if row is None:
                 self.rows.pop(key, None)
             else:
-                self.rows[key] = row
+                self.rows[key] = row._replace(lease=0)  # A store keeps the leases of current rows in records.
         self.past.update({(row[0], row[3]): row for row in delta.past})
         for name, record in delta.records.items():
             if record is None:
@@ -92,10 +123,11 @@ class DictBase:
     def checkpoint(self) -> int | None:
         return self.state.applied_slot
 
-    def _read(self, rows: Mapping[bytes, Row], keys: Iterable[bytes]) -> Iterator[Row]:
+    def _read(self, rows: Mapping[bytes, Row], keys: Iterable[bytes], leases: LeaseIds = NO_LEASES) -> Iterator[Row]:
         for key in keys:
             self.rows_read += 1
-            yield rows[key]
+            is_current = rows[key] is self.rows.get(key)
+            yield from with_leases([rows[key]], leases if is_current else NO_LEASES)
 
     def _at(self, revision: int) -> dict[bytes, Row]:
         ended = {row[0]: Row(*row[:END]) for row in self.past.values() if row[3] <= revision < row[END]}

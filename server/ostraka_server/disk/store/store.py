@@ -35,7 +35,17 @@ from ostraka_server.disk.store.schema import (
 from ostraka_server.disk.store.statements import reading, transaction
 from ostraka_server.disk.store.verification import verify
 from ostraka_server.overlay_merge import merge_overlay
-from ostraka_server.values import Delta, MachineState, PastCursor, PastFields, Row, row_of
+from ostraka_server.values import (
+    NO_LEASES,
+    Delta,
+    LeaseIds,
+    MachineState,
+    PastCursor,
+    PastFields,
+    Row,
+    row_of,
+    with_leases,
+)
 
 _SIZES = "page_count", "freelist_count", "page_size"
 
@@ -114,31 +124,42 @@ class Store:
 
     @contextmanager
     def scan(
-        self, start: bytes, end: bytes | None, *, values: bool, descending: bool = False
+        self, start: bytes, end: bytes | None, *, values: bool, descending: bool = False, leases: LeaseIds = NO_LEASES
     ) -> Iterator[Iterator[Sequence[Row]]]:
         """Provide an iterator over batches of the rows in `[start, end)`, in key order and all from one checkpoint.
 
-        An `end` of None means that the range is unbounded. If `values` is false, the rows have empty values.
+        An `end` of None means that the range is unbounded. If `values` is false, the rows have empty values. The
+        rows get their lease ids from `leases`.
         """
         where, bounds = _between(start, end)
         with (
             translating_errors(self._name),
-            self._current(where, bounds, values=values, descending=descending) as batches,
+            self._current(where, bounds, leases, values=values, descending=descending) as batches,
         ):
             yield batches
 
     @contextmanager
     def scan_at(
-        self, start: bytes, end: bytes | None, revision: int, *, values: bool, descending: bool = False
+        self,
+        start: bytes,
+        end: bytes | None,
+        revision: int,
+        *,
+        values: bool,
+        descending: bool = False,
+        leases: LeaseIds = NO_LEASES,
     ) -> Iterator[Iterator[Sequence[Row]]]:
-        """Provide an iterator over batches of the rows in `[start, end)` as they were at `revision`, in key order."""
+        """Provide an iterator over batches of the rows in `[start, end)` as they were at `revision`, in key order.
+
+        The rows that are still current get their lease ids from `leases`.
+        """
         where, bounds = _between(start, end)
         bounds["revision"] = revision
         at = f"{where} AND mod_revision <= :revision"
         with (
             translating_errors(self._name),
             reading(self._reader),
-            self._current(at, bounds, values=values, descending=descending) as current,
+            self._current(at, bounds, leases, values=values, descending=descending) as current,
             past.scan(self._reader, start, end, revision, self._name, descending=descending) as ended,
         ):
             ended_too = ((row[0], row if values else row_of((row[0], b"", *row[2:]))) for row in ended)
@@ -280,13 +301,14 @@ class Store:
 
     @contextmanager
     def _current(
-        self, where: str, bounds: dict[str, Any], *, values: bool, descending: bool
+        self, where: str, bounds: dict[str, Any], leases: LeaseIds = NO_LEASES, *, values: bool, descending: bool
     ) -> Iterator[Iterator[Sequence[Row]]]:
         columns, order = COLUMNS if values else KEY_COLUMNS, "DESC" if descending else "ASC"
         query = f"SELECT {columns} FROM kv WHERE {where} ORDER BY key {order}"
         # A cursor that stayed open would pin this connection and the WAL to the current checkpoint.
         with closing(self._reader.execute(query, bounds)) as cursor:
-            yield (all_checked(rows, self._name, with_value=values) for rows in _batches(cursor))
+            batches = (all_checked(rows, self._name, with_value=values) for rows in _batches(cursor))
+            yield (with_leases(rows, leases) for rows in batches) if leases else batches
 
     def _count(self, query: str, bounds: dict[str, Any]) -> tuple[int, int]:
         row = self._one(f"SELECT ({query}), {STATE} FROM state", bounds)

@@ -10,7 +10,7 @@ from ostraka_server.machine.mvcc.cache import Cache
 from ostraka_server.machine.mvcc.overlay import Overlay
 from ostraka_server.machine.mvcc.rows import UNKNOWN, Base, Unknown
 from ostraka_server.overlay_merge import merge_overlay
-from ostraka_server.values import PastFields, Row, row_of
+from ostraka_server.values import PastFields, Row
 
 
 class Layers:
@@ -81,13 +81,10 @@ class Layers:
             row = overlay.at(key, revision)
             if row is not UNKNOWN:
                 return row
-        stored = self._base.get_at(key, revision)
-        return stored and self._leased_if_current(stored)
-
-    def _leased_if_current(self, row: Row) -> Row:
-        """Add the lease id to a stored version of a row. Old versions are stored with theirs."""
-        current = self.get(row.key) if row.key in self.leases else None
-        return row._replace(lease=current.lease) if current and current.mod_revision == row.mod_revision else row
+        # Old versions are stored with their lease ids, but the current one is not.
+        if key in self.leases and (row := self.get(key)) is not None and row.mod_revision <= revision:
+            return row
+        return self._base.get_at(key, revision)
 
     def leased(self, row: Row) -> Row:
         """Add the lease id to a row that the checkpoint lists as current, even if a recent change has replaced it."""
@@ -125,27 +122,19 @@ class Layers:
 
         Values are empty unless `values` is set. Nothing may be written until the context exits.
         """
+        # A stored row whose lease has changed gets a wrong lease id here, but an overlay hides that row.
+        base, leases = self._base, self.leases
         if revision is None:
-            stored = self._base.scan(start, end, values=values, descending=descending)
+            stored = base.scan(start, end, values=values, descending=descending, leases=leases)
         else:
-            stored = self._base.scan_at(start, end, revision, values=values, descending=descending)
-        with stored as found:
-            batches = self._with_leases(found, is_current=revision is None) if self.leases else found
+            stored = base.scan_at(start, end, revision, values=values, descending=descending, leases=leases)
+        with stored as batches:
             for overlay in reversed(self.overlays()):
                 changes = overlay.scan(start, end, revision, descending=descending)
                 if not values:
                     changes = ((key, row and row._replace(value=b"")) for key, row in changes)
                 batches = merge_overlay(changes, batches, descending=descending)
             yield chain.from_iterable(batches)
-
-    def _with_leases(self, stored: Iterator[Sequence[Row]], *, is_current: bool) -> Iterator[Sequence[Row]]:
-        """Add the lease ids to batches of stored rows. A row that an overlay hides may get a wrong one."""
-        leases = self.leases
-        for batch in stored:
-            if is_current:
-                yield [row_of((*row[:5], leases[row[0]])) if row[0] in leases else row for row in batch]
-            else:
-                yield list(map(self._leased_if_current, batch))
 
     def count(self, start: bytes, end: bytes | None, revision: int | None = None) -> int:
         """Count the keys in `[start, end)` at `revision`, or in the current state."""

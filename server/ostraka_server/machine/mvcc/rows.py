@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager
 from enum import Enum
 from typing import Final, Protocol
 
-from ostraka_server.values import PastCursor, PastFields, Row, row_of
+from ostraka_server.values import NO_LEASES, LeaseIds, PastCursor, PastFields, Row, row_of
 
 
 def row_put(key: bytes, value: bytes, prev: Row | None, revision: int, lease: int = 0) -> Row:
@@ -69,11 +69,11 @@ class Base(Protocol):
         """The row of `key`, if it exists."""
 
     def scan(
-        self, start: bytes, end: bytes | None, *, values: bool, descending: bool = False
+        self, start: bytes, end: bytes | None, *, values: bool, descending: bool = False, leases: LeaseIds = NO_LEASES
     ) -> AbstractContextManager[Iterator[Sequence[Row]]]:
         """Provide a lazy iterator over the checkpoint's rows in [start, end), in non-empty batches.
 
-        Values are empty unless `values` is set.
+        Values are empty unless `values` is set. The rows get their lease ids from `leases`.
         """
 
     def count(self, start: bytes, end: bytes | None) -> tuple[int, int]:
@@ -86,9 +86,19 @@ class Base(Protocol):
         """The row of `key` as of `revision`, if it existed then."""
 
     def scan_at(
-        self, start: bytes, end: bytes | None, revision: int, *, values: bool, descending: bool = False
+        self,
+        start: bytes,
+        end: bytes | None,
+        revision: int,
+        *,
+        values: bool,
+        descending: bool = False,
+        leases: LeaseIds = NO_LEASES,
     ) -> AbstractContextManager[Iterator[Sequence[Row]]]:
-        """Provide a lazy iterator over batches of the rows in a key range as they were at `revision`."""
+        """Provide a lazy iterator over batches of the rows in a key range as they were at `revision`.
+
+        The rows that are still current get their lease ids from `leases`. Old versions are stored with theirs.
+        """
 
     def count_at(self, start: bytes, end: bytes | None, revision: int) -> tuple[int, int]:
         """Return the number of keys in `[start, end)` at `revision`, and the last log slot that the checkpoint
