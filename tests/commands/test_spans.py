@@ -72,6 +72,7 @@ ONE_KEY = {
     "put": put(b"k"),
     "delete": delete(b"k"),
     "range": scan(b"k"),
+    "changes": Command(changes={"key": b"k"}),
     "puts": puts((b"k", b"")),
     "gets": gets(b"k"),
     "txn": txn(then=[put(b"k")]),
@@ -111,6 +112,12 @@ def test_the_bounds_of_a_range(command):
     assert bounds(command(b"a", b"a\0")) == only(b"a")
     assert bounds(command(b"a", b"\0")) == (b"a", None), "from the key on"
     assert bounds(command(b"\0", b"\0")) == (b"\0", None), "all keys"
+
+
+def test_a_request_for_changes_is_routed_by_its_first_key_but_spans_its_whole_range():
+    command = Command(changes={"key": b"a", "range_end": b"c"})
+    assert bounds(command) == only(b"a")
+    assert bounds_of(table.CHANGES.spans(command.changes)) == (b"a", b"c")
 
 
 def test_several_keys_are_bounded_by_the_least_and_the_greatest():
@@ -240,7 +247,7 @@ def test_the_shortcuts_agree_with_the_spans():
     for path in paths(Command.DESCRIPTOR):
         spec, request = table.request_in(generator.along(path))
         spans = list(spec.spans(request))
-        if spec.internal or spec is table.LOCKS or (spec is table.BATCH and spec.check(request)):
+        if spec.internal or spec in (table.LOCKS, table.CHANGES) or (spec is table.BATCH and spec.check(request)):
             continue  # These may declare their bounds, and a malformed batch may contain them.
         assert spec.bounds(request) == bounds_of(spans), request
         written = [each.start for each in spans if each.writes and each.namespace is KEYS and each.is_single]

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from typing import Any
 
-from ostraka.v1.common_pb2 import KeyValue
-from ostraka.v1.kv_pb2 import DeleteRequest, GetRequest, PutRequest, RangeRequest, TxnRequest
+from ostraka.v1.common_pb2 import KeyValue, Reason
+from ostraka.v1.kv_pb2 import DeleteRequest, GetRequest, LeasedPutRequest, PutRequest, RangeRequest, TxnRequest
+from tests.model.outcome import Refusal, Refused
 from tests.model.ranges import answer, within
 from tests.model.transactions import chosen, decisions
 
@@ -15,14 +16,15 @@ State = Mapping[bytes, KeyValue]
 
 
 class Draft:
-    """`at` gives the state of an older revision, or raises Refused."""
+    """`at` gives the state of an older revision, or raises Refused. `leases` are the leases that exist."""
 
-    def __init__(self, state: State, revision: int, at: Callable[[int], State]) -> None:
+    def __init__(self, state: State, revision: int, at: Callable[[int], State], leases: Container[int]) -> None:
         self.state = dict(state)
         self.changed = False
         self._before = state
         self._revision_before = revision
         self._at = at
+        self._leases = leases
 
     @property
     def revision(self) -> int:
@@ -33,7 +35,7 @@ class Draft:
         """The request that `asked`, a message with many to choose from, carries; the response goes into the field of
         the same name. Raises Refused."""
         kind = asked.WhichOneof("request")
-        response = getattr(answered, kind)
+        response = getattr(answered, "put" if kind == "leased_put" else kind)
         if kind == "txn":
             self._txn(asked.txn, response, decisions(asked.txn, self._before))
         else:
@@ -61,7 +63,12 @@ class Draft:
         response.read_revision = request.revision or self.revision
         return self._at(request.revision) if request.revision else self.state
 
-    def _put(self, request: PutRequest, response: Any) -> None:
+    def _leased_put(self, request: LeasedPutRequest, response: Any) -> None:
+        if request.lease not in self._leases:
+            raise Refused(Refusal(Reason.NO_SUCH_LEASE))
+        self._put(request.put, response, request.lease)
+
+    def _put(self, request: PutRequest, response: Any, lease: int = 0) -> None:
         before = self.state.get(request.key)
         self.changed = True
         if before is not None and request.prev_kv:
@@ -72,6 +79,7 @@ class Draft:
             create_revision=before.create_revision if before else self.revision,
             mod_revision=self.revision,
             version=before.version + 1 if before else 1,
+            lease=lease,
         )
         response.header.revision = self.revision
 

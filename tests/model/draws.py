@@ -14,6 +14,7 @@ from ostraka.v1.kv_pb2 import (
     DeleteRequest,
     GetRequest,
     GetsRequest,
+    LeasedPutRequest,
     PutRequest,
     PutsRequest,
     RangeRequest,
@@ -23,6 +24,7 @@ from tests.model.shard import Shard
 KEYS = (b"\0", b"a", b"a\0", b"ab", b"abc", b"b", b"ba", b"c", b"d", b"e", b"\xff", b"\xff\xff")
 ENDS = (b"", b"\0", b"\0", b"b", b"c", b"e", *KEYS)
 VALUES = (b"", b"1", b"2", b"a longer value, which counts for more bytes than its key does")
+LEASES = (1, 2**64 - 1)
 UNHEARD_OF = 7
 """A number that no enumeration has."""
 
@@ -95,6 +97,12 @@ class Draws:
 
     def put(self) -> PutRequest:
         return PutRequest(key=self.key(), value=self.value(), prev_kv=self.one_in(4))
+
+    def lease(self) -> int:
+        return self.chance.choice(LEASES)
+
+    def leased_put(self) -> LeasedPutRequest:
+        return LeasedPutRequest(put=self.put(), lease=self.lease())
 
     def puts(self) -> PutsRequest:
         """Of some keys, perhaps of the same twice; rarely with a value too few."""

@@ -10,7 +10,8 @@ from tests.model.session_draws import closing, numbered, registration
 from tests.model.transaction_draws import transaction
 
 KINDS = {
-    "put": 70, "puts": 30, "delete": 45, "txn": 45, "compact": 8, "register": 12, "close": 2, "nothing": 1, "read": 1
+    "put": 50, "puts": 30, "delete": 45, "txn": 45, "compact": 8, "register": 12, "close": 2, "nothing": 1, "read": 1,
+    "leased_put": 45, "grant": 10, "revoke": 3,
 }  # fmt: skip
 """Of what is sent to be decided, and how often."""
 NOT_EVEN_A_MESSAGE = b"\xff"
@@ -19,7 +20,7 @@ NOT_EVEN_A_MESSAGE = b"\xff"
 def write(draws: Draws, sent: Sequence[Command]) -> Command:
     """A command of an entry. `sent`: what was decided before under sessions."""
     command = _write(draws)
-    is_numbered = command.WhichOneof("request") not in ("register", "close") and draws.one_in(3)
+    is_numbered = command.WhichOneof("request") not in ("register", "close", "grant", "revoke") and draws.one_in(3)
     return numbered(draws, command, sent) if is_numbered else command
 
 
@@ -27,6 +28,12 @@ def _write(draws: Draws) -> Command:
     match draws.chance.choices(tuple(KINDS), tuple(KINDS.values()))[0]:
         case "put":
             return Command(put=draws.put())
+        case "leased_put":
+            return Command(leased_put=draws.leased_put())
+        case "grant":
+            return Command(grant={"key": b"a", "lease": draws.lease(), "ttl_ms": 1000})
+        case "revoke":
+            return Command(revoke={"key": b"a", "lease": draws.lease()})
         case "puts":
             return Command(puts=draws.puts())
         case "delete":

@@ -9,12 +9,14 @@ from ostraka.v1.kv_pb2 import (
     DeleteRequest,
     GetRequest,
     GetsRequest,
+    LeasedPutRequest,
     Operation,
     PutRequest,
     PutsRequest,
     RangeRequest,
     TxnRequest,
 )
+from ostraka.v1.lease_pb2 import GrantRequest, RevokeRequest
 from ostraka.v1.session_pb2 import CloseRequest, RegisterRequest
 from tests.model.ranges import malformed_order, malformed_range
 from tests.model.transactions import malformed_compare, writes_twice
@@ -31,6 +33,8 @@ def malformed(request: Any) -> bool:
             return malformed_range(request) or malformed_order(request) or bool(request.revision and request.at_unix_ms)
         case PutRequest() | DeleteRequest():
             return malformed_range(request)
+        case LeasedPutRequest():
+            return malformed(request.put)
         case PutsRequest():
             return not request.keys or b"" in request.keys or len(request.keys) != len(request.values)
         case GetsRequest():
@@ -39,7 +43,7 @@ def malformed(request: Any) -> bool:
             return _malformed_transaction(request)
         case RegisterRequest() | CloseRequest():
             return not request.client
-        case CompactRequest():
+        case CompactRequest() | GrantRequest() | RevokeRequest():
             return False
     return True
 

@@ -18,7 +18,7 @@ from tests.model.sessions import Sessions
 from tests.model.shape import malformed
 
 OF_THE_SESSIONS = ("register", "close")
-WRITES = ("put", "puts", "delete", "txn", "compact", *OF_THE_SESSIONS)
+WRITES = ("put", "puts", "delete", "txn", "compact", "leased_put", "grant", "revoke", *OF_THE_SESSIONS)
 READS = ("get", "gets", "range", "txn")
 
 
@@ -29,6 +29,7 @@ class Shard:
         self.states: list[State] = [{}, {}]  # an empty shard is at revision 1; there is no revision 0
         self.compact_revision = 0
         self.sessions = Sessions()
+        self._leases: set[int] = set()  # The lease clock stands still, so none expires.
         self._made: list[tuple[int, int]] = []  # when a revision was made, and which
 
     @property
@@ -53,6 +54,7 @@ class Shard:
         if kind not in WRITES or malformed(requested(command)) or (command.client and kind in OF_THE_SESSIONS):
             return INVALID
         own = {"puts": self._put_each, "compact": self._compact, "register": self._register, "close": self._close}
+        own |= {"grant": self._grant, "revoke": self._revoke}
         return own[kind](getattr(command, kind)) if kind in own else self._perform(command)
 
     def read(self, command: Command) -> list[Outcome]:
@@ -67,7 +69,7 @@ class Shard:
         return [self._perform(_as_of(revision, command)) for revision in self._revisions_at(request.at_unix_ms)]
 
     def _perform(self, command: Command) -> Outcome:
-        draft, reply = Draft(self.states[-1], self.revision, self._at), Reply()
+        draft, reply = Draft(self.states[-1], self.revision, self._at, self._leases), Reply()
         try:
             draft.perform(command, reply)
         except Refused as refused:
@@ -93,6 +95,20 @@ class Shard:
         reply = Reply()
         reply.close.header.revision = self.revision
         return reply
+
+    def _grant(self, request: Any) -> Outcome:
+        self._leases.add(request.lease)
+        return Reply(
+            grant={"header": {"revision": self.revision}, "lease": request.lease, "remaining_ms": request.ttl_ms}
+        )
+
+    def _revoke(self, request: Any) -> Outcome:
+        existed, before = request.lease in self._leases, self.states[-1]
+        self._leases.discard(request.lease)
+        after = {key: kv for key, kv in before.items() if kv.lease != request.lease}
+        if deleted := len(before) - len(after):
+            self.states.append(after)
+        return Reply(revoke={"header": {"revision": self.revision}, "revoked": existed, "deleted": deleted})
 
     def _put_each(self, request: Any) -> Outcome:
         puts = [PutRequest(key=key, value=value) for key, value in zip(request.keys, request.values, strict=True)]

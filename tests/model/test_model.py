@@ -33,6 +33,7 @@ ALL_MET = {
     *(f"{write}: {how}" for write in ("put", "delete", "txn") for how in ("EXPIRED", "ANSWER_LOST")),
     *(f"register: {how}" for how in ("answered", "INVALID")),
     "close: answered",
+    *("grant: answered", "revoke: answered", "leased_put: answered", "leased_put: NO_SUCH_LEASE"),
     *("puts: answered", "puts: INVALID", "puts: EXPIRED", "gets: answered", "gets: INVALID"),
     *(f"compact: {how}" for how in ("answered", "COMPACTED", "FUTURE_REVISION")),
 }
@@ -126,6 +127,7 @@ SABOTAGE: Mapping[str, tuple[type, str, Callable[..., Any]]] = {
     "a flush forgets deletes": (Layers, "begin_flush", _begin_flush_that_forgets_deletes),
     "a restart does a slot again": (Store, "state", _state_of_an_earlier_slot),
     "a checkpoint lacks the rows that ended": (Overlay, "past", lambda _: lambda overlay, compact_revision: ()),
+    "a row that ends loses its lease": (Layers, "keep_leases", lambda _: lambda layers: None),
     "a checkpoint lacks how far history was compacted": (History, "changed", lambda _: lambda history: {}),
     "answers count on when their client has gone": (Sessions, "_remove", _remove_that_counts_nothing),
     "a checkpoint lacks the clients": (Sessions, "changed", lambda _: lambda sessions: {}),

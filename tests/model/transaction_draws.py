@@ -8,7 +8,7 @@ from tests.model.draws import UNHEARD_OF, Draws, Options
 
 DEPTH_MAX = 3
 READS = {"get": 20, "range": 20, "txn": 12, "nothing": 1}
-WRITES = {"put": 40, "delete": 15}
+WRITES = {"put": 30, "leased_put": 10, "delete": 15}
 """What an operation may be, and how often."""
 NOT_IN_A_TRANSACTION: tuple[Options, ...] = (
     {"strength": SERIALIZABLE},
@@ -54,6 +54,8 @@ def _operation(draws: Draws, reading: bool, depth: int) -> Operation:
             return Operation(range=draws.range(_when(draws)))
         case "put":
             return Operation(put=draws.put())
+        case "leased_put":
+            return Operation(leased_put=draws.leased_put())
         case "delete":
             return Operation(delete=draws.delete())
         case "txn":

@@ -37,6 +37,8 @@ class Writes(NamedTuple):
 def writes(operation: Operation) -> Writes:
     if operation.HasField("put"):
         return Writes(frozenset([operation.put.key]), ())
+    if operation.HasField("leased_put"):
+        return Writes(frozenset([operation.leased_put.put.key]), ())
     if operation.HasField("delete"):
         return Writes(frozenset(), (operation.delete,))
     if operation.HasField("txn"):
@@ -74,7 +76,7 @@ def _holds_for(compare: Compare, kv: KeyValue | None) -> bool:
     assert target is not None
     if target == "value" and kv is None:
         return False
-    there = 0 if kv is None or target == "lease" else getattr(kv, target)
+    there = 0 if kv is None else getattr(kv, target)
     return OPERATORS[compare.operator](there, getattr(compare, target))
 
 

@@ -14,6 +14,7 @@ from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import RangeRequest
 from ostraka_server.disk.store import ConnectionFactory
+from ostraka_server.levels import HIGHEST
 from tests.machine.commands import entry
 from tests.model import requests
 from tests.model.draws import Draws
@@ -52,7 +53,7 @@ class World:
         self._sent += (command for command in commands if command.client)
         noise = [requests.NOT_EVEN_A_MESSAGE] * (chance.randrange(50) == 0)
         self._wall_ms += chance.choice((0, 1, 300, 700, 5000, -400))
-        self._entries.append(entry(*commands, *noise, wall_ms=self._wall_ms) if commands else b"")
+        self._entries.append(entry(*commands, *noise, wall_ms=self._wall_ms, level=HIGHEST) if commands else b"")
         told = [replica.execute(commands) for replica in self._replicas]
         for command, one, other, outcomes in zip(
             commands, *told, self._model.execute(self._wall_ms, commands), strict=True

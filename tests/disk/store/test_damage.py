@@ -102,7 +102,7 @@ def store() -> Store:
     store = opened(b"")
     for slot in (1, 2):
         rows = [Row(b"%d" % number, b"value %d" % slot, 1, slot, 1) for number in range(10)]
-        past = [PastRow(*row[:3], slot - 1, 1, slot) for row in rows]
+        past = [PastRow(*row[:3], slot - 1, 1, 0, slot) for row in rows]
         records = {b"one": b"%d" % slot, b"other": b"same"}
         store.write(Delta({row.key: row for row in rows}, past, records, MachineState(slot, slot, bytes(16))))
     return store
@@ -133,7 +133,7 @@ def test_what_a_store_says_of_itself_is_checked(store: Store) -> None:
 )
 def test_a_row_that_changed_while_the_store_was_open_is_not_served(store: Store, change: str) -> None:
     store._writer.execute(change.replace("'other'", "x'00'"))
-    assert store.get(b"4") == (b"4", b"value 2", 1, 2, 1)
+    assert store.get(b"4") == Row(b"4", b"value 2", 1, 2, 1)
     with pytest.raises(DamagedStore, match="checksum mismatch in the row of key b'3'"):
         store.get(b"3")
     with pytest.raises(DamagedStore), store.scan(b"", None, values=True) as rows:
@@ -148,7 +148,7 @@ def test_a_row_that_changed_while_the_store_was_open_is_not_served(store: Store,
     ["block = zeroblob(length(block))", "block = x'00'", "rows = 9", "rows = 11", "crc = 0"],
 )
 def test_a_row_of_the_past_that_changed_while_the_store_was_open_is_not_served(store: Store, change: str) -> None:
-    assert store.get_at(b"3", 1) == (b"3", b"value 2", 1, 1, 1)
+    assert store.get_at(b"3", 1) == Row(b"3", b"value 2", 1, 1, 1)
     store._writer.execute(f"UPDATE past SET {change}")
     with pytest.raises(DamagedStore, match="checksum mismatch in the block of old versions"):
         store.get_at(b"3", 1)

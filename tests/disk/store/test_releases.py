@@ -81,7 +81,7 @@ def check_and_empty(factory: FileFactory, owner: Owner) -> None:
 def test_stores_and_snapshots_pass_in_both_directions(level: int, tmp_path: Path) -> None:
     new, old, receiver, child = (FileFactory(tmp_path / f"{name}.db") for name in ("new", "old", "mine", "child"))
     with closing(Store.open(new, NEW)) as store:
-        past = [PastRow(key, key * 32, 2, 2, 1, 3) for key in KEYS]
+        past = [PastRow(key, key * 32, 2, 2, 1, 0, 3) for key in KEYS]
         store.write(Delta({key: Row(key, key * 250, 2, 3, 2) for key in KEYS}, past, {}, MachineState(1, 3, bytes(16))))
         assert not store.trim(256)
         digest = take(new).digest

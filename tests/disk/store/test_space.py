@@ -60,7 +60,7 @@ def test_space_amplification_of_a_new_store_is_below_the_target(value_bytes: int
 
 @pytest.mark.parametrize("value_bytes", [32, 100, 128, 200, 1000, 2048])
 def test_blocks_of_old_versions_fill_their_pages(factory: FileFactory, value_bytes: int) -> None:
-    past = [PastRow(row.key, bytes(value_bytes), 2, 2, 1, 3) for row in ROWS]
+    past = [PastRow(row.key, bytes(value_bytes), 2, 2, 1, 0, 3) for row in ROWS]
     with closing(Store.open(factory, OWNER)) as store:
         empty = store.used_bytes
         store.write(Delta({}, past, {}, state(1)))

@@ -87,7 +87,7 @@ def test_rows_go_a_few_at_a_time_until_there_are_no_more(rows_max):
 def test_a_store_whose_foreign_rows_are_gone_is_sound_and_takes_writes(tmp_path: Path):
     factory = FileFactory(tmp_path / "parent.db")
     store = filled(factory)
-    ended = PastRow(b"z", b"old", 2, 2, 1, 3)
+    ended = PastRow(b"z", b"old", 2, 2, 1, 0, 3)
     write(store, 6, [b"z"], past=[ended])
     delete_all_outside(store, b"", b"m", rows_max=2)
     assert store.state().applied_slot == 6

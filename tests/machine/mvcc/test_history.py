@@ -13,7 +13,7 @@ from ostraka.v1.kv_pb2 import RangeRequest
 from ostraka_server.commands.results import CompactResult, Rejected, Result
 from ostraka_server.machine import Machine, Rows, read
 from ostraka_server.machine.mvcc.cache import Cache
-from ostraka_server.values import Delta, Row
+from ostraka_server.values import END, Delta, Row
 from tests import audit
 from tests.machine.bases import DictBase, apply, empty, flush
 from tests.machine.commands import compact, delete, entry, put
@@ -191,7 +191,7 @@ def test_rows_that_ended_come_by_ascending_end() -> None:
     apply(machine, entry(put(b"b"), put(b"a"), put(b"b"), delete(b"a", b"c"), put(b"a"), put(b"a")))
     delta = machine.begin_flush()
     assert delta is not None
-    assert [(past[0], past[5]) for past in delta.past] == [(b"b", 4), (b"a", 5), (b"b", 5), (b"a", 7)]
+    assert [(past[0], past[END]) for past in delta.past] == [(b"b", 4), (b"a", 5), (b"b", 5), (b"a", 7)]
 
 
 def test_a_page_of_the_past_is_right_in_the_middle_of_later_writes() -> None:
