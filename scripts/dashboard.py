@@ -237,6 +237,33 @@ HELD: Line = (
     ),
 )
 
+WATCHES: Line = (
+    Graph(
+        "Waiting watches",
+        "A watch counts once for each shard that it covers. A node rejects new watches at limits.watches_max.",
+        {"{{instance}}": 'ostraka_watches{job="$job"}'},
+        unit="short",
+    ),
+    Graph(
+        "Watch events and replays",
+        "Events sent and responses read from the history, per second. Sustained replays indicate slow consumers.",
+        {
+            legend: f'sum(rate({metric}{{job="$job", group=~"$group"}}[$__rate_interval]))'
+            for legend, metric in (
+                ("events", "ostraka_group_watch_events_total"),
+                ("replays", "ostraka_group_watch_replays_total"),
+            )
+        },
+        unit="ops",
+    ),
+    Graph(
+        "Watch buffer",
+        "The memory of the recent changes that a node keeps for watches. It is limited to 32 MiB.",
+        {"{{instance}}": 'sum by (instance) (ostraka_group_watch_buffer_bytes{job="$job", group=~"$group"})'},
+        unit="bytes",
+    ),
+)
+
 NODES: Line = (
     Graph(
         "Leaderships by node",
@@ -307,6 +334,7 @@ def build() -> str:
             "Consensus": [CONSENSUS],
             "Storage": [STORAGE],
             "Locks, leases and transactions": [HELD],
+            "Watches": [WATCHES],
             "Nodes": [NODES, MEMBERSHIP],
         },
     )

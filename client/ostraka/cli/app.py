@@ -27,6 +27,7 @@ TOPICS = {
         "del": "keys:delete",
         "range": "keys:range_",
         "txn": "txn:txn",
+        "watch": "watch:watch",
         "position": "history:position",
         "compact": "history:compact",
     },
@@ -75,6 +76,8 @@ SYNONYMS = {
     "ls": "range",
     "list": "range",
     "scan": "range",
+    "subscribe": "watch",
+    "tail": "watch",
     "nodes": "node list",
     "member": "node",
 }

@@ -159,6 +159,12 @@ fence_option = click.option(
 )
 
 
+def check_selection(key: str | None, range_end: str | None, prefix: str | None) -> None:
+    """Raise UsageError unless the arguments select either one key, a range or a prefix."""
+    if (key is None) == (prefix is None) or (range_end is not None and key is None):
+        raise click.UsageError("specify exactly one of: KEY, KEY with --range-end, or --prefix")
+
+
 class ReadOptions(TypedDict):
     """The command-line options that select a read's revision and consistency, as keyword arguments for the SDK."""
 

@@ -40,8 +40,9 @@ def position(session: Session, at: datetime | None) -> None:
 def compact(session: Session, revision: int | Position) -> None:
     """Discard the history before REVISION.
 
-    REVISION and later revisions remain readable with --revision. Current values are never affected. Nodes automatically
-    compact history that is older than their retention setting; run this command to free space sooner.
+    REVISION and later revisions remain readable with --revision. Current values are never affected. The values that
+    REVISION itself replaced or deleted are kept for watches until the next compaction. Nodes automatically compact
+    history that is older than their retention setting; run this command to free space sooner.
 
     The command fails with exit code 4 if REVISION has already been compacted or does not exist yet. In a cluster with
     several shards, pass a position from `ostraka position` as REVISION.

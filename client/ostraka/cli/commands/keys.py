@@ -20,6 +20,7 @@ from ostraka.cli.parameters import (
     ReadOptions,
     TimeToLive,
     check_read_options,
+    check_selection,
     fence_option,
     read_options,
     stacked,
@@ -52,11 +53,6 @@ class Span(TypedDict):
 def _span(start: str | None, end: str | None, prefix: str | None) -> Span:
     first, last, common = (None if text is None else os.fsencode(text) for text in (start, end, prefix))
     return Span(start=first, end=last, prefix=common)
-
-
-def _check_selection(key: str | None, range_end: str | None, prefix: str | None) -> None:
-    if (key is None) == (prefix is None) or (range_end is not None and key is None):
-        raise click.UsageError("specify exactly one of: KEY, KEY with --range-end, or --prefix")
 
 
 listing_options = stacked(
@@ -169,7 +165,7 @@ def get(
       ostraka get --prefix user/ --keys-only
       ostraka get --prefix user/ --count --at 2026-03-01T12:00
     """
-    _check_selection(key, range_end, prefix)
+    check_selection(key, range_end, prefix)
     if range_end == "":
         raise click.UsageError(
             "--range-end must not be empty; use `ostraka range KEY` to list all keys starting at KEY"
@@ -311,7 +307,7 @@ def delete(
       ostraka del --prefix session/ --prev
       ostraka del --prefix logs/ --paged
     """
-    _check_selection(key, range_end, prefix)
+    check_selection(key, range_end, prefix)
     if "" in (key, range_end, prefix):
         # An empty prefix would delete every key, and most likely comes from an unset shell variable.
         raise click.UsageError("KEY, --range-end and --prefix must not be empty; check for an unset shell variable")

@@ -1,1 +1,1 @@
-"""Runs the command of `lock` and `elect`, and tracks and signals its process tree."""
+"""Runs the command of `lock`, `elect` and `watch --exec`, and tracks and signals its process tree."""

@@ -1,4 +1,4 @@
-"""Starts the command of `lock` and `elect`, and observes and signals its process tree.
+"""Starts the command of `lock`, `elect` and `watch`, and observes and signals its process tree.
 
 The command stays in the caller's process group and session, so it can use the terminal like any other program.
 """
@@ -24,7 +24,7 @@ SCAN_INTERVAL_S = 0.5
 
 
 class Child(ABC):
-    """The user's command that `ostraka lock` or `ostraka elect` runs, with all processes that it starts."""
+    """The user's command that `ostraka lock`, `elect` or `watch` runs, with all processes that it starts."""
 
     tree: ProcessTree
 
@@ -62,26 +62,34 @@ class Child(ABC):
         """Stop tracking the command and its descendants, and leave any that remain running."""
 
 
-def start(command: Sequence[str], environment: Mapping[str, str], mask: Collection[int]) -> Child:
+def start(
+    command: Sequence[str], environment: Mapping[str, str], mask: Collection[int], stdin: int | None = None
+) -> Child:
     """Start `command`, and track its descendant processes as reliably as the platform allows.
 
-    Raises OSError if no process can be created.
+    `stdin` is the file descriptor of its standard input, which is inherited by default. Raises OSError if no process
+    can be created.
     """
     if subreaper.is_available():
-        return SupervisedChild(command, environment, mask)
-    return PolledChild(command, environment)
+        return SupervisedChild(command, environment, mask, stdin)
+    return PolledChild(command, environment, stdin)
 
 
 class SupervisedChild(Child):
     """Runs a command under a supervisor process (`subreaper.py`) that tracks all its descendants. It requires Linux."""
 
-    def __init__(self, command: Sequence[str], environment: Mapping[str, str], mask: Collection[int]) -> None:
+    def __init__(
+        self, command: Sequence[str], environment: Mapping[str, str], mask: Collection[int], stdin: int | None = None
+    ) -> None:
         super().__init__()
         self._reports, writer = os.pipe()
         try:
             os.set_inheritable(writer, True)
             self._supervisor = subprocess.Popen(
-                subreaper.command_line(writer, mask, command), env=environment, pass_fds=_inheritable_descriptors()
+                subreaper.command_line(writer, mask, command),
+                stdin=stdin,
+                env=environment,
+                pass_fds=_inheritable_descriptors(),
             )
         except OSError:
             os.close(self._reports)
@@ -145,10 +153,10 @@ class PolledChild(Child):
     A process whose parent exits before the next poll is missed. On Windows, only the command itself is tracked.
     """
 
-    def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
+    def __init__(self, command: Sequence[str], environment: Mapping[str, str], stdin: int | None = None) -> None:
         super().__init__()
         self._loop = asyncio.get_running_loop()
-        self._process = subreaper.spawn(command, environment)
+        self._process = subreaper.spawn(command, environment, stdin=stdin)
         self.pid = self._process.pid
         self.tree = ProcessTree(self.pid, read_ps if hasattr(signal, "SIGSTOP") else dict, include_root=True)
         self._closed = Event()

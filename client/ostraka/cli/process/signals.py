@@ -1,4 +1,4 @@
-"""Receives signals for `lock` and `elect`, so that no catchable signal ends them while their command is running.
+"""Receives signals for `lock`, `elect` and `watch`, so that no catchable signal ends them while their command runs.
 
 On Linux the signals are blocked and read with sigwaitinfo(2). That leaves their dispositions unchanged for the command,
 and it reveals whether the terminal sent a signal. Other platforms use ordinary signal handlers.
@@ -105,6 +105,11 @@ class Signals:
             return 128 + self._cancelled_by
         finally:
             self.ignore()
+
+    @property
+    def terminating(self) -> int | None:
+        """The number of a received signal that asks this process to exit, or None."""
+        return min((each.number for each in self._received.copy() if each.number in TERMINATING), default=None)
 
     def ignore(self) -> None:
         """Discard all further signals. Call this once the exit code is known and only cleanup remains."""

@@ -62,18 +62,26 @@ def original_environment() -> dict[str, str]:
 
 
 def spawn(
-    command: Sequence[str], environment: Mapping[str, str], before_exec: Callable[[], None] | None = None
+    command: Sequence[str],
+    environment: Mapping[str, str],
+    before_exec: Callable[[], None] | None = None,
+    *,
+    stdin: int | None = None,
 ) -> subprocess.Popen[bytes]:
     """Start `command` as execvp(3) would: it inherits open files, and /bin/sh runs a script that has no `#!` line."""
     if not command[0]:
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
     path = shutil.which(command[0])
     try:
-        return subprocess.Popen(command, executable=path, env=environment, close_fds=False, preexec_fn=before_exec)
+        return subprocess.Popen(
+            command, executable=path, stdin=stdin, env=environment, close_fds=False, preexec_fn=before_exec
+        )
     except OSError as error:
         if error.errno != errno.ENOEXEC or path is None or sys.platform == "win32":
             raise
-    return subprocess.Popen(["/bin/sh", path, *command[1:]], env=environment, close_fds=False, preexec_fn=before_exec)
+    return subprocess.Popen(
+        ["/bin/sh", path, *command[1:]], stdin=stdin, env=environment, close_fds=False, preexec_fn=before_exec
+    )
 
 
 def shell_code(returncode: int) -> int:
