@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
 import sys
 from pathlib import Path
+from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
 from tests.e2e.commands import output
-from tests.e2e.harness import running
+from tests.e2e.harness import Cluster, running, until
+from tests.e2e.member import DIES_WITH_US, environment
 from tests.repo import sources
 
 SAYS = {
@@ -32,6 +35,7 @@ SAYS = {
         "shop/grace = 17 since",
     ],
     "bulk.py": ["2000 puts by 50 threads", "counted: 2000"],
+    "feature_flags.py": ["with the flag on: Welcome to the new site!", "with the flag off: Hello."],
 }
 
 
@@ -48,5 +52,29 @@ def test_the_examples_do_what_they_say(tmp_path: Path) -> None:
                 program = str(sources.ROOT / "examples" / name)
                 said = await asyncio.to_thread(output, "env", setting, sys.executable, "-W", "error", program)
                 assert [text for text in expected if text not in said] == [], f"{name} said:\n{said}"
+            await check_flags_through_a_leader_kill(cluster, setting)
 
     asyncio.run(run_all())
+
+
+async def check_flags_through_a_leader_kill(cluster: Cluster, setting: str) -> None:
+    """Check that the web service responds during an election, and then follows a change of its flag."""
+
+    def page() -> bytes:
+        with build_opener(ProxyHandler({})).open(url, timeout=30) as response:
+            return response.read()
+
+    async def has_new_page() -> bool:
+        return page() == b"Welcome to the new site!\n"
+
+    command = [*DIES_WITH_US, "env", setting, sys.executable, str(sources.ROOT / "examples" / "feature_flags.py"), "0"]
+    with subprocess.Popen(command, env=environment(), stdout=subprocess.PIPE, text=True) as service:
+        try:
+            url = service.stdout.readline().split()[-1]
+            async with cluster.client(timeout=30) as client:
+                (await cluster.leader(client)).kill()
+                assert page() == b"Hello.\n"
+                await client.put("flags/new-greeting", "on")
+            await until(has_new_page, "the service has seen the new flag")
+        finally:
+            service.kill()

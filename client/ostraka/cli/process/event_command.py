@@ -11,7 +11,8 @@ import base64
 import os
 import shlex
 import sys
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
 from typing import TYPE_CHECKING
@@ -40,9 +41,7 @@ async def run_for_event(script: str, event: Event, position: Position | None, si
         value.write(event.value)
         value.seek(0)
         if event.prev is not None:
-            path = Path(files.enter_context(TemporaryDirectory(prefix="ostraka-watch-")), "prev")
-            path.write_bytes(event.prev.value)
-            variables["PREV_FILE"] = str(path)
+            variables["PREV_FILE"] = files.enter_context(_file_with(event.prev.value))
         environment = {
             name: text for name, text in original_environment().items() if not name.startswith(VARIABLE_PREFIX)
         }
@@ -56,6 +55,14 @@ async def run_for_event(script: str, event: Event, position: Position | None, si
             return await GuardedCommand(words[0], started, no_lock, _POLICY, BootClock()).run(signals)
         finally:
             signals.receiver = receiver
+
+
+@contextmanager
+def _file_with(data: bytes) -> Iterator[str]:
+    """Provide the path of a temporary file that contains `data`, and that only this user can read."""
+    with TemporaryDirectory(prefix="ostraka-watch-") as directory:
+        (path := Path(directory, "prev")).write_bytes(data)
+        yield str(path)
 
 
 def _variables(event: Event, position: Position | None) -> dict[str, str]:
