@@ -1,9 +1,8 @@
-"""Runs `ostraka watch` as a real process, with the events that are pickled in the file named by its first argument."""
+"""Runs `ostraka watch` as a real process, with the events that are listed in the file named by its first argument."""
 
 from __future__ import annotations
 
-import asyncio
-import pickle
+import ast
 import signal
 import sys
 from contextlib import nullcontext
@@ -14,6 +13,7 @@ from ostraka.cli.app import run
 from ostraka.cli.session import Session
 from ostraka.clock import BootClock
 from ostraka.position import Position
+from ostraka.values import Event, KeyValue
 
 
 def position(revision: int) -> Position:
@@ -34,15 +34,18 @@ class ScriptedWatch:
 
     async def poll_revision(self, seconds):
         if not self.events:
-            await asyncio.sleep(seconds)
+            await BootClock().sleep(seconds)
             return []
         self.position = position(self.events[0].revision)
         return [self.events.pop(0)]
 
 
+def connect(*_):
+    rows = ast.literal_eval(Path(sys.argv[1]).read_text())
+    watch = ScriptedWatch([Event(*fields, prev=prev and KeyValue(*prev)) for fields, prev in rows])
+    return nullcontext(SimpleNamespace(watch=lambda *_, **options: watch, _clock=BootClock()))
+
+
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.default_int_handler)  # A test run in the background inherits SIG_IGN.
-    watch = ScriptedWatch(pickle.loads(Path(sys.argv[1]).read_bytes()))
-    client = SimpleNamespace(watch=lambda *_, **options: watch, _clock=BootClock())
-    session = Session(connect=lambda *_: nullcontext(client))
-    sys.exit(run(["watch", "--prefix", "", *sys.argv[2:]], session))
+    sys.exit(run(["watch", "--prefix", "", *sys.argv[2:]], Session(connect=connect)))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import json
 import os
-import pickle
 import signal
 import subprocess
 import sys
@@ -25,7 +24,7 @@ def start(tmp_path):
     started = []
 
     def start(events, *arguments: str) -> subprocess.Popen[bytes]:
-        (tmp_path / "events").write_bytes(pickle.dumps(events))
+        (tmp_path / "events").write_text(repr([(each[:4], each.prev and each.prev[:5]) for each in events]))
         command = [sys.executable, scripted_watch.__file__, "events", *arguments]
         environment = os.environ | {"OSTRAKA_EVENT_KEY": "inherited"}
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "bufsize": 0}
