@@ -5,9 +5,7 @@ from __future__ import annotations
 import ast
 import signal
 import sys
-from contextlib import nullcontext
 from pathlib import Path
-from types import SimpleNamespace
 
 from ostraka.cli.app import run
 from ostraka.cli.session import Session
@@ -21,10 +19,14 @@ def position(revision: int) -> Position:
 
 
 class ScriptedWatch:
-    """Delivers each event as its own revision, and then stays open."""
+    """Stands in for a client and its watch. It delivers each event as its own revision, and then stays open."""
 
     def __init__(self, events) -> None:
         self.events, self.position, self.closed = events, position(1), False
+        self._clock = BootClock()
+
+    def watch(self, *_, **options):
+        return self
 
     async def __aenter__(self):
         return self
@@ -34,7 +36,7 @@ class ScriptedWatch:
 
     async def poll_revision(self, seconds):
         if not self.events:
-            await BootClock().sleep(seconds)
+            await self._clock.sleep(seconds)
             return []
         self.position = position(self.events[0].revision)
         return [self.events.pop(0)]
@@ -42,8 +44,7 @@ class ScriptedWatch:
 
 def connect(*_):
     rows = ast.literal_eval(Path(sys.argv[1]).read_text())
-    watch = ScriptedWatch([Event(*fields, prev=prev and KeyValue(*prev)) for fields, prev in rows])
-    return nullcontext(SimpleNamespace(watch=lambda *_, **options: watch, _clock=BootClock()))
+    return ScriptedWatch([Event(*fields, prev=prev and KeyValue(*prev)) for fields, prev in rows])
 
 
 if __name__ == "__main__":
