@@ -22,7 +22,7 @@ from ostraka.position import Position
 from ostraka.transport import process
 from ostraka.v1.watch_pb2 import Event, WatchRequest
 from ostraka.values import KeyValue
-from ostraka.watches import Watching, close_when_dropped, describe_keys
+from ostraka.watches import Startup, Watching, close_when_dropped, describe_keys
 
 RELOAD_PAUSE_S: Final = 1.0
 """The time between two attempts to reload a cache."""
@@ -45,21 +45,22 @@ class Mirror:
         self._timeout = timeout
         self._feed = watching.feed(request, timeout, self.name)
         self._is_reloading = False
+        self._startup = Startup(watching.background)
         self._task: asyncio.Task[None] | None = None
         self._waiting: dict[asyncio.Event, None] = {}
 
     async def start(self) -> None:
-        """Load the keys, and follow their changes from then on."""
-        await self._load()
-        if self.is_closed:
-            self._feed.close()
-        else:
-            self._task = self._watching.background.start(self._follow())
+        """Load the keys, unless they are loaded, and follow their changes from then on."""
+        if self.cursor is None and not self.is_closed:
+            await self._startup.run(self._start)
+        if self.cursor is None:
+            raise ClientClosed(f"{self.name} was closed before it was loaded")
 
     async def sync(self, timeout: float | None) -> None:
         """Wait until the entries include every write that has been acknowledged."""
         if timeout is not None and not timeout > 0:
             raise ValueError(f"timeout must be positive; got {timeout}")
+        self._check_open()
         clock, seconds = self._watching.clock, timeout or self._timeout
         deadline, changed = clock.now() + seconds, asyncio.Event()
         reader = self._watching.feed(self._request, seconds, self.name)
@@ -78,19 +79,29 @@ class Mirror:
     def close(self) -> None:
         """Stop following the changes."""
         self.is_closed = True
+        self._startup.cancel()
         self._feed.close()
         if self._task is not None:
             self._task.cancel()
         self._notify()
 
+    def _check_open(self) -> None:
+        if self.is_closed:
+            raise ClientClosed(f"{self.name} is closed, so it is no longer updated")
+
     def _has_reached(self, goal: Cursor, cluster: int) -> bool:
         """Return whether the entries have reached a position of this cluster. If not, make the feed catch up."""
-        if self.is_closed or self.cursor is None:
-            raise ClientClosed(f"{self.name} is closed, so it is no longer updated")
-        if self._is_reloading or cluster != self._feed.cluster:
+        self._check_open()
+        if self.cursor is None or self._is_reloading or cluster != self._feed.cluster:
             return False
+        if self.cursor.has_reached(goal):
+            return True
         self._feed.hurry(goal)
-        return self.cursor.has_reached(goal)
+        return False
+
+    async def _start(self) -> None:
+        await self._load()
+        self._task = self._watching.background.start(self._follow())
 
     async def _load(self) -> None:
         feed = self._watching.feed(self._request, self._timeout, self.name)
@@ -192,7 +203,10 @@ class CacheView(Mapping[bytes, bytes]):
             return self._mirror.entries.get(raw)
 
     def snapshot(self) -> dict[bytes, bytes]:
-        """Return a copy of the keys and values, in key order. Use it to read several keys from the same state."""
+        """Return a copy of the keys and values, in key order. Use it to read several keys from the same state.
+
+        `dict(cache)` reads the keys one by one, so on another thread it can find that a key has just been deleted.
+        """
         with self._loaded().lock:
             entries = list(self._mirror.entries.values())
         return {entry.key: entry.value for entry in sorted(entries)}

@@ -30,7 +30,7 @@ from ostraka.sync_transactions import Transaction, transact
 from ostraka.sync_watches import Cache, Subscription, Watch
 from ostraka.v1 import cluster_pb2
 from ostraka.values import Event, KeyValue
-from ostraka.watches import MISSING_ARGUMENTS
+from ostraka.watches import watch_request
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -257,8 +257,7 @@ class Client(Wrapper[aio.Client], ClientFactories):
             )
             return Subscription(watch, function, on_error)
 
-        if callable(key):
-            raise TypeError(MISSING_ARGUMENTS)
+        watch_request(key, end, prefix, after, None, only, initial=initial, prev_kv=prev_kv)  # Validate them now.
         return subscribe
 
     get = blocking_method(aio.Client.get)

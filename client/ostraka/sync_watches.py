@@ -70,14 +70,14 @@ class Watch(Wrapper[watches.Watch], Iterator[Event]):
 
     @documented_like(watches.Watch.poll)
     def poll(self, timeout: float | None = None) -> Event | None:
-        until = self._deadline(timeout)
+        until = self._inner._deadline(timeout)
         while (event := self._inner._take()) is None and self._receive(until):
             pass
         return event
 
     @documented_like(watches.Watch.poll_revision)
     def poll_revision(self, timeout: float | None = None) -> Sequence[Event]:
-        until = self._deadline(timeout)
+        until = self._inner._deadline(timeout)
         while not (events := self._inner._take_revision()) and self._receive(until):
             pass
         return events
@@ -91,9 +91,6 @@ class Watch(Wrapper[watches.Watch], Iterator[Event]):
     def close(self) -> None:
         self._inner._is_closed = True
         self._portal.start(self._inner.close())
-
-    def _deadline(self, timeout: float | None) -> float:
-        return self._inner._watching.clock.now() + watches.seconds_to_wait(timeout)
 
     def _receive(self, until: float) -> bool:
         return not self.closed and self._portal.run(self._inner._receive(until))
@@ -148,7 +145,7 @@ class Subscription(watches.BaseSubscription):
         try:
             if inspect.isawaitable(result := function(argument)):
                 asyncio.run(_await(result))
-        except Exception:
+        except BaseException:  # SystemExit would end only this thread, and silently.
             self._log_callback_failure(argument)
 
 

@@ -8,8 +8,10 @@ import inspect
 import logging
 import weakref
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Generator, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Sequence
 from contextlib import suppress
+from contextvars import ContextVar
+from itertools import takewhile
 from math import inf
 from types import TracebackType
 from typing import Any, Final, Literal, Self
@@ -27,9 +29,11 @@ from ostraka.v1 import watch_pb2
 from ostraka.v1.watch_pb2 import WatchRequest
 from ostraka.values import Event
 
-MISSING_ARGUMENTS: Final = 'on_change needs the keys to watch: write, for example, @client.on_change(prefix="flags/")'
+_MISSING_ARGUMENTS: Final = 'on_change needs the keys to watch: write, for example, @client.on_change(prefix="flags/")'
 
 _logger: Final = logging.getLogger("ostraka")
+_calling: Final = ContextVar["Subscription | None"]("ostraka_subscription", default=None)
+"""The subscription whose function is running, in its task and in the tasks that the function starts."""
 
 
 def watch_request(
@@ -45,7 +49,7 @@ def watch_request(
 ) -> WatchRequest:
     """Convert the arguments of `Client.watch` to a request. Raises ValueError or TypeError."""
     if callable(key):
-        raise TypeError(MISSING_ARGUMENTS)
+        raise TypeError(_MISSING_ARGUMENTS)
     if only not in (None, "put", "delete"):
         raise ValueError(f'only must be "put", "delete" or None; got {only!r:.100}')
     request = WatchRequest(initial=initial, prev_kv=prev_kv, no_puts=only == "delete", no_deletes=only == "put")
@@ -87,13 +91,46 @@ class Watching:
         return Feed(request, WatchSource(self.caller, self.clock, timeout, name), self.background, self.clock)
 
 
+class Startup:
+    """Starts a watch or a cache once, however many tasks wait for it, and even if they are cancelled."""
+
+    def __init__(self, background: Background) -> None:
+        self._background = background
+        self._task: asyncio.Task[None] | None = None
+
+    async def run(self, start: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Call `start`, unless a call is in progress, and wait until it has ended or `cancel` has stopped it."""
+        if (task := self._task) is None or task.done():
+            task = self._task = self._background.start(start())
+            task.add_done_callback(self._forget)
+        await asyncio.wait((task,))
+        if not task.cancelled():
+            task.result()
+
+    def cancel(self) -> None:
+        """Stop the call that is in progress, if there is one."""
+        if self._task is not None:
+            self._task.cancel()
+
+    def _forget(self, task: asyncio.Task[None]) -> None:
+        if self._task is task:
+            self._task = None
+        if not task.cancelled():
+            task.exception()  # Mark it as retrieved, because nothing may be waiting any more.
+
+
 def close_when_dropped(owner: object, close: Callable[[], None]) -> None:
-    """Call `close` on the running event loop once `owner` has been garbage collected."""
-    loop = asyncio.get_running_loop()
+    """Call the method `close` on the running event loop once `owner` has been garbage collected.
+
+    The method is referenced weakly, because its object may hold an exception whose traceback references `owner`. The
+    object stays alive for as long as it has a task to stop.
+    """
+    loop, reference = asyncio.get_running_loop(), weakref.WeakMethod(close)
 
     def schedule() -> None:
-        with suppress(RuntimeError):  # The loop has been closed.
-            loop.call_soon_threadsafe(close)
+        if (method := reference()) is not None:
+            with suppress(RuntimeError):  # The loop has been closed.
+                loop.call_soon_threadsafe(method)
 
     weakref.finalize(owner, schedule).atexit = False
 
@@ -101,74 +138,76 @@ def close_when_dropped(owner: object, close: Callable[[], None]) -> None:
 class Delivery:
     """The events that have arrived for a watch, and the position of those that were delivered. It does no I/O.
 
-    One thread may append to `batches` while another takes events.
+    One thread may append to `batches` while another takes events. A batch stays queued until its last event has been
+    taken, so a KeyboardInterrupt can affect only the events that are being returned.
     """
 
     def __init__(self, cursor: Cursor, *, initial: bool) -> None:
         self.batches: deque[Batch | InitialPage] = deque()
         self._cursor = cursor
         self._has_position = not initial
-        self._current: tuple[Batch | InitialPage, deque[Event]] | None = None
+        self._current: tuple[Batch | InitialPage, list[Event]] | None = None
+        """The batch that is being delivered, and its remaining events in reverse order."""
 
     @property
     def position(self) -> Position | None:
         """The position up to which every event has been taken, or None during the initial state."""
         if not self._has_position:
             return None
-        cursor, current = self._cursor, self._current
+        current, cursor = self._current, self._cursor
         if current is not None and isinstance(batch := current[0], Batch):
-            with suppress(IndexError):
-                cursor = cursor.advanced(batch.start, batch.end, current[1][0].revision - 1)
+            reached = next((event.revision - 1 for event in current[1][-1:]), batch.through)
+            cursor = cursor.advanced(batch.start, batch.end, reached)
         return Position(cursor.wire())
 
     def take(self) -> Event | None:
         """Remove and return the next event, or None if none has arrived."""
-        while self._current is None:
-            if not self.batches:
-                return None
-            batch = self.batches.popleft()
-            if batch.events:
-                self._current = batch, _events_of(batch)
-            else:
-                self._finish(batch)
-        batch, events = self._current
-        event = events.popleft()
+        if not (events := self._remaining()):
+            return None
+        event = events.pop()
         if not events:
-            self._finish(batch)
+            self._finish()
         return event
 
     def take_revision(self) -> list[Event]:
         """Remove and return the events of the next revision, or the next page of the initial state."""
-        if (first := self.take()) is None:
+        if not (events := self._remaining()):
             return []
-        taken = [first]
-        while self._current is not None and (first.initial or self._current[1][0].revision == first.revision):
-            taken.append(self.take() or first)
+        first = events[-1]
+        taken = list(takewhile(lambda event: first.initial or event.revision == first.revision, reversed(events)))
+        del events[-len(taken) :]
+        if not events:
+            self._finish()
         return taken
 
-    def _finish(self, batch: Batch | InitialPage) -> None:
-        if isinstance(batch, Batch):
+    def _remaining(self) -> list[Event]:
+        """Return the remaining events of the first batch that has any, in reverse order."""
+        while self.batches:
+            batch, current = self.batches[0], self._current
+            if current is None or current[0] is not batch:
+                current = self._current = batch, _events_of(batch)[::-1]
+            if current[1]:
+                return current[1]
+            self._finish()
+        return []
+
+    def _finish(self) -> None:
+        if isinstance(batch := self.batches[0], Batch):
             self._cursor = self._cursor.advanced(batch.start, batch.end, batch.through)
         else:
             self._has_position = batch.is_last
+        self.batches.popleft()
         self._current = None
 
 
-def _events_of(batch: Batch | InitialPage) -> deque[Event]:
-    initial, events = isinstance(batch, InitialPage), deque[Event]()
+def _events_of(batch: Batch | InitialPage) -> list[Event]:
+    initial, events = isinstance(batch, InitialPage), list[Event]()
     for event in batch.events:
         kv, prev = event.kv, key_value(event.prev_kv) if event.HasField("prev_kv") else None
         kind = "delete" if event.kind == watch_pb2.Event.DELETE else "put"
         fields = kind, kv.key, kv.value, kv.mod_revision, kv.create_revision, kv.version, kv.lease, prev, initial
         events.append(tuple.__new__(Event, fields))
     return events
-
-
-def seconds_to_wait(timeout: float | None) -> float:
-    """Validate the time limit of a wait for events. Raises ValueError."""
-    if timeout is not None and not timeout >= 0:
-        raise ValueError(f"timeout must be 0 or more seconds, or None to wait indefinitely; got {timeout}")
-    return inf if timeout is None else timeout
 
 
 class Watch(AsyncIterator[Event]):
@@ -193,6 +232,7 @@ class Watch(AsyncIterator[Event]):
         self._is_initial = request.initial
         self._name = f"the watch of {describe_keys(request)}"
         self._feed = watching.feed(request, timeout, self._name)
+        self._startup = Startup(watching.background)
         self._delivery: Delivery | None = None
         self._is_closed = False
 
@@ -231,14 +271,15 @@ class Watch(AsyncIterator[Event]):
 
     @property
     def closed(self) -> bool:
-        """Whether the watch was closed, or has delivered everything up to its end position."""
+        """Whether the watch was closed, or a wait for events has found that it has reached its end position."""
         return self._is_closed
 
     async def poll(self, timeout: float | None = None) -> Event | None:
         """Wait for the next event.
 
         Args:
-            timeout: The longest wait in seconds. By default there is no limit.
+            timeout: The longest wait in seconds. By default there is no limit. With 0, only an event that has already
+                arrived is returned. A watch that has not started yet is started first, within its own timeout.
 
         Returns:
             The event, or None if none arrived in time or the watch is `closed`.
@@ -247,10 +288,8 @@ class Watch(AsyncIterator[Event]):
             Compacted: The cluster no longer keeps the changes after the watch's position.
             ClientClosed: The client was closed.
         """
-        if (event := self._take()) is not None:
-            return event
-        until = self._watching.clock.now() + seconds_to_wait(timeout)
-        while await self._receive(until) and (event := self._take()) is None:
+        until = self._deadline(timeout)
+        while (event := self._take()) is None and await self._receive(until):
             pass
         return event
 
@@ -263,7 +302,7 @@ class Watch(AsyncIterator[Event]):
         Returns:
             The events in key order. There are none if none arrived in time or the watch is `closed`.
         """
-        until = self._watching.clock.now() + seconds_to_wait(timeout)
+        until = self._deadline(timeout)
         while not (events := self._take_revision()) and await self._receive(until):
             pass
         return events
@@ -276,29 +315,48 @@ class Watch(AsyncIterator[Event]):
     async def close(self) -> None:
         """Stop the watch, and end the iteration. `position` stays valid. Closing a closed watch has no effect."""
         self._is_closed = True
+        self._startup.cancel()
         self._feed.close()
 
-    async def _start(self) -> Delivery:
-        if self._delivery is None:
-            self._delivery = Delivery(await self._feed.start(), initial=self._is_initial)
-            close_when_dropped(self, self._feed.close)
-        return self._delivery
+    async def _start(self) -> None:
+        if self._delivery is None and not self._is_closed:
+            await self._startup.run(self._start_feed)
+
+    async def _start_feed(self) -> None:
+        self._delivery = Delivery(await self._feed.start(), initial=self._is_initial)
+        close_when_dropped(self, self._feed.close)
+
+    def _deadline(self, timeout: float | None) -> float:
+        if timeout is None:
+            return inf
+        if not timeout >= 0:
+            raise ValueError(f"timeout must be 0 or more seconds, or None to wait indefinitely; got {timeout}")
+        return self._watching.clock.now() + timeout
 
     def _take(self) -> Event | None:
-        return None if self._is_closed or self._delivery is None else self._delivery.take()
+        if self._is_closed or self._delivery is None or self._watching.caller.is_closed:
+            return None
+        return self._delivery.take()
 
     def _take_revision(self) -> list[Event]:
-        return [] if self._is_closed or self._delivery is None else self._delivery.take_revision()
+        if self._is_closed or self._delivery is None or self._watching.caller.is_closed:
+            return []
+        return self._delivery.take_revision()
 
     async def _receive(self, until: float) -> bool:
-        """Wait for more batches, once all events have been taken. Return False after a timeout or at the end."""
-        if self._is_closed:
+        """Wait until the delivery has a batch. Return False after a timeout or at the end."""
+        await self._start()
+        delivery, feed = self._delivery, self._feed
+        if self._is_closed or delivery is None:
             return False
-        delivery, feed = self._delivery or await self._start(), self._feed
-        await feed.wait(until)
-        delivery.batches += (batches := feed.take())
-        self._is_closed |= not batches and feed.has_ended
-        return bool(batches)
+        if self._watching.caller.is_closed:
+            raise ClientClosed("close() was called")
+        if not delivery.batches:  # A call that a thread has stopped waiting for may have added some.
+            await feed.wait(until)
+            delivery.batches += feed.take()
+        if not delivery.batches and feed.has_ended:
+            self._is_closed = True
+        return bool(delivery.batches)
 
 
 class BaseSubscription:
@@ -309,6 +367,8 @@ class BaseSubscription:
     ) -> None:
         if not callable(function):
             raise TypeError(f"on_change must decorate a function that takes an event; got {function!r:.100}")
+        if on_error is not None and not callable(on_error):
+            raise TypeError(f"on_error must be a function that takes an exception; got {on_error!r:.100}")
         functools.update_wrapper(self, function, updated=())
         self.error: Exception | None = None
         """The error that has ended the subscription, such as `Compacted`, or None."""
@@ -348,6 +408,7 @@ class Subscription(BaseSubscription):
             ) from None
         self._watch = watch
         self._has_started = asyncio.Event()
+        self._start_error: Exception | None = None
         self._task = watch._watching.callbacks.start(self._run())
 
     @property
@@ -358,8 +419,8 @@ class Subscription(BaseSubscription):
     async def started(self) -> None:
         """Wait until the watch has started. Raises the exceptions of `Client.watch`."""
         await self._has_started.wait()
-        if self.error is not None:
-            raise self.error
+        if self._start_error is not None:
+            raise self._start_error
 
     async def wait(self) -> None:
         """Wait until the subscription has ended, and raise its `error` if it has one."""
@@ -370,21 +431,24 @@ class Subscription(BaseSubscription):
     async def close(self) -> None:
         """Stop calling the function, and wait for a call that is in progress, unless that call is the caller."""
         await self._watch.close()
-        if self._task is not asyncio.current_task():
+        if _calling.get() is not self:
             await asyncio.wait((self._task,))
 
     async def _run(self) -> None:
+        _calling.set(self)
         try:
             async with self._watch as watch:
                 self._has_started.set()
                 async for event in watch:
                     await self._call(self._function, event)
-        except ClientClosed:
-            pass
         except Exception as error:
-            self._record_failure(error)
-            if self._on_error is not None:
-                await self._call(self._on_error, error)
+            if not self._has_started.is_set():
+                self._start_error = error
+                self._has_started.set()
+            if not isinstance(error, ClientClosed):
+                self._record_failure(error)
+                if self._on_error is not None:
+                    await self._call(self._on_error, error)
         finally:
             self._has_started.set()
 
@@ -392,5 +456,7 @@ class Subscription(BaseSubscription):
         try:
             if inspect.isawaitable(result := function(argument)):
                 await result
-        except Exception:
+        except (Exception, asyncio.CancelledError) as error:  # The function may have awaited a cancelled task.
+            if isinstance(error, asyncio.CancelledError) and self._task.cancelling():
+                raise
             self._log_callback_failure(argument)

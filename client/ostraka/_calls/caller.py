@@ -128,14 +128,17 @@ class Caller:
             failures = Failures(address, failed)
         return await self._retry(send, None, failures, write=False, timeout=timeout, began=began, reads=key)
 
-    async def long_poll(self, address: str, command: bytes, key: bytes, timeout: float) -> Reply | None:
-        """Make one attempt of a read that waits at a replica. Return None, after a backoff, if it may be retried."""
+    async def long_poll(self, address: str, command: bytes, key: bytes, timeout: float, attempt: int) -> Reply | None:
+        """Make one attempt of a read that waits at a replica. Return None, after a backoff, if it may be retried.
+
+        `attempt` counts the tries from 1.
+        """
         self._check_usable()
         try:
             return await self._poll(address, command, key, timeout, LONG_OVERDUE_S)
         except TransportError as failed:
             now = self._clock.now()
-            step = self.router.after_failure(failed.error, address, None, write=False, attempt=1, now=now)
+            step = self.router.after_failure(failed.error, address, None, write=False, attempt=attempt, now=now)
         self._check_usable()
         self._discovery.poll()
         if isinstance(step, float):
@@ -186,6 +189,16 @@ class Caller:
             if self._closed:
                 raise ClientClosed("close() was called during the call") from None
             raise from_wire(failed.error, write=False, origin=address) from None
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether `close` has been called."""
+        return self._closed
+
+    @property
+    def cluster(self) -> int:
+        """The id of the cluster that the client uses, or 0 if it is unknown. It changes if the cluster is replaced."""
+        return self._transport.cluster
 
     @property
     def balancing(self) -> Balancing:

@@ -4,6 +4,7 @@ Rule 1. Each part of a watch stays with one node, which then has the part's next
 Rule 2. After a failure, a request that does not wait finds the next node. A node that cannot serve the watch is
 therefore noticed within the client's timeout, and not only after a long poll.
 Rule 3. A watch that has started is retried for as long as the client is open. An outage is logged once.
+Rule 4. A watch ends if the client moves to another cluster, whose revisions are unrelated to the watch's position.
 """
 
 from __future__ import annotations
@@ -12,8 +13,9 @@ import logging
 from typing import Final
 
 from ostraka._calls.caller import Caller
+from ostraka._feed.feed import CLUSTER_REPLACED
 from ostraka.clock import Clock
-from ostraka.errors import Retryable
+from ostraka.errors import Compacted, OstrakaError, Retryable
 from ostraka.v1.exchange_pb2 import Command, Reply
 
 LONG_POLL_S: Final = 40.0
@@ -35,12 +37,14 @@ class WatchSource:
         self._addresses: dict[bytes, str] = {}
         """The node that serves each part, by the part's first key."""
         self._failing: set[bytes] = set()
+        self._cluster = 0
 
     async def follow(self, command: Command) -> Reply:
-        key = command.changes.key
+        key, attempt = command.changes.key, 0
         while True:
+            attempt += 1
             try:
-                reply = await (self._poll(command) if key else self.call(command))
+                reply = await (self._poll(command, attempt) if key else self.call(command))
             except Retryable as error:
                 if not self._failing:
                     _logger.warning("%s is interrupted, and will continue where it stopped: %s", self._name, error)
@@ -53,12 +57,23 @@ class WatchSource:
 
     async def call(self, command: Command) -> Reply:
         data, timeout = command.SerializeToString(), self._timeout
-        if not (key := command.changes.key):
-            return await self._caller.read(data, command.range.key, timeout=timeout, is_small=False)
-        reply, self._addresses[key] = await self._caller.find_replica(data, key, timeout=timeout)
+        try:
+            if key := command.changes.key:
+                reply, self._addresses[key] = await self._caller.find_replica(data, key, timeout=timeout)
+            else:
+                reply = await self._caller.read(data, command.range.key, timeout=timeout, is_small=False)
+        except OstrakaError:
+            self._check_cluster()  # Another cluster may have rejected the position for a misleading reason.
+            raise
+        self._cluster = self._cluster or self._caller.cluster
+        self._check_cluster()
         return reply
 
-    async def _poll(self, command: Command) -> Reply | None:
+    def _check_cluster(self) -> None:
+        if self._cluster not in (0, self._caller.cluster):
+            raise Compacted(CLUSTER_REPLACED) from None
+
+    async def _poll(self, command: Command, attempt: int) -> Reply | None:
         """Make one attempt of a `changes` request. Return None if it should be repeated."""
         request = command.changes
         key = request.key
@@ -67,7 +82,9 @@ class WatchSource:
             probe.changes.until, probe.changes.from_key = request.after, b""
             await self.call(probe)
             self._recovered(key)
-        reply = await self._caller.long_poll(self._addresses[key], command.SerializeToString(), key, LONG_POLL_S)
+        self._check_cluster()
+        data = command.SerializeToString()
+        reply = await self._caller.long_poll(self._addresses[key], data, key, LONG_POLL_S, attempt)
         if reply is None:
             self._addresses.pop(key, None)
         return reply

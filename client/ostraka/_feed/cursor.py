@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from typing import NamedTuple
@@ -57,11 +57,11 @@ class Cursor(NamedTuple):
         """Return a cursor in which the keys `[start, end)` have reached at least `revision`."""
         if len(self.starts) == 1 and (start, end) == (self.starts[0], self.end):  # This is the common case.
             return Cursor(self.starts, (max(revision, self.revisions[0]),), end)
-        cursor = self.divided((start, end))
-        revisions = (
-            max(revision, own) if start <= key and (not end or key < end) else own for key, _, own in cursor.parts()
-        )
-        return cursor._replace(revisions=tuple(revisions))
+        is_aligned = start in self.starts and (end == self.end or end in self.starts)
+        starts, revisions, own_end = self if is_aligned else self.divided((start, end))
+        first, last = bisect_left(starts, start), bisect_left(starts, end) if end else len(starts)
+        raised = (max(revision, own) for own in revisions[first:last])
+        return Cursor(starts, (*revisions[:first], *raised, *revisions[last:]), own_end)
 
     def has_reached(self, other: Cursor) -> bool:
         """Return whether no key is at a lower revision than in `other`, which must cover the same keys."""

@@ -21,13 +21,14 @@ from typing import Any, Final, NamedTuple, Protocol
 from ostraka._feed.cursor import Cursor
 from ostraka.background import Background
 from ostraka.clock import Clock
-from ostraka.errors import Compacted
+from ostraka.errors import Compacted, ServerFault
 from ostraka.v1.common_pb2 import SERIALIZABLE, ResponseHeader
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.kv_pb2 import RangeRequest
 from ostraka.v1.watch_pb2 import ChangesResponse, Event, WatchRequest
 
 INITIAL_PAGE_KEYS: Final = 2000
+CLUSTER_REPLACED: Final = "another cluster has replaced the one that was watched, so the watch cannot continue"
 _END_OF_KEYS: Final = b"\0"
 
 
@@ -71,7 +72,7 @@ class _Part:
 
 
 class Feed:
-    """Produces the batches of one watch. Call `start`, and then `wait` and `take` in turn, and finally `close`."""
+    """Produces the batches of one watch. Call `start` once, then `wait` and `take` in turn, and finally `close`."""
 
     def __init__(self, request: WatchRequest, source: Source, background: Background, clock: Clock) -> None:
         """Create a feed. Raises ValueError if the options contradict each other, or a position is unsuitable."""
@@ -202,6 +203,8 @@ class Feed:
         request.limit, request.strength, request.without_count = INITIAL_PAGE_KEYS, SERIALIZABLE, True
         response = (await self._source.follow(Command(range=request))).range
         self._check_cluster(response.header)
+        if response.more and not response.kvs:
+            raise ServerFault("the node returned an empty page of the initial state but reported that more keys follow")
         self._page = InitialPage([Event(kv=kv) for kv in response.kvs], is_last=not response.more)
         self._changed.set()
 
@@ -234,13 +237,13 @@ class Feed:
         response = await self._read(part, part.after, b"", until)
         if response.end:
             self._follow(self._divide(part, response.end))
-        events: Sequence[Event] = response.events
+        events = list(response.events)
         while response.next_key:
             response = await self._read(part, response.through, response.next_key, until)
             if response.end:
                 self._follow(self._divide(part, response.end))
                 return (), part.after
-            events = [*events, *response.events]
+            events += response.events
         return events, response.through
 
     async def _read(self, part: _Part, after: int, from_key: bytes, until: int) -> ChangesResponse:
@@ -264,12 +267,14 @@ class Feed:
         """Move the keys from `key` on to a new part at the same revision, and return that part."""
         self._parts.append(upper := _Part(key, part.end, part.after, part.until, part.goal))
         part.end = key
+        if (batch := self._ready.get(part)) is not None and not batch.events:
+            self._ready[upper] = batch._replace(start=key)  # The lower part's next batch replaces the original.
         return upper
 
     def _check_cluster(self, header: ResponseHeader) -> None:
         self.cluster = self.cluster or header.cluster
         if header.cluster != self.cluster:
-            raise Compacted("another cluster has replaced the one that was watched, so the watch cannot continue")
+            raise Compacted(CLUSTER_REPLACED)
 
     def _run(self, step: Callable[[Any], Coroutine[Any, Any, None]], argument: object) -> asyncio.Task[None] | None:
         """Run a step in the background, unless the feed has stopped. If it fails, the feed ends with its error."""
