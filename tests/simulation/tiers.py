@@ -8,6 +8,7 @@ from tests.simulation.protocol.tier import ProtocolTier
 from tests.simulation.stack.members_tier import MembersTier
 from tests.simulation.stack.spread import SpreadTier
 from tests.simulation.stack.tier import LeasesTier, LocksTier, ShardsTier, StackTier, TxnsTier
+from tests.simulation.stack.watches_tier import WatchesTier
 from tests.simulation.stack.withholding import Withholding
 from tests.simulation.tier import Tier
 
@@ -21,6 +22,7 @@ TIERS: dict[str, Tier[Any]] = {
         LocksTier(),
         Withholding(LeasesTier()),
         MembersTier(),
+        WatchesTier(),
         SpreadTier(),
     )
 }

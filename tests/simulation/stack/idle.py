@@ -26,7 +26,8 @@ KEPT: Mapping[str, Set[str]] = {
     "exchange_service.ExchangeService": {"streams", "_open", "streams_cut", "replies_dropped"},
     "proposals.PendingWrites": {"_entry_bytes_max", "_due"},
     "deadlines.DeadlineQueue": {"_earliest", "_next_scan_from"},
-    "read_index.PendingReads": {"_next_number", "_fresh"},
+    "read_index.PendingReads": {"_next_number", "_fresh", "_number_for_watches"},
+    "index.RangeIndex": set(),
     "local_reads.LocalReads": {"_step_rows"},
     "lock_waits.LockWaits": set(),
     "claim_waits.ClaimWaits": {"_checked_state", "_last_id", "_aborted"},
@@ -69,7 +70,7 @@ def left_over(cluster: Cluster) -> list[str]:
                 group._waits._locks,
             )
             roots += (group._waits._claims, group.machine.staging)
-            roots.append(group.applier._backlog)
+            roots += (group.applier._backlog, group.watches._waiting, group.watches._index)
             inboxes += [f"group.Group._inbox = {group._inbox!r:.80}"] if group._inbox else []
     return list(dict.fromkeys([*inboxes, *_burdens(roots)]))
 

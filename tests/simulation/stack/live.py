@@ -52,7 +52,7 @@ LINGERS_MS = 0, 500, 500, 2000, 10_000
 class Run:
     """One per plan."""
 
-    def __init__(self, plan: StackPlan, recorder: Recorder | None = None, load: type[Any] = Load) -> None:
+    def __init__(self, plan: StackPlan, recorder: Recorder | None = None, load: Callable[..., Any] = Load) -> None:
         self.plan = plan
         self._load = load
         self._nodes: NodesResponse | None = None
@@ -141,6 +141,8 @@ class Run:
         await self._finish_upgrade(scene)
         await self._finish_changes(scene, injectors.operators)
         await self._must("all replicas are level", LEVEL_WITHIN_S, lambda: self._level(scene))
+        if hasattr(load, "finish"):  # Watchers have requests in flight until they are closed.
+            await load.finish()
         await self._must("every call is answered", ANSWERED_WITHIN_S, self._answered)
         end = cluster.now + AT_REST_WITHIN_S
         while left := idle.left_over(cluster):

@@ -47,18 +47,22 @@ class MembersTier:
     def draw(self, seed: int, always: frozenset[Fault] = frozenset()) -> StackPlan:
         """Draw a dense plan for half of the seeds, and for the others add changes to the plan of the other tier."""
         if seed // len(_TIERS) % 2 == 0:
-            return _dense(seed, always)
-        plan = _TIERS[seed % len(_TIERS)].draw(seed, always)
-        splits = [each for each in plan.injections if each.fault is Fault.SPLIT]
-        dropped = plan.random("fewer splits").sample(splits, max(0, len(splits) - SPLITS_MAX))
-        injections = tuple(each for each in plan.injections if each not in dropped)
-        return with_changes(replace(plan, injections=injections, operations_per_s=plan.operations_per_s / 2))
+            return dense_plan(seed, always)
+        plan = with_fewer_splits(_TIERS[seed % len(_TIERS)].draw(seed, always))
+        return with_changes(replace(plan, operations_per_s=plan.operations_per_s / 2))
 
     def run(self, plan: StackPlan, recorder: Recorder | None = None) -> Outcome:
         return _TIERS[plan.seed % len(_TIERS)].run(plan, recorder)
 
 
-def _dense(seed: int, always: frozenset[Fault]) -> StackPlan:
+def with_fewer_splits(plan: StackPlan) -> StackPlan:
+    """Return the plan with at most `SPLITS_MAX` of its splits."""
+    splits = [each for each in plan.injections if each.fault is Fault.SPLIT]
+    dropped = plan.random("fewer splits").sample(splits, max(0, len(splits) - SPLITS_MAX))
+    return replace(plan, injections=tuple(each for each in plan.injections if each not in dropped))
+
+
+def dense_plan(seed: int, always: frozenset[Fault]) -> StackPlan:
     """Return a short plan with a small load, a change every second, and frequent crashes, partitions or damage."""
     plan = stack_plan.draw(seed)
     random = plan.random("dense")

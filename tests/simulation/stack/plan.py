@@ -52,6 +52,8 @@ class StackPlan(Plan):
     operations_per_s: float
     clients: int
     keys: int
+    usual: Limits = USUAL_LIMITS
+    """The limits of the nodes unless `lasting` has `TINY_LIMITS`."""
     dies_at: str | None = None
     """The first process that comes to this moment dies there; see `sweep.py`."""
 
@@ -63,7 +65,7 @@ class StackPlan(Plan):
     @property
     def limits(self) -> Limits:
         """Of every node."""
-        return self.tiny if Fault.TINY_LIMITS in self.lasting else USUAL_LIMITS
+        return self.tiny if Fault.TINY_LIMITS in self.lasting else self.usual
 
     @property
     def log(self) -> Log:
