@@ -237,7 +237,7 @@ def test_a_watch_replays_the_changes_between_two_revisions_and_ends(cluster: Clu
     deleted = _call(endpoint, "ostraka.v1.KV.Delete", json.dumps(key))[0]["header"]["revision"]
     request = json.dumps({**key, "afterRevision": put, "untilRevision": deleted, "prevKv": True})
     started, last = _messages(_grpcurl("-d", request, endpoint, "ostraka.v1.Watch/Watch"))
-    assert [(event["kind"], event["prevKv"]["value"]) for event in last["events"]] == [("DELETE", VALUE)]
+    assert [(event["kind"], event["prev_kv"]["value"]) for event in last["events"]] == [("DELETE", VALUE)]
     assert [each["position"]["parts"][0]["revision"] for each in (started, last)] == [put, deleted]
 
 
