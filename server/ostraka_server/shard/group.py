@@ -364,7 +364,10 @@ class Group:
         self.configure(configuration)
         if machine.applied_slot > self.replica.decided_through:
             self.replica.install(machine.applied_slot, configuration, now)
+        has_other_keys = machine.key_range.range != self.machine.key_range.range
         self.applier.replace_machine(machine)
+        if has_other_keys:  # The snapshot has skipped a split.
+            self._reroute(self._local.take_all())
         for call in self.proposer.writes.forget(machine.applied_slot):
             call.respond(errors.outcome_unknown(self.shard))
         self._serve_reads()
@@ -407,7 +410,7 @@ class Group:
         self._serve_reads()
 
     def _on_applied(self, entry: Entry, results: Sequence[Result]) -> None:
-        self.watches.on_applied()  # This comes first, because any reply below may lead to a new request for changes.
+        self.watches.on_applied()  # This comes first, because the calls below may serve a request for changes.
         carried, lost = self.proposer.writes.settle(entry)
         self.stats.proposal_failures += bool(lost)
         self._reroute(lost)

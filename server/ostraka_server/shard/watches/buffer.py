@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
+from operator import attrgetter
 
 from ostraka_server.machine import ChangeQuery, KeyChange
 
@@ -13,38 +14,66 @@ BUFFERS_BYTES_MAX = 32 << 20
 CHANGE_MEMORY_BYTES = 500
 """The estimated memory of a buffered change in bytes, apart from its key and values."""
 
-EVICTED_SHARE_DIVISOR = 8
-"""An eviction removes at least 1/8 of a buffer's changes, so that its cost per change is constant."""
+SEGMENTS = 256
+"""A segment of a buffer is full at 1/256 of the node's limit, which is about 250 short changes."""
+
+
+class _Segment:
+    """The changes of consecutive log entries. They are evicted together, and skipped together by a search."""
+
+    __slots__ = ("_keys", "changes", "size_bytes", "through")
+
+    def __init__(self) -> None:
+        self.changes: list[KeyChange] = []
+        self.size_bytes = self.through = 0
+        self._keys: list[bytes] = []
+
+    def touches(self, start: bytes, end: bytes | None) -> bool:
+        """Return whether any change is to a key in `[start, end)`. The segment must be full."""
+        if not self._keys:
+            self._keys = sorted([change[1] for change in self.changes])
+        index = bisect_left(self._keys, start)
+        return index < len(self._keys) and (end is None or self._keys[index] < end)
 
 
 class ChangeBuffer:
     """Holds all changes of one shard in the revisions `(after, through]`."""
 
-    def __init__(self, revision: int) -> None:
+    def __init__(self, revision: int, segment_bytes: int) -> None:
         self.after = self.through = revision
         self.size_bytes = 0
-        self._changes: list[KeyChange] = []
+        self._segment_bytes = segment_bytes
+        self._segments: list[_Segment] = []
 
     def append(self, changes: Sequence[KeyChange], through: int) -> None:
         """Add the changes that lead to the revision `through`."""
-        self._changes += changes
         self.through = through
-        self.size_bytes += _memory_of(changes)
+        if not changes:
+            return
+        if not self._segments or self._segments[-1].size_bytes >= self._segment_bytes:
+            self._segments.append(_Segment())
+        segment, size = self._segments[-1], _memory_of(changes)
+        segment.changes += changes
+        segment.through = through
+        segment.size_bytes += size
+        self.size_bytes += size
 
     def evict(self) -> None:
-        """Remove the oldest revisions. The buffer must not be empty."""
-        changes = self._changes
-        self.after = changes[len(changes) // EVICTED_SHARE_DIVISOR][0]
-        count = bisect_left(changes, (self.after + 1,))
-        self.size_bytes -= _memory_of(changes[:count])
-        del changes[:count]
+        """Remove the oldest segment. The buffer must not be empty."""
+        segment = self._segments.pop(0)
+        self.after = segment.through
+        self.size_bytes -= segment.size_bytes
 
     def select(self, query: ChangeQuery) -> Iterator[KeyChange]:
-        """Return a lazy iterator over the changes within a query's keys and revisions. `append` invalidates it."""
-        changes, start, end = self._changes, query.start, query.end
-        indexes = range(bisect_left(changes, query.first), bisect_left(changes, (query.through + 1,)))
-        found = map(changes.__getitem__, indexes)
-        return (change for change in found if start <= change[1] and (end is None or change[1] < end))
+        """Yield the changes within a query's keys and revisions. The buffer must not change meanwhile."""
+        segments, start, end = self._segments, query.start, query.end
+        for segment in segments[bisect_left(segments, query.after + 1, key=attrgetter("through")) :]:
+            if segment.size_bytes >= self._segment_bytes and not segment.touches(start, end):
+                continue
+            changes = segment.changes
+            for change in changes[bisect_left(changes, query.first) : bisect_left(changes, (query.through + 1,))]:
+                if start <= change[1] and (end is None or change[1] < end):
+                    yield change
 
 
 class ChangeBuffers:
@@ -57,7 +86,7 @@ class ChangeBuffers:
 
     def open(self, revision: int) -> ChangeBuffer:
         """Create an empty buffer for a shard that is at `revision`."""
-        self._buffers.append(buffer := ChangeBuffer(revision))
+        self._buffers.append(buffer := ChangeBuffer(revision, self._bytes_max // SEGMENTS))
         return buffer
 
     def close(self, buffer: ChangeBuffer) -> None:
@@ -71,7 +100,7 @@ class ChangeBuffers:
         buffer.append(changes, through)
         self._size_bytes += buffer.size_bytes - before
         while self._size_bytes > self._bytes_max:
-            max(self._buffers, key=lambda each: each.size_bytes).evict()
+            max(self._buffers, key=attrgetter("size_bytes")).evict()
             self._size_bytes = sum(each.size_bytes for each in self._buffers)
 
 

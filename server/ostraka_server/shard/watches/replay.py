@@ -12,6 +12,9 @@ from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.machine import ChangeQuery, ChangeScan, Machine, ScanBudget
 from ostraka_server.shard.status import GroupStats
 
+REPLAY_COST_ROWS = 16
+"""What a replay costs in addition to the rows that it reads, so that one step serves only a limited number of them."""
+
 
 class Replay:
     """The progress of one such request. `LocalReads` schedules it together with the scans of range reads."""
@@ -34,6 +37,8 @@ class Replay:
 
     def step(self, machine: Machine, budget: ScanBudget, *, as_of: float, ballot_round: int) -> Reply | None:
         """Examine rows within the budget, and return the reply once finished."""
+        if budget.is_spent:
+            return None
         request = self.call.parsed.changes
         if (rejected := machine.check_changes(request.after)) is not None:
             return errors.rejected(rejected)
@@ -45,6 +50,7 @@ class Replay:
         _, query, scan = self._started
         if (page := scan.advance(budget)) is None:
             return None
+        budget.charge_rows(REPLAY_COST_ROWS)
         self._stats.watch_events += len(page.changes)
         self._stats.watch_replays += 1
         return self._replies.to_changes(query, page, machine.revision, ballot_round)
