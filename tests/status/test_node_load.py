@@ -68,3 +68,12 @@ def test_a_load_that_is_long_over_does_not_count_though_nobody_asked_since() -> 
     node.after(10, cpu=0.9)
     node.clock.advance(60)
     assert LoadReport.FromString(node.load.report()).cpu_utilization < 0.01
+
+
+def test_long_polls_count_neither_as_requests_nor_as_errors() -> None:
+    node = Node()
+    for operation in ("changes", "wait"):
+        node.gateway.tally.count(operation, Reply(), 1000)
+        node.gateway.tally.count(operation, Reply(error=to_wire(Status.UNAVAILABLE, "", reason=NO_LEADER)), 1000)
+    report = node.after(MEASURE_INTERVAL_S)
+    assert (report.rps_fractional, report.eps) == (0, 0)

@@ -17,7 +17,7 @@ from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.conditions import should_retry_separately
-from ostraka_server.commands.table import BATCH, GETS, SPECS
+from ostraka_server.commands.table import BATCH, CHANGES, GETS, SPECS, WAIT
 from ostraka_server.metrics.histogram import seconds
 
 MIN_CALLS, MIN_BYTES = 400, 1 << 20
@@ -46,6 +46,9 @@ time for decoding, and rejects calls regardless of their shard."""
 
 OPERATIONS = tuple(spec.name for spec in SPECS.values() if spec is not BATCH and not spec.counted_as)
 """The values of the `operation` label. A command that carries several operations is counted as those operations."""
+
+LONG_POLLS = frozenset((CHANGES.label, WAIT.label))
+"""The operations that wait for an event. Their duration is not a latency, and their number is not a request rate."""
 
 _REASONS = frozenset(Reason.values())
 
@@ -189,6 +192,14 @@ class Tally:
         """The calls that failed, by the reason of the error."""
         self.seconds = {operation: seconds() for operation in OPERATIONS}
         """The latency of the admitted calls, by operation."""
+
+    def without_long_polls(self) -> Counter[int]:
+        """Return the number of completed calls by gRPC status code, except for long polls."""
+        codes = Counter[int]()
+        for (operation, code), count in self.operations.items():
+            if operation not in LONG_POLLS:
+                codes[code] += count
+        return codes
 
     def end(self, call: Call, reply: Reply, seconds: float | None = None) -> None:
         """Count the reply to a call. `seconds` is its latency, or None if it was not admitted."""

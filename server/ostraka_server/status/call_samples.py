@@ -7,16 +7,12 @@ from collections.abc import Callable, Iterator
 
 from ostraka.clock import Clock
 from ostraka.v1.cluster_pb2 import CallSample
-from ostraka_server.commands.table import CHANGES, WAIT
-from ostraka_server.gateway.admission import Tally
+from ostraka_server.gateway.admission import LONG_POLLS, Tally
 from ostraka_server.metrics.histogram import quantile
 from ostraka_server.status.node_load import NODE_ERRORS
 
 LENGTH_S = 5.0
 SAMPLES_MAX = 120
-
-_LONG_POLLS = frozenset((CHANGES.label, WAIT.label))
-"""The operations that wait for an event, so that their duration is not a latency."""
 
 
 class CallSamples:
@@ -56,8 +52,8 @@ class CallSamples:
         )
 
     def _totals(self) -> tuple[float, ...]:
-        operations = self._tally.operations
-        failed = sum(count for (_, code), count in operations.items() if code in NODE_ERRORS)
-        latencies = (each.counts for operation, each in self._tally.seconds.items() if operation not in _LONG_POLLS)
+        codes = self._tally.without_long_polls()
+        failed = sum(codes[code] for code in NODE_ERRORS)
+        latencies = (each.counts for operation, each in self._tally.seconds.items() if operation not in LONG_POLLS)
         by_size = (sum(counts) for counts in zip(*latencies, strict=True))
-        return self._clock.now(), sum(operations.values()), failed, self._cpu_seconds(), *by_size
+        return self._clock.now(), codes.total(), failed, self._cpu_seconds(), *by_size

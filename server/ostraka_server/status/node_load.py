@@ -69,14 +69,14 @@ class NodeLoad:
         return self._report
 
     def _measure(self, seconds: float) -> LoadReport:
-        operations = self._gateway.tally.operations
-        failed = sum(count for (_, code), count in operations.items() if code in NODE_ERRORS)
+        codes = self._gateway.tally.without_long_polls()
+        failed = sum(codes[code] for code in NODE_ERRORS)
         cpu = self._cpu.measure(self._cpu_seconds(), seconds)
         parts = {"cpu": cpu, "queue": self._gateway.fullness, "lag": self._lag(), "sync": self._sync(seconds)}
         return LoadReport(
             cpu_utilization=cpu,
             utilization=parts,
-            rps_fractional=self._requests.measure(sum(operations.values()), seconds),
+            rps_fractional=self._requests.measure(codes.total(), seconds),
             eps=self._errors.measure(failed, seconds),
             application_utilization=max(parts.values()),
         )
