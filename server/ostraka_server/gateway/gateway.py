@@ -98,7 +98,7 @@ class Gateway:
         self._admission = Admission(limits, clock.now())
         self._admitted: dict[Call, int] = {}
         """The calls in flight, with the shard under which admission control counts each."""
-        self._watches: set[Call] = set()
+        self._watches: dict[Call, None] = {}
         self._parked: dict[int, DeadlineQueue[None]] = {}
         self._is_retry_scheduled = False
         self._idle = asyncio.Event()
@@ -157,8 +157,10 @@ class Gateway:
         self.reject_all(errors.not_ready(", ".join(nodes) or "all initial nodes to confirm the membership"))
 
     async def close(self) -> None:
-        """Reject new calls, and return when all admitted calls have their replies."""
-        self.reject_all(errors.shutting_down(self._node))
+        """Reject new calls, send the watches to other nodes, and return when all admitted calls have their replies."""
+        self.reject_all(rejection := errors.shutting_down(self._node))
+        for call in list(self._watches):
+            call.respond(rejection)
         await self._idle.wait()
 
     # Admission
@@ -187,7 +189,7 @@ class Gateway:
         call.is_relayed, call.can_redirect = relayed, prefers_other_node and not call.spec.any_replica
         call.is_shared |= shared
         if call.is_local_read or (prefers_other_node and call.spec.any_replica):
-            call.waits_until = min(call.deadline, call.received_at + self._limits.read_point_wait_ms / 1000)
+            self._limit_wait(call, call.received_at)
         if (problem := call.spec.validate(call.request, self._limits)) is not None:
             rejection = (
                 errors.newer_request(self._node) if has_unknown_fields(call.parsed) else errors.rejected(problem)
@@ -252,6 +254,10 @@ class Gateway:
         ended = self._ended if admitted else None
         return Call(command, parsed, deadline, on_reply, received_at=now, forwarded=forwarded, ended=ended)
 
+    def _limit_wait(self, call: Call, since: float) -> None:
+        """Let a read wait only briefly for a leader or a read index, because another node may be able to serve it."""
+        call.waits_until = min(call.deadline, since + self._limits.read_point_wait_ms / 1000)
+
     def _admit(self, call: Call, target: Target) -> Reply | None:
         """Count the call as in flight, or return the error that rejects it."""
         shard = target if isinstance(target, int) and not call.is_cross_shard else SEVERAL_SHARDS
@@ -274,12 +280,12 @@ class Gateway:
             limit = self._limits.watches_max
             if len(self._watches) >= (2 * limit if call.parsed.changes.continuing else limit):
                 return errors.too_many_watches(self._node, limit)
-            self._watches.add(call)
+            self._watches[call] = None
         return None
 
     def _ended(self, call: Call, reply: Reply) -> None:
         if call.is_long_poll:
-            self._watches.discard(call)
+            self._watches.pop(call, None)
         elif (shard := self._admitted.pop(call, None)) is not None:
             self._admission.release(shard, len(call.command), call.size)
             if not self._admitted:
@@ -298,7 +304,10 @@ class Gateway:
 
         The call moves immediately if its keys now belong to another shard. Otherwise it waits for a leader.
         """
-        call.expire(self._clock.now())
+        now = self._clock.now()
+        if call.spec is CHANGES and call.waits_until <= now:  # It has waited for a change, and not for a leader.
+            self._limit_wait(call, now)
+        call.expire(now)
         if group == SYSTEM_GROUP:  # Calls to the system group cannot be routed by key.
             call.respond(errors.no_leader(SHARDS[group]))
         if call.is_done:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
 from ostraka._feed.cursor import Cursor
 from ostraka._feed.feed import Batch, Feed, InitialPage
 from ostraka.background import Background
-from ostraka.clock import Clock
+from ostraka.clock import Clock, next_turn
 from ostraka.errors import OstrakaError, from_wire
 from ostraka.v1.exchange_pb2 import Command, Error, Reply
 from ostraka.v1.watch_pb2 import Event, WatchRequest, WatchResponse
@@ -17,9 +17,10 @@ from ostraka.v1.watch_pb2_grpc import WatchServicer
 from ostraka_server.api.grpc.context import abort
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import await_reply
-from ostraka_server.calls.conditions import is_transient
+from ostraka_server.calls.conditions import is_overloaded, is_transient
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import Gateway
+from ostraka_server.gateway.routing import SHARDS_MAX
 
 RETRY_PAUSE_S = 0.1
 
@@ -33,6 +34,9 @@ class WatchService(WatchServicer):
         self._clock = clock
 
     async def Watch(self, request: WatchRequest, context: Any) -> AsyncIterator[WatchResponse]:
+        if max(len(request.after.parts), len(request.until.parts)) > SHARDS_MAX:  # Each part costs a task.
+            why = f"the position has more parts than a cluster can have shards ({SHARDS_MAX})"
+            await abort(context, errors.invalid(f"{why}: use one that a watch or a read has returned").error)
         source = _GatewaySource(self._gateway, self._limits, self._clock)
         try:
             feed = Feed(request, source, Background(), self._clock)
@@ -59,8 +63,9 @@ class WatchService(WatchServicer):
 class _GatewaySource:
     """Sends the requests of one watch through this node's gateway.
 
-    A request is retried for `default_timeout_ms`, which outlasts an election. After that, this node may be cut off, so
-    the stream ends and its client can resume on another node.
+    A failing request is retried for `default_timeout_ms`, which outlasts an election. After that, this node may be cut
+    off, so the stream ends and its client can resume on another node. Only requests that do not wait for a change count
+    toward that time, because a long poll that fails says nothing about when the failure began.
     """
 
     def __init__(self, gateway: Gateway, limits: Limits, clock: Clock) -> None:
@@ -71,25 +76,43 @@ class _GatewaySource:
         self._clock = clock
 
     async def call(self, command: Command) -> Reply:
-        return await self._send(command, self._limits.default_timeout_ms)
+        return await self._retry(command, is_transient)
 
     async def follow(self, command: Command) -> Reply:
-        return await self._send(command, self._limits.timeout_ms_max)
+        if not command.HasField("changes"):
+            return await self._retry(command, _is_temporary)
+        while (reply := await self._send(command, self._limits.timeout_ms_max)).HasField("error"):
+            if not _is_temporary(reply):
+                raise self._failure(reply)
+            await self._clock.sleep(RETRY_PAUSE_S)
+            probe = Command(changes=command.changes)
+            probe.changes.until, probe.changes.from_key = probe.changes.after, b""
+            await self._retry(probe, _is_temporary)
+        return reply
+
+    async def _retry(self, command: Command, is_retryable: Callable[[Reply], bool]) -> Reply:
+        """Send a request that does not wait for a change, until it succeeds or has failed for too long."""
+        timeout_ms = self._limits.default_timeout_ms
+        deadline = self._clock.now() + timeout_ms / 1000
+        while (reply := await self._send(command, timeout_ms)).HasField("error"):
+            if not is_retryable(reply) or self._clock.now() >= deadline:
+                raise self._failure(reply)
+            await self._clock.sleep(RETRY_PAUSE_S)
+        return reply
 
     async def _send(self, command: Command, timeout_ms: int) -> Reply:
-        submit = partial(self._gateway.submit, command.SerializeToString(), timeout_ms, prefers_other_node=True)
-        retry_s, failing_since = self._limits.default_timeout_ms / 1000, 0.0
-        while True:
-            sent_at = self._clock.now()
-            if not (reply := await await_reply(submit)).HasField("error"):
-                return reply
-            now = self._clock.now()
-            if not failing_since or now - sent_at > retry_s:  # A request that has waited this long had been accepted.
-                failing_since = now
-            if not is_transient(reply) or now >= failing_since + retry_s:
-                self.errors[failure := from_wire(reply.error, write=False, origin="this node")] = reply.error
-                raise failure
-            await self._clock.sleep(RETRY_PAUSE_S)
+        await next_turn()  # Replies from memory are immediate, so a series of them would block the event loop.
+        data = command.SerializeToString()
+        return await await_reply(partial(self._gateway.submit, data, timeout_ms, prefers_other_node=True))
+
+    def _failure(self, reply: Reply) -> OstrakaError:
+        self.errors[failure := from_wire(reply.error, write=False, origin="this node")] = reply.error
+        return failure
+
+
+def _is_temporary(reply: Reply) -> bool:
+    """Return whether a running watch should retry after an error. Unlike a new watch, it also waits out an overload."""
+    return is_transient(reply) or is_overloaded(reply)
 
 
 def _responses(batch: Batch | InitialPage, cursor: Cursor, bytes_max: int) -> Iterator[WatchResponse]:
