@@ -119,7 +119,7 @@ def watch(session: Session, **flags: Any) -> int:
     """
     options = WatchOptions(**flags)
     options.check()
-    with Signals() as signals, _reporting_interruptions():
+    with Signals(has_supervisor=False) as signals, _reporting_interruptions():
         code = session.run(lambda client: signals.run(Follower(session, client, options, signals).run))
     signals.reraise_interrupt(code)
     return code

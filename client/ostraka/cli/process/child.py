@@ -20,7 +20,7 @@ from ostraka.cli.process.signals import Received
 from ostraka.cli.process.tree import ProcessTree, read_proc, read_ps
 
 SCAN_INTERVAL_S = 0.5
-"""The interval at which a command's descendant processes are listed on platforms other than Linux."""
+"""The interval at which a command's descendant processes are listed if it has no supervisor."""
 
 
 class Child(ABC):
@@ -62,34 +62,26 @@ class Child(ABC):
         """Stop tracking the command and its descendants, and leave any that remain running."""
 
 
-def start(
-    command: Sequence[str], environment: Mapping[str, str], mask: Collection[int], stdin: int | None = None
-) -> Child:
+def start(command: Sequence[str], environment: Mapping[str, str], mask: Collection[int]) -> Child:
     """Start `command`, and track its descendant processes as reliably as the platform allows.
 
-    `stdin` is the file descriptor of its standard input, which is inherited by default. Raises OSError if no process
-    can be created.
+    Raises OSError if no process can be created.
     """
     if subreaper.is_available():
-        return SupervisedChild(command, environment, mask, stdin)
-    return PolledChild(command, environment, stdin)
+        return SupervisedChild(command, environment, mask)
+    return PolledChild(command, environment)
 
 
 class SupervisedChild(Child):
     """Runs a command under a supervisor process (`subreaper.py`) that tracks all its descendants. It requires Linux."""
 
-    def __init__(
-        self, command: Sequence[str], environment: Mapping[str, str], mask: Collection[int], stdin: int | None = None
-    ) -> None:
+    def __init__(self, command: Sequence[str], environment: Mapping[str, str], mask: Collection[int]) -> None:
         super().__init__()
         self._reports, writer = os.pipe()
         try:
             os.set_inheritable(writer, True)
             self._supervisor = subprocess.Popen(
-                subreaper.command_line(writer, mask, command),
-                stdin=stdin,
-                env=environment,
-                pass_fds=_inheritable_descriptors(),
+                subreaper.command_line(writer, mask, command), env=environment, pass_fds=_inheritable_descriptors()
             )
         except OSError:
             os.close(self._reports)
@@ -148,7 +140,7 @@ def _inheritable_descriptors() -> list[int]:
 
 
 class PolledChild(Child):
-    """Runs the command directly, and finds its descendants by polling `ps`.
+    """Runs the command directly, and finds its descendants by polling /proc or `ps`.
 
     A process whose parent exits before the next poll is missed. On Windows, only the command itself is tracked.
     """
@@ -158,12 +150,17 @@ class PolledChild(Child):
         self._loop = asyncio.get_running_loop()
         self._process = subreaper.spawn(command, environment, stdin=stdin)
         self.pid = self._process.pid
-        self.tree = ProcessTree(self.pid, read_ps if hasattr(signal, "SIGSTOP") else dict, include_root=True)
+        read_table = read_proc if subreaper.is_available() else read_ps if hasattr(signal, "SIGSTOP") else dict
+        self.tree = ProcessTree(self.pid, read_table, include_root=True)
         self._closed = Event()
         self.started.set()
         # The threads are daemons, because the process must be able to exit even if the command cannot be killed.
         Thread(target=self._wait, daemon=True).start()
         Thread(target=self._poll, daemon=True).start()
+
+    def forward(self, received: Received) -> None:
+        self.tree.running()  # Remember the descendants, because the signal may end their parent.
+        super().forward(received)
 
     def terminate(self, *, force: bool) -> None:
         if self.tree.running():

@@ -1,7 +1,8 @@
 """Runs the command of `ostraka watch --exec` for one event.
 
 The event reaches the command only in environment variables and files. Its standard input is an unlinked file instead of
-a pipe, so the command may read any part of the value, or none of it.
+a pipe, so the command may read any part of the value, or none of it. It runs without the supervisor of `ostraka lock`,
+because starting one for each event would cost far more than most commands do.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
 from typing import TYPE_CHECKING
 
-from ostraka.cli.process import child
+from ostraka.cli.process.child import PolledChild
 from ostraka.cli.process.guarded_command import Guard, GuardedCommand, StopPolicy, report_start_error
 from ostraka.cli.process.signals import Signals
 from ostraka.cli.process.subreaper import original_environment
@@ -32,7 +33,7 @@ _POLICY = StopPolicy(kill_after=5.0, leave_background=True)
 
 
 async def run_for_event(script: str, event: Event, position: Position | None, signals: Signals) -> int:
-    """Run `script`, forward signals to it as `ostraka lock` does, and return its exit code."""
+    """Run `script`, forward signals to it, and return its exit code."""
     # Windows gets no shell, because cmd.exe would parse the contents of the variables that it expands.
     words = shlex.split(script) if sys.platform == "win32" else ["/bin/sh", "-c", script]
     variables, receiver = _variables(event, position), signals.receiver
@@ -47,7 +48,7 @@ async def run_for_event(script: str, event: Event, position: Position | None, si
         }
         environment |= {VARIABLE_PREFIX + name: text for name, text in variables.items()}
         try:
-            started = child.start(words, environment, signals.original_mask, value.fileno())
+            started = PolledChild(words, environment, value.fileno())
         except OSError as error:
             return report_start_error(words[0], error)
         no_lock = Guard("", is_held=lambda: True, lost=asyncio.Event())

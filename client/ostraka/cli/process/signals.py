@@ -1,7 +1,7 @@
 """Receives signals for `lock`, `elect` and `watch`, so that no catchable signal ends them while their command runs.
 
 On Linux the signals are blocked and read with sigwaitinfo(2). That leaves their dispositions unchanged for the command,
-and it reveals whether the terminal sent a signal. Other platforms use ordinary signal handlers.
+and it reveals whether the terminal sent a signal. Other platforms, and `watch`, use ordinary signal handlers.
 """
 
 from __future__ import annotations
@@ -48,10 +48,11 @@ class Signals:
     when the process started, for example by `nohup`, stays so for this process and for its command.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_supervisor: bool = True) -> None:
+        """Pass `has_supervisor=False` if commands are started directly, and would inherit blocked signals."""
         self.receiver: Callable[[Received], object] = self._cancel
         self.original_mask: set[int] = set()
-        self._uses_sigwait = subreaper.is_available()  # Only a supervisor restores the command's signal mask.
+        self._uses_sigwait = has_supervisor and subreaper.is_available()  # A supervisor restores the signal mask.
         self._handlers = {
             int(number): signal.getsignal(number) for number in signal.valid_signals() - _NEVER_INTERCEPTED
         }
