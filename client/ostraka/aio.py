@@ -592,7 +592,7 @@ class Client(AdminClient, ClientFactories):
             end: The end of the range, which is excluded.
             prefix: Watch all keys that start with this, instead of `key` and `end`. An empty prefix watches all keys.
             after: Deliver the changes after this position, such as a saved `watch.position`. A revision number is
-                enough if the keys are in one shard.
+                enough if the keys were in one shard at that revision.
             until: End the watch at this position or revision, which must not be in the future. It requires `after`.
             initial: If true, first deliver the keys that exist at the start, as puts.
             prev_kv: If true, each event also has the key's previous value, as `prev`.
@@ -605,7 +605,7 @@ class Client(AdminClient, ClientFactories):
 
         Raises:
             Compacted: The cluster no longer keeps the changes after `after`. The iteration also raises this if the
-                consumer falls behind by more than the history.
+                consumer falls behind by more than the history, or if another cluster replaces the watched one.
             FutureRevision: `after` or `until` does not exist yet.
             NotUpgraded: The cluster has not been upgraded to feature level 10.
             Overloaded: The nodes already serve their maximum number of watches.
@@ -648,9 +648,9 @@ class Client(AdminClient, ClientFactories):
             def log_change(event):
                 print(event.kind, event.key)
         """
-        request = watch_request(key, end, prefix, after, None, only, initial=initial, prev_kv=prev_kv)
-        seconds = self._seconds(timeout)
-        return lambda function: Subscription(Watch(self._watching, request, seconds), function, on_error)
+        watch = partial(self.watch, key, end, prefix=prefix, after=after, initial=initial, prev_kv=prev_kv, only=only)
+        watch(timeout=timeout)  # This validates the arguments now, and sends nothing.
+        return lambda function: Subscription(watch(timeout=timeout), function, on_error)
 
     def cache(
         self,

@@ -30,7 +30,6 @@ from ostraka.sync_transactions import Transaction, transact
 from ostraka.sync_watches import Cache, Subscription, Watch
 from ostraka.v1 import cluster_pb2
 from ostraka.values import Event, KeyValue
-from ostraka.watches import watch_request
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -251,14 +250,11 @@ class Client(Wrapper[aio.Client], ClientFactories):
         on_error: Callable[[Exception], object] | None = None,
         timeout: float | None = None,
     ) -> Callable[[Callable[[Event], object]], Subscription]:
-        def subscribe(function: Callable[[Event], object]) -> Subscription:
-            watch = self.watch(
-                key, end, prefix=prefix, after=after, initial=initial, prev_kv=prev_kv, only=only, timeout=timeout
-            )
-            return Subscription(watch, function, on_error)
-
-        watch_request(key, end, prefix, after, None, only, initial=initial, prev_kv=prev_kv)  # Validate them now.
-        return subscribe
+        watch = functools.partial(
+            self._inner.watch, key, end, prefix=prefix, after=after, initial=initial, prev_kv=prev_kv, only=only
+        )
+        watch(timeout=timeout)  # This validates the arguments now, and sends nothing.
+        return lambda function: Subscription(Watch(self._portal, watch(timeout=timeout)), function, on_error)
 
     get = blocking_method(aio.Client.get)
     read = blocking_method(aio.Client.read)

@@ -285,7 +285,7 @@ class Watch(AsyncIterator[Event]):
             The event, or None if none arrived in time or the watch is `closed`.
 
         Raises:
-            Compacted: The cluster no longer keeps the changes after the watch's position.
+            Compacted: The cluster no longer keeps the changes after the watch's position, or it was replaced.
             ClientClosed: The client was closed.
         """
         until = self._deadline(timeout)

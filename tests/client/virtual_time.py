@@ -54,7 +54,7 @@ class VirtualClock:
 
     async def sleep(self, seconds: float) -> None:
         woken = self._loop.create_future()
-        self._loop.call_at(self.now() + max(0.0, seconds), woken.set_result, None)
+        self._loop.call_at(self.now() + max(0.0, seconds), lambda: woken.cancelled() or woken.set_result(None))
         await woken
 
 

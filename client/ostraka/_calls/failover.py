@@ -9,6 +9,8 @@ leader, the client asks a second node, the witness. An attempt is abandoned only
 2. The attempt's node knows no leader for the shard, but the witness does.
 3. The attempt's node has sent nothing since it was asked, but a witness that was asked `SILENT_S` later has responded.
 
+The request of a watch depends on no leader, so only finding 3 applies to it.
+
 An abandoned attempt ends as if its connection had broken: its outcome is unknown unless it was never sent. The layers
 above decide whether it can be repeated. At most one query per node is in flight, however many attempts are overdue.
 """

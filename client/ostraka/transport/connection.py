@@ -14,7 +14,8 @@ Rules:
    `ConnectionPool` creates a new connection for the next call.
 5. A node asks an old stream to retire. New calls then use a new connection. The old one ends when its calls have their
    responses, so none of them is lost or in doubt.
-6. The queue and the calls in flight are bounded. Beyond the bounds, a call immediately fails with OVERLOADED.
+6. The queue and the calls in flight are bounded. Beyond the bounds, a call immediately fails with OVERLOADED. The
+   requests of watches do not count as calls in flight, because they wait by design and the node limits their number.
 7. A call waits at most `CONNECT_TIMEOUT_S` for the stream to open and then fails unsent, so that it can go to another
    node. The connection attempt continues for up to `CONNECT_ATTEMPT_S`, so that a slow one succeeds for later calls.
 """
@@ -93,7 +94,7 @@ class Connection:
     ) -> None:
         self.address: Final = address
         self.long_polls = 0
-        """The number of calls that belong to watches, which their callers count. They leave room for other calls."""
+        """The number of calls in flight that belong to watches (rule 6). The code that sends them keeps the count."""
         self._on_stream_end = on_stream_end
         self._on_frame = on_frame
         self._on_failure = on_failure
