@@ -42,6 +42,13 @@ class ScriptedWatch:
         return [self.events.pop(0)]
 
 
+class Offline(Session):
+    """A session that never probes its endpoints, which a slow command otherwise does in order to print a hint."""
+
+    def run(self, work, **options):
+        return super().run(work, reports_outages=True, **options)
+
+
 def connect(*_):
     rows = ast.literal_eval(Path(sys.argv[1]).read_text())
     return ScriptedWatch([Event(*fields, prev=prev and KeyValue(*prev)) for fields, prev in rows])
@@ -49,4 +56,4 @@ def connect(*_):
 
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.default_int_handler)  # A test run in the background inherits SIG_IGN.
-    sys.exit(run(["watch", "--prefix", "", *sys.argv[2:]], Session(connect=connect)))
+    sys.exit(run(["watch", "--prefix", "", *sys.argv[2:]], Offline(connect=connect)))
