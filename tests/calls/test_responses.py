@@ -6,11 +6,15 @@ import pytest
 
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command
-from ostraka.v1.kv_pb2 import Compare, GetRequest, RangeRequest
+from ostraka.v1.kv_pb2 import Compare, GetRequest, RangeRequest, RangeResponse
 from ostraka_server.calls import errors
+from ostraka_server.commands.result_codec import fill_rows
 from ostraka_server.commands.results import Rejected
 from ostraka_server.levels import Level
-from ostraka_server.machine import Machine
+from ostraka_server.machine import DELETE_PREV_BYTES_MAX, ChangePage, ChangeQuery, Machine, change_bytes
+from ostraka_server.machine.mvcc.range_scan import response_bytes
+from ostraka_server.machine.txn.evaluation import TXN_RESPONSE_BYTES_MAX
+from ostraka_server.values import Row
 from ostraka_server.wire.entry_pb2 import Entry
 from tests.machine.bases import apply, empty
 from tests.machine.commands import compact, entry, gets, puts, txn
@@ -182,3 +186,30 @@ def test_a_refusal_of_the_machine_keeps_its_reason_and_words(reason: Reason.Valu
     error = errors.rejected(Rejected(reason, "because", 7 if reason == Reason.COMPACTED else 0)).error
     assert (error.detail.reason, error.message, error.detail.surely_not_done) == (reason, "because", True)
     assert error.detail.compact_revision == (7 if reason == Reason.COMPACTED else 0)
+
+
+SIZES = [(1, 1), (1, 80), (128, 128), (4096, 1 << 20)]
+"""Sizes of a key and its value, for which their length prefixes take different numbers of bytes."""
+
+
+def encoded_bytes(row: Row) -> int:
+    fill_rows((response := RangeResponse()).kvs, [row])
+    return response.ByteSize()
+
+
+@pytest.mark.parametrize(("key_bytes", "value_bytes"), SIZES)
+def test_the_estimate_of_a_leased_row_keeps_responses_below_4_mib(key_bytes: int, value_bytes: int) -> None:
+    row = Row(bytes(key_bytes), bytes(value_bytes), *[2**35 - 1] * 3, 2**64 - 1)
+    assert encoded_bytes(row) <= response_bytes(row)
+    largest = Row(row.key, row.value, *[2**63 - 1] * 3, row.lease)
+    rows_max = max(DELETE_PREV_BYTES_MAX, TXN_RESPONSE_BYTES_MAX) // response_bytes(largest)
+    assert rows_max * encoded_bytes(largest) < (4 << 20) - (256 << 10)
+
+
+@pytest.mark.parametrize(("key_bytes", "value_bytes"), SIZES)
+def test_a_change_counts_for_at_least_its_encoded_size(key_bytes: int, value_bytes: int) -> None:
+    row = Row(bytes(key_bytes), bytes(value_bytes), *[2**63 - 1] * 3, 2**64 - 1)
+    change, query = (row.mod_revision, row.key, row, (*row, row.mod_revision)), ChangeQuery(b"", None, 1, 2, prev=True)
+    (event,) = (reply := ANSWERS.to_changes(query, ChangePage([change], 2), 2, 4)).changes.events
+    assert event.kv.lease == event.prev_kv.lease == row.lease
+    assert reply.ByteSize() <= change_bytes(change, prev=True)

@@ -14,13 +14,14 @@ from ostraka_server.commands.table import TXN
 from ostraka_server.config import Limits
 from ostraka_server.disk.store import MemoryFactory, Owner, Store, copy_for_child
 from ostraka_server.levels import HIGHEST, Level
-from ostraka_server.machine import Machine
+from ostraka_server.machine import ChangeQuery, Machine
 from ostraka_server.values import EMPTY_STATE
 from ostraka_server.wire.entry_pb2 import Entry
 from ostraka_server.wire.record_pb2 import Answer
 from tests import audit
 from tests.machine.bases import DictBase, apply, flush, ranged
 from tests.machine.commands import validate
+from tests.machine.mvcc.change_model import all_changes
 
 KEYS = [b"\0", b"a", b"a\0", b"f", b"m", b"m\0", b"z", b"\xff"]
 HUGE = 2**64 - 1
@@ -194,8 +195,9 @@ class Requests:
 class Twins:
     """Two replicas of a shard."""
 
-    def __init__(self, group, base, factory):
+    def __init__(self, group, base, factory, changes=()):
         self.group, self.base, self.factory = group, base, factory
+        self.changes = list(changes)  # These are the changes that were applied at level 10.
         self.store = Store.open(factory, owner(group))
         self.steady = Machine(base, base.state, group=group)
         self.restart()
@@ -207,6 +209,19 @@ class Twins:
         expected, results = apply(self.steady, payload), apply(self.restless, payload)
         assert list(map(said, results)) == list(map(said, expected))
         assert self.restless.digest == self.steady.digest
+        assert self.restless.last_changes() == self.steady.last_changes()
+        if self.steady.level >= Level.WATCHES:
+            self.changes += self.steady.last_changes()
+
+    def check_changes(self):
+        """The history has the changes that were applied, including those before a split, with their leases."""
+        machine, key_range = self.restless, self.restless.key_range
+        if self.changes:
+            after = max(self.changes[0][0], machine.compact_revision) - 1
+            after += machine.check_changes(after) is not None  # The compaction was applied at level 9.
+            query = ChangeQuery(key_range.start, key_range.end or None, after, machine.revision, prev=True)
+            expected = [change for change in self.changes if change[0] > after and key_range.has(change[1])]
+            assert all_changes(machine, query, 2000) == expected
 
     def flush_a_step(self):
         if self.delta is None:
@@ -230,7 +245,7 @@ class Twins:
         factory = MemoryFactory(name=f"group {group}")
         copy_for_child(self.factory, self.group, image := factory.begin(), owner(group))
         factory.replace(image)
-        return Twins(group, deepcopy(self.base), factory)
+        return Twins(group, deepcopy(self.base), factory, self.changes)
 
     def check(self):
         self.flush()
@@ -282,5 +297,8 @@ def test_flushes_restarts_and_splits_change_no_answer(seed):
             twins.flush_a_step()
         elif chance < 0.35:
             twins.reclaim()
+        elif chance < 0.45:
+            twins.check_changes()
     for twins in shards:
+        twins.check_changes()
         twins.check()

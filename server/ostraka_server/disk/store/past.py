@@ -7,7 +7,8 @@ It is merged only with a run of at least half its size. A version is thus rewrit
 are small.
 Rule 3: A read at a revision searches every run that ends after that revision. The versions of a key never overlap, so
 at most one of them was current at the revision.
-Rule 4: A run is removed, block by block, once compaction has made all its versions unreadable.
+Rule 4: A run is removed, block by block, once compaction has made all its versions garbage.
+Rule 5: A version only ever moves to a later run, so a scan of the runs in ascending order may continue after a flush.
 """
 
 from __future__ import annotations
@@ -156,18 +157,18 @@ def changed(
     the calls only move versions to later runs, so a version may be returned twice but is never skipped. Raises
     DamagedStore, sqlite3.Error.
     """
-    cursor = cursor or (after + 1, start, 0)
+    cursor = cursor or (after + 1, start, after)  # The versions of a key that ended by `after` are skipped.
     cells = connection.execute(_NEXT_BLOCK, cursor).fetchone()
     if cells is None:
         return [], None
     block, (run, key, end_revision) = Block(cells, name), cells[:3]
     if key < start:  # This is the first block of another run.
-        return [], (run, start, 0)
+        return [], (run, start, after)
     is_key_done = block.last_mod_revision > through  # The key's remaining versions are newer still.
     if end is not None and (key + b"\0" if is_key_done else key) >= end:
-        cursor = run + 1, start, 0
+        cursor = run + 1, start, after
     else:
-        cursor = run, key, _LAST_REVISION if is_key_done else end_revision
+        cursor = run, key, _LAST_REVISION if is_key_done else max(end_revision, after)
     return block.changed(start, end, after, through), cursor
 
 

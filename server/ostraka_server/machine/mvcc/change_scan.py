@@ -10,7 +10,7 @@ Rule 3. The scan holds at most about three pages. When it drops changes, it sets
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import islice
 
 from ostraka_server.machine.mvcc.changes import (
@@ -28,7 +28,9 @@ from ostraka_server.machine.mvcc.overlay import Overlay
 from ostraka_server.machine.mvcc.range_scan import ScanBudget
 from ostraka_server.values import END, MOD, PastFields, Row, row_of
 
-OVERLAY_KEYS_PER_STEP = 64
+OVERLAY_KEYS_PER_STEP = OVERLAY_VERSIONS_PER_STEP = 64
+"""The number of an overlay's keys, or of the old versions of one key, after which the scan checks its budget."""
+
 STORED_KEYS_PER_QUERY = 1 << 14
 """The number of stored keys that one query examines, which takes about 3 ms if none of them has changed."""
 
@@ -37,7 +39,11 @@ BLOCK_COST_ROWS = 8
 
 
 class ChangeScan:
-    """Produces one page of changes. The result does not depend on what is applied or flushed between its steps."""
+    """Produces one page of changes.
+
+    Entries may be applied and flushed between its steps. The caller must abandon the scan if the shard splits, because
+    the rows and leases of the child shard then disappear, or if compaction passes the query's first revision.
+    """
 
     def __init__(self, layers: Layers, query: ChangeQuery, bytes_max: int, *, needs_checkpoint: bool) -> None:
         """Set up a scan. `needs_checkpoint` is false if the overlays hold all revisions that the query selects."""
@@ -50,7 +56,7 @@ class ChangeScan:
         self._size = 0
         self._cutoff: Place = query.through + 1, b""
         self._is_truncated = False
-        self._steps = self._scan(layers.overlays(), needs_checkpoint=needs_checkpoint)
+        self._steps = self._scan(list(layers.overlays()), needs_checkpoint=needs_checkpoint)
 
     def advance(self, budget: ScanBudget) -> ChangePage | None:
         """Continue for as much work as `budget` allows. Return the page if it is complete, or else None."""
@@ -65,9 +71,9 @@ class ChangeScan:
         """The last revision that can still be part of the page."""
         return min(self._query.through, self._cutoff[0])
 
-    def _scan(self, overlays: Sequence[Overlay], *, needs_checkpoint: bool) -> Iterator[None]:
-        for overlay in reversed(overlays):
-            yield from self._scan_overlay(overlay)
+    def _scan(self, overlays: list[Overlay], *, needs_checkpoint: bool) -> Iterator[None]:
+        while overlays:  # Each is removed from the list, so that its memory is freed once it has been flushed.
+            yield from self._scan_overlay(overlays.pop())
         if needs_checkpoint:
             yield from self._scan_current_rows()
             yield from self._scan_old_versions()
@@ -77,9 +83,13 @@ class ChangeScan:
         while keys := list(islice(overlay.keys(start, end), OVERLAY_KEYS_PER_STEP)):
             for key in keys:
                 row, ended = overlay.versions(key, after, self._through)
-                self._add_old(ended)
                 if row is not None:
                     self._add_created(row)
+                for first in range(0, len(ended), OVERLAY_VERSIONS_PER_STEP):
+                    if ended[first][MOD] > self._through:
+                        break
+                    self._add_old(ended[first : first + OVERLAY_VERSIONS_PER_STEP])
+                    yield
             self._budget.charge_rows(len(keys) // 2)
             start = keys[-1] + b"\0"
             yield
@@ -116,12 +126,10 @@ class ChangeScan:
             self._budget.charge_rows(BLOCK_COST_ROWS)
             yield
 
-    def _add_old(self, versions: Iterable[PastFields]) -> None:
+    def _add_old(self, versions: Sequence[PastFields]) -> None:
         """Add old versions. Each may belong to two changes: the one that wrote it and the one that ended it."""
         first, prev = self._query.first, self._query.prev
         for past in versions:
-            if past[MOD] > self._cutoff[0]:
-                continue
             if first <= (place := (past[END], past[0])) < self._cutoff:
                 self._ended[place] = kept = past if prev else (past[0], b"", *past[2:])
                 self._grow(len(kept[0]) + len(kept[1]))

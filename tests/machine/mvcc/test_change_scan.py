@@ -1,0 +1,285 @@
+"""The history of a real store yields exactly the changes that were applied, at a cost that depends on the request."""
+
+from __future__ import annotations
+
+import tracemalloc
+import weakref
+from random import Random
+
+import pytest
+
+from ostraka.v1.common_pb2 import COMPACTED
+from ostraka_server.disk.store import blocks, past
+from ostraka_server.levels import Level
+from ostraka_server.machine import ChangeQuery, ScanBudget, change_bytes, page_of
+from ostraka_server.machine.mvcc import change_scan
+from ostraka_server.machine.mvcc.change_scan import ChangeScan
+from ostraka_server.values import Row
+from tests.machine.commands import compact, delete, put
+from tests.machine.mvcc.change_model import TTL_MS, Replica, Workload, all_changes, grant
+from tests.machine.txn.test_staging import leased
+
+KEYS = [b"\0", b"a", b"a\0", b"a\0\0", b"ab", b"b", b"c", b"d", b"e", b"f", b"g", b"\xff"]
+LEASE = 2**64 - 1
+
+
+@pytest.fixture
+def small_units(monkeypatch):
+    """Make a short history span many runs, blocks, queries and steps."""
+    monkeypatch.setattr(past, "RUN_ROWS_MAX", 8)
+    monkeypatch.setattr(past, "MERGED_ROWS_MAX", 24)
+    monkeypatch.setattr(blocks, "BLOCK_ROWS_MAX", 3)
+    monkeypatch.setattr(change_scan, "OVERLAY_KEYS_PER_STEP", 2)
+    monkeypatch.setattr(change_scan, "OVERLAY_VERSIONS_PER_STEP", 2)
+    monkeypatch.setattr(change_scan, "STORED_KEYS_PER_QUERY", 4)
+
+
+def random_query(random, machine):
+    start, end = sorted(random.sample(KEYS, 2))
+    start, end = random.choice([(b"\0", None), (start, None), (start, end), (start, start + b"\0")])
+    after, through = sorted(random.randint(max(0, machine.compact_revision - 1), machine.revision) for _ in range(2))
+    with_puts, with_deletes = random.choice([(True, True), (True, True), (True, False), (False, True)])
+    through = random.choice([through, machine.revision])
+    return ChangeQuery(start, end, after, through, b"", with_puts, with_deletes, random.random() < 0.6)
+
+
+def selected(changes, query):
+    """Return the changes that a query selects, in the form in which a client sees them."""
+    return [
+        (revision, key, row, old if query.prev else None)
+        for revision, key, row, old in changes
+        if (revision, key) >= (query.after + 1, query.from_key) and revision <= query.through
+        if query.start <= key and (query.end is None or key < query.end)
+        if (query.puts if row else query.deletes)
+    ]
+
+
+def disturb(random, replica, workload, after):
+    """Do something that may happen between two steps of a scan of the changes after the revision `after`."""
+    chance = random.random()
+    if chance < 0.15:
+        workload.write()
+    elif chance < 0.45:
+        replica.flush_step()
+    elif chance < 0.47:
+        replica.apply(compact(min(after + 1, workload.revision - random.randrange(min(60, workload.revision)))))
+    elif chance < 0.55:
+        replica.reclaim(random.choice((1, 100)))
+    elif chance < 0.555:
+        replica.restart()
+
+
+def scan_page(random, replica, workload, query, bytes_max):
+    """Scan one page in steps of random sizes. A restart begins the scan again, as it does on a node."""
+    machine, scan, step_rows = None, None, random.choice((0, 3, 20, 1000))
+    while True:
+        disturb(random, replica, workload, query.after)
+        if machine is not replica.machine:
+            machine, scan = replica.machine, replica.machine.scan_changes(query, bytes_max)
+        assert machine.check_changes(query.after) is None
+        if (page := scan.advance(ScanBudget(step_rows))) is not None:
+            return page
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_the_pages_of_any_query_equal_the_model_whatever_happens_between_steps(small_units, seed):
+    random = Random(seed)
+    replica = Replica(cache_bytes=random.choice((0, 1 << 20)))
+    workload = Workload(random, replica, KEYS)
+    for _ in range(30):
+        workload.write()
+        disturb(random, replica, workload, 0)
+    for _ in range(8):
+        query, bytes_max = random_query(random, replica.machine), random.choice((1, 700, 3000, 1 << 20))
+        for _ in range(6):
+            page = scan_page(random, replica, workload, query, bytes_max)
+            expected = selected(workload.changes, query)
+            rest = query._replace(after=page.through, from_key=page.next_key)
+            assert selected(page.changes, query) + selected(workload.changes, rest) == expected
+            assert len(page.changes) == len(selected(page.changes, query))
+            size = sum(change_bytes(each, prev=query.prev) for each in page.changes)
+            assert size <= bytes_max or len(page.changes) == 1
+            if query.puts and query.deletes:  # A filter may shorten the page of a scan.
+                assert page._replace(changes=selected(page.changes, query)) == page_of(expected, query, bytes_max)
+            if page.through == query.through:
+                break
+            assert rest.first > query.first
+            query = rest
+    after = max(0, replica.machine.compact_revision - 1)
+    assert replica.changes(after) == [change for change in workload.changes if change[0] > after]
+
+
+def test_a_page_divides_a_revision_only_if_that_revision_alone_exceeds_it():
+    changes = [(2, b"a", None, None), *((3, key, None, None) for key in (b"a", b"b", b"c"))]
+    query, two_changes = ChangeQuery(b"a", None, 1, 3), 2 * change_bytes(changes[0], prev=False)
+    assert page_of(changes, query, two_changes) == (changes[:1], 2, b"")
+    assert page_of(changes[1:], query._replace(after=2), two_changes) == (changes[1:3], 2, b"c")
+
+
+# Compaction and feature levels
+
+
+def ending_with_a_delete(level):
+    """Return a replica whose last revision, 4, deleted the key `a`."""
+    replica = Replica(level=level)
+    replica.apply(put(b"a", b"1"), put(b"a", b"2"), delete(b"a"))
+    return replica
+
+
+@pytest.mark.parametrize("is_flushed_first", [False, True])
+def test_the_deletes_of_the_compaction_revision_survive_reclaiming_and_a_restart(is_flushed_first):
+    replica = ending_with_a_delete(Level.WATCHES)
+    if is_flushed_first:
+        replica.flush()
+    replica.apply(compact(4))
+    for _ in range(2):
+        replica.flush()
+        replica.reclaim()
+        replica.restart()
+    assert replica.changes(3) == [(4, b"a", None, (b"a", b"2", 2, 3, 2, 0, 4))]
+    rejected = replica.machine.check_changes(2)
+    assert (rejected.reason, rejected.compact_revision) == (COMPACTED, 4)
+    assert replica.machine.rows_at(3).reason == COMPACTED
+
+
+def test_a_compaction_at_level_9_discards_its_own_changes_even_after_the_upgrade():
+    replica = ending_with_a_delete(Level.LEASES)
+    replica.apply(compact(4))
+    replica.flush()
+    assert replica.store.past_rows == 0
+    assert replica.store.records()[b"compacted"] == b"\x08\x04", "the release of level 9 writes these bytes"
+    replica.level = Level.WATCHES
+    replica.apply(put(b"b"))
+    for _ in range(2):
+        assert replica.machine.check_changes(3).reason == COMPACTED
+        assert replica.changes(4) == [(5, b"b", Row(b"b", b"", 5, 5, 1), None)]
+        replica.flush()
+        replica.restart()
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_a_row_keeps_its_lease_only_if_it_ends_at_level_10(is_restarted):
+    replica = Replica(level=Level.LEASES)
+    replica.apply(grant(LEASE), leased(b"a", LEASE, b"1"), leased(b"b", LEASE, b"1"), time_ms=1)
+    assert replica.apply(put(b"a", b"2", prev_kv=True))[0].prev == Row(b"a", b"1", 2, 2, 1, 0)
+    replica.level = Level.WATCHES
+    replica.apply(time_ms=1 + TTL_MS)  # The entry that raises the level also expires the lease.
+    if is_restarted:
+        replica.flush()
+        replica.restart()
+    assert replica.changes(1) == [
+        (2, b"a", Row(b"a", b"1", 2, 2, 1, 0), None),
+        (3, b"b", Row(b"b", b"1", 3, 3, 1, LEASE), None),
+        (4, b"a", Row(b"a", b"2", 2, 4, 2, 0), (b"a", b"1", 2, 2, 1, 0, 4)),
+        (5, b"b", None, (b"b", b"1", 3, 3, 1, LEASE, 5)),
+    ]
+
+
+def test_a_historical_scan_adds_leases_without_point_reads(monkeypatch):
+    replica = Replica(cache_bytes=0)
+    replica.apply(grant(LEASE), leased(b"a", LEASE), put(b"b"), leased(b"b", LEASE))
+    replica.flush()
+    monkeypatch.setattr(replica.store, "get", lambda key: pytest.fail(f"{key!r} was read again"))
+    with replica.machine.rows_at(3).scan(b"a", None, values=False) as rows:
+        assert [(row.key, row.lease) for row in rows] == [(b"a", LEASE), (b"b", 0)]
+
+
+# Memory and work
+
+
+def numbered(count):
+    return [b"%06d" % number for number in range(count)]
+
+
+def test_a_scan_holds_a_few_pages_even_if_it_finds_the_changes_in_reverse_order():
+    replica, value, bytes_max = Replica(), bytes(1000), 50_000
+    for _ in range(2):
+        replica.put_all(numbered(2000)[::-1], value)
+    replica.flush()
+    scan = replica.machine.scan_changes(ChangeQuery(b"\0", None, 1, 4001, prev=True), bytes_max)
+    tracemalloc.start()
+    try:
+        while (page := scan.advance(ScanBudget(10))) is None:
+            pass
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert [change[0] for change in page.changes] == list(range(2, 43))
+    assert peak_bytes < 8 * bytes_max, "the history has 80 pages"
+
+
+def test_a_scan_releases_a_flushed_overlay_once_it_has_passed_it():
+    replica = Replica()
+    replica.put_all(numbered(100))
+    replica.flush()
+    replica.apply(put(b"a"))
+    (overlay,) = map(weakref.ref, replica.machine._layers.overlays())
+    scan = replica.machine.scan_changes(ChangeQuery(b"\0", None, 1, 102), 1 << 20)
+    replica.flush()
+    assert scan.advance(ScanBudget(20)) is None
+    assert overlay() is None
+
+
+@pytest.fixture
+def work(monkeypatch):
+    """Count the old versions that scans examine, in overlays and in the blocks that they unpack."""
+    counts, add_old, unpack = {"versions": 0}, ChangeScan._add_old, blocks.Block.__init__
+
+    def count_versions(scan, versions):
+        counts["versions"] += len(versions)
+        add_old(scan, versions)
+
+    def count_block(block, cells, name):
+        counts["versions"] += cells[3]
+        unpack(block, cells, name)
+
+    monkeypatch.setattr(ChangeScan, "_add_old", count_versions)
+    monkeypatch.setattr(blocks.Block, "__init__", count_block)
+    return counts
+
+
+@pytest.mark.parametrize("is_flushed", [False, True])
+@pytest.mark.parametrize("after", [1, 5000, 9900])
+def test_a_page_of_a_hot_key_costs_the_same_anywhere_in_a_long_history(work, is_flushed, after):
+    replica = Replica()
+    replica.put_all([b"hot"] * 10_000)
+    if is_flushed:
+        replica.flush()
+    query = ChangeQuery(b"hot", b"hot\0", after, 10_001)
+    page = replica.machine.scan_changes(query, 50 * 203).advance(ScanBudget(1 << 30))
+    assert [change[0] for change in page.changes] == list(range(after + 1, after + 51))
+    assert work["versions"] <= 8 * 50
+
+
+def test_one_step_examines_a_bounded_part_of_an_overlay(work):
+    replica = Replica()
+    replica.put_all(numbered(10) * 500)
+    scan = replica.machine.scan_changes(ChangeQuery(b"\0", None, 1, 5001), 1 << 30)
+    assert scan.advance(ScanBudget(100)) is None
+    assert work["versions"] <= 200
+
+
+def test_a_narrow_range_costs_the_same_in_a_large_shard_as_in_a_small_one(work):
+    def cost(keys):
+        replica, instructions = Replica(), []
+        for _ in range(3):
+            replica.put_all(numbered(keys))
+        replica.flush()
+        replica.put_all(numbered(keys))
+        work["versions"], budget = 0, ScanBudget(1 << 30)
+        replica.store._reader.set_progress_handler(lambda: instructions.append(1), 1)
+        query = ChangeQuery(b"%06d" % (keys // 2), b"%06d" % (keys // 2 + 10), 1, replica.machine.revision)
+        assert len(replica.machine.scan_changes(query, 1 << 20).advance(budget).changes) == 40
+        return len(instructions), work["versions"], ScanBudget(1 << 30).left - budget.left
+
+    assert all(large <= 2 * small for small, large in zip(cost(200), cost(5000), strict=True))
+
+
+def test_recent_changes_are_found_without_the_store():
+    replica = Replica()
+    replica.apply(put(b"a", b"1"))
+    replica.flush()
+    replica.apply(delete(b"a"))
+    replica.store.close()
+    query = ChangeQuery(b"\0", None, 2, 3, prev=True)
+    assert all_changes(replica.machine, query, 1000) == [(3, b"a", None, (b"a", b"1", 2, 2, 1, 0, 3))]
