@@ -345,7 +345,7 @@ class Machine:
         return CompactResult(self._revision)
 
     def get(self, key: bytes) -> Row | None:
-        """Return the current row (value, revisions and version) of `key`, or None if the key does not exist."""
+        """Return the current row (value, revisions, version and lease) of `key`, or None if the key does not exist."""
         return self._layers.get(key)
 
     @property
@@ -368,7 +368,10 @@ class Machine:
         return self._history.check_changes(after)
 
     def scan_changes(self, query: ChangeQuery, bytes_max: int) -> ChangeScan:
-        """Return a scan that finds changes in the history. `check_changes` must pass before each of its steps."""
+        """Return a scan that finds changes in the history.
+
+        `check_changes` must pass before each of its steps, and the shard must not split between them.
+        """
         return ChangeScan(self._layers, query, bytes_max, needs_checkpoint=query.after < self._flushed_revision)
 
     def revision_at(self, unix_ms: int) -> int:

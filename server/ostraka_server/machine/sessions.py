@@ -71,7 +71,7 @@ _TOO_FAR = Rejected(
 
 
 class Session:
-    """One client's session, which saves the results of its recent writes so that a retry is not executed twice."""
+    """A record of the results of one client's recent writes, which prevents a retry from being executed twice."""
 
     __slots__ = ("answered_below", "content_bytes", "results", "used")
 

@@ -229,7 +229,7 @@ class Store:
     def reclaim(self, compact_revision: int, blocks_max: int) -> bool:
         """Delete up to `blocks_max` blocks of old row versions that ended by `compact_revision`.
 
-        Return whether more remain. The compaction to that revision must already have been written to the store.
+        Return whether more remain. The compaction that made them garbage must already have been written to the store.
         """
         with translating_errors(self._name):
             more = past.reclaim(self._writer, compact_revision, blocks_max, self._name)

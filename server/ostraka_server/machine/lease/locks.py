@@ -52,7 +52,7 @@ PREFIX = b"lock/"
 
 
 class Contender:
-    """One client's request for a lock, while it waits, holds the lock or has held it.
+    """A record of a client that waits for a lock, holds it or has held it.
 
     Times are in ms of the lease clock.
     """

@@ -28,7 +28,10 @@ from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.values import Row
 
 MESSAGE_BYTES = 40
-"""An upper bound on the encoded size of a row, apart from its key and value."""
+"""An upper bound on the encoded size of a row with a lease, apart from its key and value, for revisions below 2**35.
+
+It is part of the entry format. With the highest revisions, a response of 3 MiB by this estimate is still below 4 MiB.
+"""
 
 ROW_COST = 64
 """The cost that a range scan is charged for reading one row, where counting one key costs 1.
