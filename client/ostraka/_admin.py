@@ -43,7 +43,7 @@ Progress: TypeAlias = Callable[[cluster_pb2.NodesResponse], object]
 
 
 class AdminClient:
-    """A client that has only the administrative methods. `Client` extends it with the methods for keys and locks."""
+    """A client that has only the administrative methods. `Client` adds those for keys, watches and locks."""
 
     def __init__(self, caller: Caller, writer: Writer, clock: Clock, timeout: float) -> None:
         self._caller = caller

@@ -15,9 +15,8 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from datetime import datetime
 from functools import partial
 from types import TracebackType
-from typing import Any, Concatenate, Literal, ParamSpec, Self, TypeVar, overload
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
-from ostraka._admin import AdminClient
 from ostraka._calls.batcher import Batcher
 from ostraka._calls.caller import Caller
 from ostraka._calls.scan import PAGE_KEYS, Scan
@@ -55,7 +54,7 @@ from ostraka._routing.nodes import Nodes
 from ostraka._routing.policies import Balancer, policy, with_weights
 from ostraka._routing.router import Router
 from ostraka._transactional import decorate
-from ostraka.cache import Cache
+from ostraka._watch_client import WatchClient
 from ostraka.clock import BootClock, Clock
 from ostraka.election import Election
 from ostraka.errors import NotUpgraded
@@ -67,8 +66,7 @@ from ostraka.transport import Transport
 from ostraka.txn import Compare, Operation, Txn
 from ostraka.v1 import kv_pb2
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka.values import DeleteResult, Event, KeyValue, PutResult, Read, TxnResult
-from ostraka.watches import Subscription, Watch, Watching, watch_request
+from ostraka.values import DeleteResult, KeyValue, PutResult, Read, TxnResult
 
 __all__ = ["DEFAULT_HOST", "DEFAULT_PORT", "DEFAULT_TIMEOUT_S", "Balancer", "Client", "Scan"]
 
@@ -77,7 +75,7 @@ Parameters = ParamSpec("Parameters")
 Owner = TypeVar("Owner")
 
 
-class Client(AdminClient, ClientFactories):
+class Client(WatchClient, ClientFactories):
     """A client of one cluster. One endpoint is enough, because the client discovers the other nodes.
 
     Every call ends within its `timeout`, even if no node responds. Until then it is retried. A retried write is
@@ -150,7 +148,6 @@ class Client(AdminClient, ClientFactories):
         self._batcher = Batcher(caller, self._writer, clock)
         self._retry_queue = RetryQueue(caller, clock, rng)
         self._leasing = Leasing(caller, self._batcher, clock, ids, timeout)
-        self._watching = Watching(caller, clock)
 
     def __repr__(self) -> str:
         return f"<ostraka.aio.Client of {self._name}>"
@@ -566,117 +563,6 @@ class Client(AdminClient, ClientFactories):
         if answer.HasField("position"):
             return Position(answer.position)
         return Position.at(answer.read_revision, SMALLEST_KEY, b"")
-
-    # -- watches
-
-    def watch(
-        self,
-        key: bytes | str | None = None,
-        end: bytes | str | None = None,
-        *,
-        prefix: bytes | str | None = None,
-        after: int | Position | None = None,
-        until: int | Position | None = None,
-        initial: bool = False,
-        prev_kv: bool = False,
-        only: Literal["put", "delete"] | None = None,
-        timeout: float | None = None,
-    ) -> Watch:
-        """Watch one key, the keys in [key, end), or all keys with a prefix.
-
-        The watch delivers each change exactly once, and the changes to one key in order. It continues through leader
-        changes, splits and outages. By default it starts after every write that has been acknowledged.
-
-        Args:
-            key: The key, or the start of the range.
-            end: The end of the range, which is excluded.
-            prefix: Watch all keys that start with this, instead of `key` and `end`. An empty prefix watches all keys.
-            after: Deliver the changes after this position, such as a saved `watch.position`. A revision number is
-                enough if the keys were in one shard at that revision.
-            until: End the watch at this position or revision, which must not be in the future. It requires `after`.
-            initial: If true, first deliver the keys that exist at the start, as puts.
-            prev_kv: If true, each event also has the key's previous value, as `prev`.
-            only: Deliver only "put" events or only "delete" events.
-            timeout: The time limit in seconds for each request that starts the watch. To limit the wait for events,
-                use `Watch.poll` or `Watch.events`.
-
-        Returns:
-            An iterator over the events. Its `position` is where a later watch can resume.
-
-        Raises:
-            Compacted: The cluster no longer keeps the changes after `after`. The iteration also raises this if the
-                consumer falls behind by more than the history, or if another cluster replaces the watched one.
-            FutureRevision: `after` or `until` does not exist yet.
-            NotUpgraded: The cluster has not been upgraded to feature level 10.
-            Overloaded: The nodes already serve their maximum number of watches.
-            Retryable: The cluster did not respond in time, so the watch has not started.
-
-        Example:
-            async with client.watch(prefix="flags/", initial=True) as watch:
-                async for event in watch:
-                    print(event.kind, event.key, event.value)
-        """
-        request = watch_request(key, end, prefix, after, until, only, initial=initial, prev_kv=prev_kv)
-        return Watch(self._watching, request, self._seconds(timeout))
-
-    def on_change(
-        self,
-        key: bytes | str | None = None,
-        end: bytes | str | None = None,
-        *,
-        prefix: bytes | str | None = None,
-        after: int | Position | None = None,
-        initial: bool = False,
-        prev_kv: bool = False,
-        only: Literal["put", "delete"] | None = None,
-        on_error: Callable[[Exception], object] | None = None,
-        timeout: float | None = None,
-    ) -> Callable[[Callable[[Event], object]], Subscription]:
-        """Decorate a function so that it is called in the background with each event of a watch.
-
-        The calls are made one at a time and in order. An exception in the function is logged, and the watch continues.
-        The other arguments and the exceptions are those of `watch`.
-
-        Args:
-            on_error: Called with the error if the watch cannot continue, such as `Compacted`. The error is also logged.
-
-        Returns:
-            A decorator. It starts the watch, and replaces the function with a `Subscription` that can stop it.
-
-        Example:
-            @client.on_change(prefix="flags/")
-            def log_change(event):
-                print(event.kind, event.key)
-        """
-        watch = partial(self.watch, key, end, prefix=prefix, after=after, initial=initial, prev_kv=prev_kv, only=only)
-        watch(timeout=timeout)  # This validates the arguments now, and sends nothing.
-        return lambda function: Subscription(watch(timeout=timeout), function, on_error)
-
-    def cache(
-        self,
-        key: bytes | str | None = None,
-        end: bytes | str | None = None,
-        *,
-        prefix: bytes | str | None = None,
-        timeout: float | None = None,
-    ) -> Cache:
-        """Load one key, a range or a prefix into a read-only mapping that a watch keeps up to date.
-
-        The arguments are those of `watch`. `timeout` also applies to each page that is loaded.
-
-        Returns:
-            The mapping from keys to values. Reading it sends no request.
-
-        Raises:
-            NotUpgraded, Overloaded, Retryable: The keys could not be loaded, as in `watch`.
-
-        Example:
-            flags = await client.cache(prefix="flags/")
-            if flags.get("flags/dark-mode") == b"on":
-                print("dark mode is on")
-        """
-        request = watch_request(key, end, prefix, None, None, None, initial=True, prev_kv=False)
-        return Cache(self._watching, request, self._seconds(timeout))
 
     # -- leases and locks
 

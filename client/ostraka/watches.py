@@ -76,7 +76,7 @@ def describe_keys(request: WatchRequest) -> str:
 
 
 class Watching:
-    """What the watches and caches of one client share."""
+    """The state that the watches and caches of one client share."""
 
     def __init__(self, caller: Caller, clock: Clock) -> None:
         self.caller = caller
