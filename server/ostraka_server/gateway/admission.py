@@ -194,7 +194,7 @@ class Tally:
         """The latency of the admitted calls, by operation."""
 
     def without_long_polls(self) -> Counter[int]:
-        """Return the number of completed calls by gRPC status code, except for long polls."""
+        """Return the number of completed calls by gRPC status code, leaving out long polls."""
         codes = Counter[int]()
         for (operation, code), count in self.operations.items():
             if operation not in LONG_POLLS:

@@ -99,9 +99,7 @@ class Group:
         self.stats = GroupStats()
         self.listeners: list[Callable[[], None]] = []
         """Called when the known leader or the voters change, or this replica starts or stops serving as the leader."""
-        self._host = host
-        self._replies = replies
-        self._clock = clock
+        self._host, self._replies, self._clock = host, replies, clock
         self.applier = Applier(
             group,
             machine,
@@ -120,11 +118,9 @@ class Group:
         self.proposer = Proposer(replica, self.applier, clock, wall, host.wake)
         self.read_index = ReadIndex(replica, first_nonce, host.send, clock)
         self._waits = Waits(replica, self.applier, self.proposer, replies, clock, host.reroute, host.wake)
-        self._local = LocalReads(
-            replies, self.read_index.pending, replica, clock, step_rows, self._waits.take_read, self.stats
-        )
-        buffers = change_buffers or ChangeBuffers()
-        self.watches = Watches(replica, self.applier, self.read_index.pending, replies, buffers, clock, self._confirm)
+        reads, buffers = self.read_index.pending, change_buffers or ChangeBuffers()
+        self._local = LocalReads(replies, reads, replica, clock, step_rows, self._waits.take_read, self.stats)
+        self.watches = Watches(replica, self.applier, reads, replies, buffers, clock, self._confirm)
         replica.may_lead = not self.lost
         self._inbox: list[tuple[ReplicaId, Message]] = []
         self._inbox_bytes = 0

@@ -200,8 +200,8 @@ def test_a_leaders_read_is_confirmed_first() -> None:
 class RottenBase(DictBase):
     """Whose rows can be read a few times only."""
 
-    def _read(self, rows: Mapping[bytes, Row], keys: Iterable[bytes]) -> Iterator[Row]:
-        for row in super()._read(rows, keys):
+    def _read(self, rows: Mapping[bytes, Row], keys: Iterable[bytes], *more: Any) -> Iterator[Row]:
+        for row in super()._read(rows, keys, *more):
             if self.rows_read > 25:
                 raise DamagedStore("store", "as told")
             yield row
