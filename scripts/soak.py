@@ -49,6 +49,15 @@ PARTS = (
         "txns",
         "Kills nodes between the steps of cross-shard transactions. Checks atomicity and that no key stays blocked.",
     ),
+    _scenario(
+        "watch-faults",
+        "Watches a range through 20 leader kills, a split and a node replacement. Checks for the exact history.",
+    ),
+    _scenario("watch-many", "Checks that 1,000 watchers of one key each receive 1,000 events in order."),
+    _scenario(
+        "watch-stopped", "Stops three consumers of watches for a minute. Checks memory, other watchers and catching up."
+    ),
+    _scenario("watch-delete", "Checks that a range delete of 20,000 keys reaches a watcher as one batch."),
     _scenario("clean-clone", "Runs `make run` and its examples in a clean clone and environment."),
     Part(
         "flips",

@@ -31,6 +31,8 @@ from tests.e2e.stop import stops_and_transfers
 from tests.e2e.traced import traced_writes
 from tests.e2e.txns import die_between_steps
 from tests.e2e.upgrade import rolls
+from tests.e2e.watch_faults import follow_through_faults
+from tests.e2e.watch_sizes import large_delete, many_watchers, on_new_cluster, stopped_consumers
 from tests.upgrade import releases
 
 SEED = random.getrandbits(32)
@@ -52,6 +54,10 @@ PARTS = {
     "replace-nodes": partial(replace_every_node, rounds=5, callers=100),
     "splits": partial(splits_and_kills, callers=100, seconds=240, seed=SEED),
     "txns": partial(die_between_steps, callers=30, deaths=80, seed=SEED),
+    "watch-faults": partial(follow_through_faults, kills=20, seed=SEED),
+    "watch-many": partial(on_new_cluster, scenario=many_watchers, watchers=1000, events=1000),
+    "watch-stopped": partial(on_new_cluster, scenario=stopped_consumers, puts=6000, seconds=60),
+    "watch-delete": partial(on_new_cluster, scenario=large_delete, keys=20_000, value_bytes=128),
     "clean-clone": partial(clean_clone),
 }
 """Each scenario with its arguments, except for the directory in which it runs."""
