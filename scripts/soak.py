@@ -81,6 +81,7 @@ PARTS = (
     _simulation("locks", "seeds", 1000),
     _simulation("leases", "seeds", 200),
     _simulation("members", "seeds", 500),
+    _simulation("watches", "seeds", 500),
     _simulation("spread", "seeds", 500),
     Part(
         "moments",

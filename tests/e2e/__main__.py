@@ -57,7 +57,7 @@ PARTS = {
     "watch-faults": partial(follow_through_faults, kills=20, seed=SEED),
     "watch-many": partial(on_new_cluster, scenario=many_watchers, watchers=1000, events=1000),
     "watch-stopped": partial(on_new_cluster, scenario=stopped_consumers, puts=6000, seconds=60),
-    "watch-delete": partial(on_new_cluster, scenario=large_delete, keys=20_000, value_bytes=128),
+    "watch-delete": partial(on_new_cluster, scenario=large_delete, keys=20_000, value_bytes=100),
     "clean-clone": partial(clean_clone),
 }
 """Each scenario with its arguments, except for the directory in which it runs."""

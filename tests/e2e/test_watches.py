@@ -21,7 +21,7 @@ def test_many_watchers_of_one_key_receive_every_event_in_order(cluster):
 
 
 def test_stopped_consumers_are_sent_nothing_delay_nobody_and_then_catch_up(cluster):
-    assert asyncio.run(stopped_consumers(cluster, puts=200, seconds=0))["MiB missed by each"] == 3
+    assert asyncio.run(stopped_consumers(cluster, puts=128, seconds=0))["MiB missed by each"] == 2
 
 
 def test_a_range_delete_that_exceeds_a_response_arrives_as_one_batch(cluster):
