@@ -21,7 +21,8 @@ TIMEOUT_S = 30.0
 CLIENTS = 4
 WRITERS = 10
 
-STALLED_VALUE = bytes(16_384)
+STOPPED_PREFIX = b"stopped/"
+STOPPED_VALUE = bytes(16_384)
 BASELINE_PUTS = 30
 DELAY_MS_MAX = 50
 """How much the median delay of the other watchers may grow while consumers are stopped."""
@@ -74,29 +75,12 @@ async def stopped_consumers(cluster, puts, seconds):
     followers serve a running watcher, so they do the same work otherwise. The first half of the puts fills the buffers,
     which are bounded. During the second half, the node must neither send more events nor outgrow the other follower.
     """
-    prefix, findings, revisions = b"stopped/", Findings(), []
-
-    async def put_and_receive():
-        """Return the time in milliseconds from a put's response until both running watchers have its event."""
-        revision = (await client.put(b"%s%d" % (prefix, len(revisions) % 100), STALLED_VALUE)).revision
-        began = perf_counter()
-        for watch in watches:
-            event = await watch.poll(TIMEOUT_S)
-            assert event is not None and event.revision == revision, f"a running watcher missed revision {revision}"
-        revisions.append(revision)
-        return 1000 * (perf_counter() - began)
-
-    async def put_half():
-        began, delays_ms = perf_counter(), []
-        for number in range(1, puts // 2 + 1):
-            delays_ms.append(await put_and_receive())
-            await asyncio.sleep(began + seconds * number / puts - perf_counter())
-        return delays_ms
 
     def usage():
         sent = sum(member.metric("ostraka_group_watch_events_total") for member in cluster)
         return sent, _resident_mib(loaded), _resident_mib(peer)
 
+    prefix = STOPPED_PREFIX
     async with AsyncExitStack() as stack:
         client = await stack.enter_async_context(cluster.client(timeout=TIMEOUT_S))
         leader = await cluster.leader(client)
@@ -106,8 +90,7 @@ async def stopped_consumers(cluster, puts, seconds):
             for member in (loaded, peer)
         ]
         watches = [await each.watch(prefix=prefix) for each in clients]
-        before_ms = statistics.median([await put_and_receive() for _ in range(BASELINE_PUTS)])
-        revisions.clear()
+        _, baseline_ms = await _put_and_receive(client, watches, BASELINE_PUTS, seconds=0)
 
         idle = await clients[0].watch(prefix=prefix)  # It shares its connection with a running watcher.
         unread = watch_prefix(await stack.enter_async_context(open_channel(loaded.endpoint)), prefix)
@@ -115,9 +98,9 @@ async def stopped_consumers(cluster, puts, seconds):
         process = await stack.enter_async_context(_watcher_process(loaded, prefix, puts))
         process.send_signal(signal.SIGSTOP)
         began = perf_counter()
-        delays_ms = await put_half()
+        first, first_ms = await _put_and_receive(client, watches, puts // 2, seconds / 2)
         halfway = usage()
-        delays_ms += await put_half()
+        second, second_ms = await _put_and_receive(client, watches, puts // 2, seconds / 2)
         sent, growth_mib, peer_growth_mib = (now - then for now, then in zip(usage(), halfway, strict=True))
         stopped_s = perf_counter() - began
 
@@ -133,10 +116,36 @@ async def stopped_consumers(cluster, puts, seconds):
             }
         await client.delete(prefix=prefix)
 
-    extra, meanwhile_ms = int(sent) - len(watches) * (puts // 2), statistics.median(delays_ms)
+    for name, received in caught_up.items():
+        assert received == first + second, f"{name} did not deliver exactly the puts that it had missed"
+    extra = int(sent) - len(watches) * len(second)
+    figures = _judge_cost(puts, extra, growth_mib, peer_growth_mib, baseline_ms, first_ms + second_ms)
+    return {"stopped s": round(stopped_s), **figures}
+
+
+async def _put_and_receive(client, watches, puts, seconds):
+    """Spread puts over at least `seconds`, and wait after each until all watches have its event.
+
+    Returns the revisions, and the times in milliseconds from each put's response to its last event.
+    """
+    began, revisions, delays_ms = perf_counter(), [], []
+    for number in range(1, puts + 1):
+        revision = (await client.put(b"%s%d" % (STOPPED_PREFIX, number % 100), STOPPED_VALUE)).revision
+        acknowledged = perf_counter()
+        for watch in watches:
+            event = await watch.poll(TIMEOUT_S)
+            assert event is not None and event.revision == revision, f"a running watcher missed revision {revision}"
+        revisions.append(revision)
+        delays_ms.append(1000 * (perf_counter() - acknowledged))
+        await asyncio.sleep(began + seconds * number / puts - perf_counter())
+    return revisions, delays_ms
+
+
+def _judge_cost(puts, extra, growth_mib, peer_growth_mib, baseline_ms, delays_ms):
+    """Check and return the cost of the stopped consumers. `extra` counts the events that were sent to them."""
+    findings, before_ms, meanwhile_ms = Findings(), statistics.median(baseline_ms), statistics.median(delays_ms)
     findings.figures = {
-        "stopped s": round(stopped_s),
-        "MiB missed by each": puts * len(STALLED_VALUE) >> 20,
+        "MiB missed by each": puts * len(STOPPED_VALUE) >> 20,
         "events sent to stopped consumers, second half": extra,
         "MiB of growth, second half, node and peer": [round(growth_mib), round(peer_growth_mib)],
         "median delay ms, before and meanwhile": [round(before_ms, 1), round(meanwhile_ms, 1)],
@@ -146,8 +155,6 @@ async def stopped_consumers(cluster, puts, seconds):
     findings.must(0 <= extra <= puts // 20, "the nodes kept sending events to a stopped consumer")
     findings.must(growth_mib - peer_growth_mib <= GROWTH_MIB_MAX, "the node of the stopped consumers kept growing")
     findings.must(meanwhile_ms <= before_ms + DELAY_MS_MAX, "the running watchers were delayed")
-    for name, received in caught_up.items():
-        findings.must(received == revisions, f"{name} did not deliver exactly the puts that it had missed")
     return findings.judged()
 
 
