@@ -23,6 +23,7 @@ from tests.simulation.mutants import (
     serving,
     splitting,
     surroundings,
+    watching,
 )
 from tests.simulation.mutants.mutant import Mutant, Patches
 from tests.simulation.stack.slow_child import seal_before_the_copy
@@ -67,6 +68,11 @@ def _spreading(bug: Callable[[], Patches]) -> Mutant:
 def _committing(number: int | None, bug: Callable[[], Patches], *faults: Fault) -> Mutant:
     """A bug of transactions over several shards: they are torn, or others see them so, or they do not end."""
     return Mutant(frozenset(("C2", "C10", "T5", "P6", "P14")), bug, frozenset(faults), number, "txns")
+
+
+def _watching(bug: Callable[[], Patches], *faults: Fault) -> Mutant:
+    """A bug that only watchers and caches notice."""
+    return Mutant(frozenset(("C7",)), bug, frozenset(faults), None, "watches")
 
 
 def _unwatched(*kinds: type) -> Callable[[], Patches]:
@@ -200,6 +206,18 @@ MUTANTS: dict[str, Mutant] = {
     "aborted in doubt": _committing(20, committing.aborted_in_doubt, Fault.WITHHELD),
     "last role wins": _committing(22, committing.last_role_wins, Fault.WITHHELD),
     "weaker reads pass claims": _committing(22, committing.weaker_reads_pass_claims, Fault.WITHHELD),
+    "eviction unnoticed": _watching(watching.eviction_unnoticed),
+    "buffer survives snapshot": _watching(watching.buffer_survives_snapshot, Fault.SHORT_LOG, Fault.PARTITION),
+    "replay skips old versions": _watching(watching.replay_skips_old_versions, Fault.SHORT_LOG),
+    "compaction unnoticed": _watching(watching.compaction_unnoticed, Fault.SHORT_LOG),
+    "ended rows lose leases": _watching(watching.ended_rows_lose_leases),
+    "fragment ends revision": _watching(watching.fragment_ends_revision),
+    "split not reported": _watching(watching.split_not_reported),
+    "lagging replica serves watches": _watching(watching.lagging_replica_serves_watches, Fault.PARTITION),
+    "position ahead of consumer": _watching(watching.position_ahead_of_consumer),
+    "now is stale": _watching(watching.now_is_stale),
+    "sync does not wait": _watching(watching.sync_does_not_wait),
+    "cancelled poll not replaced": _watching(watching.cancelled_poll_not_replaced),
 }
 """Of each tier, first those of the table of goals, by its numbers."""
 

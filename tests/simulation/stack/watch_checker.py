@@ -101,6 +101,8 @@ class WatchChecker:
         if watched.error is not None:
             self._check_error(watched)
         if origin is None:
+            if events != initial:
+                raise _violation("W3", watched, f"it has no position after {events}")
             return
         if watched.after is None:
             self._check_now(watched, origin)

@@ -1,0 +1,130 @@
+"""Bugs in the path of watches, from the history of a shard to the SDK."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+from unittest.mock import patch
+
+from ostraka._feed.feed import Feed
+from ostraka.cache import Mirror
+from ostraka.position import Position
+from ostraka.v1.common_pb2 import SERIALIZABLE
+from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.watch_pb2 import ChangesResponse
+from ostraka.watches import Delivery
+from ostraka_server.calls import responses
+from ostraka_server.machine import ChangePage, ChangeQuery, ChangeScan, Machine
+from ostraka_server.machine.mvcc.layers import Layers
+from ostraka_server.shard.group import Group
+from ostraka_server.shard.watches.buffer import ChangeBuffer
+from ostraka_server.shard.watches.watches import Watches
+from tests.simulation.mutants.mutant import Patches
+
+
+def eviction_unnoticed() -> Patches:
+    """A buffer still claims to have the revisions that it has evicted."""
+    original = ChangeBuffer.evict
+
+    def evict(self: ChangeBuffer) -> None:
+        after = self.after
+        original(self)
+        self.after = after
+
+    return [patch.object(ChangeBuffer, "evict", evict)]
+
+
+def buffer_survives_snapshot() -> Patches:
+    """A replica keeps its buffer and its waiting requests when a snapshot takes it past many changes."""
+    original = Group.install
+
+    def install(self: Group, machine: Machine, now: float) -> None:
+        with patch.object(Watches, "reset", lambda watches: None):
+            original(self, machine, now)
+
+    return [patch.object(Group, "install", install)]
+
+
+def replay_skips_old_versions() -> Patches:
+    """A replay reads only the current rows of the store, and so misses deletes and overwritten values."""
+
+    def scan_nothing(self: ChangeScan) -> Iterator[None]:
+        return iter(())
+
+    return [patch.object(ChangeScan, "_scan_old_versions", scan_nothing)]
+
+
+def compaction_unnoticed() -> Patches:
+    """A replay returns what is left of a compacted history, instead of `Compacted`."""
+    return [patch.object(Machine, "check_changes", lambda machine, after: None)]
+
+
+def ended_rows_lose_leases() -> Patches:
+    """A row that is replaced or deleted loses its lease id."""
+    return [patch.object(Layers, "keep_leases", lambda layers: None)]
+
+
+def fragment_ends_revision() -> Patches:
+    """A response with only the first part of a revision reports that revision as complete."""
+    original = responses.fill_changes
+
+    def fill_changes(response: ChangesResponse, query: ChangeQuery, page: ChangePage) -> None:
+        original(response, query, ChangePage(page.changes, page.through + 1) if page.next_key else page)
+
+    return [patch.object(responses, "fill_changes", fill_changes)]
+
+
+def split_not_reported() -> Patches:
+    """A response does not say that the rest of the requested range is in another shard."""
+    original = responses.fill_changes
+
+    def fill_changes(response: ChangesResponse, query: ChangeQuery, page: ChangePage) -> None:
+        original(response, query._replace(is_clipped=False), page)
+
+    return [patch.object(responses, "fill_changes", fill_changes)]
+
+
+def lagging_replica_serves_watches() -> Patches:
+    """A replica serves a request without a read index, even if the watcher has seen later revisions."""
+    return [patch.object(Watches, "can_serve", lambda watches, call: True)]
+
+
+def position_ahead_of_consumer() -> Patches:
+    """The position of a watch passes a revision with the first of its events."""
+    original: Any = Delivery.position
+
+    def position(self: Delivery) -> Position | None:
+        found: Position | None = original.fget(self)
+        if found is None or self._current is None:
+            return found
+        batch, events = self._current
+        return Position(self._cursor.advanced(batch.start, batch.end, events[0].revision).wire())  # type: ignore[union-attr]
+
+    return [patch.object(Delivery, "position", property(position))]
+
+
+def now_is_stale() -> Patches:
+    """The start of a watch and the goal of `sync()` come from a serializable read."""
+    original = Feed._count_nothing
+
+    def count_nothing(self: Feed) -> Command:
+        command = original(self)
+        command.range.strength = SERIALIZABLE
+        return command
+
+    return [patch.object(Feed, "_count_nothing", count_nothing)]
+
+
+def sync_does_not_wait() -> Patches:
+    """`sync()` determines its goal, but returns before the cache has reached it."""
+    return [patch.object(Mirror, "_has_reached", lambda *arguments: True)]
+
+
+def cancelled_poll_not_replaced() -> Patches:
+    """`sync()` withdraws the waiting request of a cache, and sends no other, so the cache stops following."""
+
+    def restart(self: Feed, part: Any) -> None:
+        if part.task is not None:
+            part.task.cancel()
+
+    return [patch.object(Feed, "_restart", restart)]
