@@ -25,7 +25,7 @@ from tests.simulation.stack.plan import StackPlan
 from tests.simulation.stack.watch_checker import Delivery, Look, WatchChecker, Watched, Write
 from tests.simulation.violation import Violation
 
-KINDS = {"put": 30, "put_with_ttl": 8, "transact": 25, "delete": 12, "lease": 5, "save_position": 8, "compact": 3}
+KINDS = {"put": 30, "put_with_ttl": 8, "transact": 25, "delete": 12, "lease": 5, "save_position": 8, "compact": 4}
 """The kinds of calls, with their weights. Each has a method."""
 SUFFIXES = b"", b"/a", b"/b", b"/c"
 """The keys under each prefix. Shards are split at a prefix, or directly after it."""
@@ -202,7 +202,7 @@ class WatchLoad:
 
     async def _compact(self, client: SimulatedClient, random: Random, timeout: float) -> None:
         await self._save_position(client, random, timeout)
-        await client.compact(random.choice(self._positions[-6:]), timeout=timeout)
+        await client.compact(random.choice(self._positions[-3:]), timeout=timeout)
 
     def _draw_keys(self, random: Random) -> tuple[Keys, dict[str, Any]]:
         """Return a key, a prefix, a range or all keys, and the arguments that name them."""
@@ -235,7 +235,7 @@ class WatchLoad:
         keys, arguments = self._draw_keys(random)
         watched = Watched(keys, initial=random.random() < 0.3, prev_kv=random.random() < 0.5)
         if self._positions and random.random() < 0.5:
-            watched.after = random.choice(self._positions[-8:])
+            watched.after = random.choice(self._positions[-random.choice((3, 20)) :])
             if random.random() < 0.3 and not self._is_stopped:
                 watched.until = random.choice(self._positions[-2:])
         if random.random() < 0.3 and (watched.after or not watched.initial):

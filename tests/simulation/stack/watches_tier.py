@@ -16,6 +16,7 @@ from unittest.mock import patch
 from ostraka._calls.watching import WatchSource
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.machine import Machine
+from ostraka_server.shard.group import Group
 from ostraka_server.shard.watches.buffer import BUFFERS_BYTES_MAX, ChangeBuffer, ChangeBuffers
 from tests.simulation.faults import Fault
 from tests.simulation.recorder import Recorder
@@ -37,6 +38,7 @@ LOWERED: tuple[dict[str, float], ...] = (
     {"ostraka._feed.feed.INITIAL_PAGE_KEYS": 3},
     {"ostraka_server.machine.mvcc.change_scan.OVERLAY_KEYS_PER_STEP": 2},
     {"ostraka_server.machine.mvcc.change_scan.STORED_KEYS_PER_QUERY": 4},
+    {"ostraka_server.disk.store.past.MERGED_ROWS_MAX": 4, "ostraka_server.disk.store.past.RUN_ROWS_MAX": 4},
     {"ostraka_server.shard.watches.watches.WAIT_S_MAX": 1.5, "ostraka_server.shard.watches.watches.UNWATCHED_S": 3.0},
 )
 """Groups of constants with their lower values. Each group applies to half of the plans."""
@@ -57,6 +59,7 @@ class WatchesTier:
         limits = random.choice((USUAL_LIMITS, SMALL_PAGES))
         return replace(
             plan,
+            short=replace(plan.short, retain_entries=random.choice((2, 10))),  # Each shard has only a few entries.
             usual=replace(limits, bite_rows=random.choice((2, limits.bite_rows))),
             operations_per_s=random.uniform(2, 5),
             members=plan.members if random.random() < 0.3 else min(plan.members, 3),
@@ -84,8 +87,12 @@ def _lowered(random: Random) -> Iterator[None]:
 
 @contextmanager
 def _observed(trace: Trace, previous: list[tuple[bytes, int]]) -> Iterator[None]:
-    """Count evictions, replays, fragments and divided watches, and collect the leases of previous values."""
-    follow = WatchSource.follow
+    """Count the rarer paths that watches take, and collect the leases of previous values."""
+    follow, install = WatchSource.follow, Group.install
+
+    def observed_install(group: Group, machine: Machine, now: float) -> None:
+        trace.count("snapshot at a watched replica", bool(group.watches.buffered_bytes))
+        install(group, machine, now)
 
     async def observed_follow(source: WatchSource, command: Command) -> Reply:
         reply = await follow(source, command)
@@ -103,6 +110,7 @@ def _observed(trace: Trace, previous: list[tuple[bytes, int]]) -> Iterator[None]
 
     with (
         patch.object(WatchSource, "follow", observed_follow),
+        patch.object(Group, "install", observed_install),
         patch.object(ChangeBuffer, "evict", counting("changes evicted", ChangeBuffer.evict)),
         patch.object(Machine, "scan_changes", counting("changes replayed", Machine.scan_changes)),
     ):
