@@ -43,6 +43,9 @@ LOWERED: tuple[dict[str, float], ...] = (
 )
 """Groups of constants with their lower values. Each group applies to half of the plans."""
 
+FALLING_BEHIND = frozenset({Fault.SHORT_LOG, Fault.PARTITION})
+"""A third of the plans have these faults, because a watched replica otherwise rarely installs a snapshot."""
+
 _SHARDS = Withholding(ShardsTier())
 
 
@@ -54,6 +57,8 @@ class WatchesTier:
 
     def draw(self, seed: int, always: frozenset[Fault] = frozenset()) -> StackPlan:
         """Draw a dense plan of the `members` tier for one seed in three, and otherwise a plan of the `shards` tier."""
+        if seed % 6 >= 4:
+            always |= FALLING_BEHIND
         plan = dense_plan(seed, always) if seed % 3 == 2 else with_fewer_splits(_SHARDS.draw(seed, always))
         random = plan.random("watches")
         limits = random.choice((USUAL_LIMITS, SMALL_PAGES))
