@@ -186,7 +186,8 @@ def without_leases(result: Any) -> Any:
             return replace(result, rows=without_leases(result.rows))
         case TxnResult() | StagedResult() | CommitResult():
             return result._replace(results=without_leases(result.results))
-    return type(result)(map(without_leases, result)) if type(result) in (list, tuple) else result
+    is_plain_sequence = type(result) in (list, tuple)  # Results without rows are named tuples.
+    return [without_leases(each) for each in result] if is_plain_sequence else result
 
 
 def _rows_in(result: Result | OperationResult) -> Sequence[Row]:

@@ -275,11 +275,12 @@ def test_a_narrow_range_costs_the_same_in_a_large_shard_as_in_a_small_one(work):
     assert all(large <= 2 * small for small, large in zip(cost(200), cost(5000), strict=True))
 
 
-def test_recent_changes_are_found_without_the_store():
+def test_only_changes_up_to_the_last_flush_need_the_store():
     replica = Replica()
     replica.apply(put(b"a", b"1"))
     replica.flush()
     replica.apply(delete(b"a"))
+    assert [change[0] for change in replica.changes(1)] == [2, 3]
     replica.store.close()
     query = ChangeQuery(b"\0", None, 2, 3, prev=True)
     assert all_changes(replica.machine, query, 1000) == [(3, b"a", None, (b"a", b"1", 2, 2, 1, 0, 3))]
