@@ -127,6 +127,24 @@ async def concurrently(client):
     return [kv and kv.value for kv in found], [each.deleted for each in deleted]
 
 
+async def with_watch(client):
+    async with client.watch("k/b", initial=True) as watch:
+        return (await anext(watch)).value
+
+
+async def with_callback(client):
+    subscription = client.on_change("k/b")(lambda event: None)
+    try:
+        await subscription.started()
+    finally:
+        await subscription.close()
+
+
+async def with_cache(client):
+    async with client.cache(prefix="k/b") as cache:
+        return cache.snapshot()
+
+
 async def done(call):
     """Await a call whose result contains revisions or ids that differ between clusters."""
     await call
@@ -152,6 +170,9 @@ OTHER_CALLS = {
     "lease": [with_lease],
     "lock": [with_lock],
     "election": [as_leader],
+    "watch": [with_watch],
+    "on_change": [with_callback],
+    "cache": [with_cache],
     "locks": [lambda client: done(client.locks())],
     "raise_token_floor": [lambda client: client.raise_token_floor(1)],
     "leases": [lambda client: done(client.leases())],
@@ -168,6 +189,8 @@ OTHER_CALLS = {
     "split": [lambda client: done(client.split("k/c"))],
 }
 """Calls of every other method. The split comes last, so that the reads can be repeated across two shards."""
+
+WATCHES = ["watch", "on_change", "cache"]
 
 NOT_COMPARED = {"status", "close", "balancer", "from_url", "from_env"}
 """The harness calls the first two on every release. The others send no request."""
@@ -222,7 +245,7 @@ def test_a_call_has_todays_result_or_raises_not_upgraded(release, tmp_path):
     rejected_reads, rejected_others = asyncio.run(run())
     if release.level == Level.FIRST:
         assert all(str(TWO_PARTS) in each or str(OTHER_KEYS) in each for each in rejected_reads)
-        assert {"lock", "lease", "split", "transact"} <= set(rejected_others)
+        assert {"lock", "lease", "split", "transact", *WATCHES} <= set(rejected_others)
     else:
         assert rejected_reads == []
-        assert rejected_others == ["raise_token_floor", "nodes", "add_node", "replace_node", "remove_nodes"]
+        assert rejected_others == [*WATCHES, "raise_token_floor", "nodes", "add_node", "replace_node", "remove_nodes"]
