@@ -96,7 +96,7 @@ def _observed(trace: Trace, previous: list[tuple[bytes, int]]) -> Iterator[None]
     follow, install = WatchSource.follow, Group.install
 
     def observed_install(group: Group, machine: Machine, now: float) -> None:
-        trace.count("snapshot at a watched replica", bool(group.watches.buffered_bytes))
+        trace.count("snapshot at a watched replica", group.watches._buffer is not None)
         install(group, machine, now)
 
     async def observed_follow(source: WatchSource, command: Command) -> Reply:
