@@ -14,11 +14,11 @@ from tests.simulation.tier import Outcome
 pytestmark = pytest.mark.simulation
 
 TIER = WatchesTier()
-SEEDS = 0, 2, 6, 11
+SEEDS = 0, 2, 4, 22
 PATHS = (
     "changes evicted", "changes replayed", "revision fragment", "watch divided", "watch resumed", "initial event",
     "put event", "delete event", "event with a lease", "cache synced", "consumer caught up", "compact", "transact",
-    "snapshot installed", Fault.SPLIT, Fault.MEMBERSHIP,
+    "snapshot at a watched replica", Fault.SPLIT, Fault.MEMBERSHIP,
 )  # fmt: skip
 
 

@@ -23,6 +23,7 @@ from tests.simulation.recorder import Recorder
 from tests.simulation.stack.decided_changes import DecidedChanges
 from tests.simulation.stack.live import Run
 from tests.simulation.stack.members_tier import dense_plan, with_fewer_splits
+from tests.simulation.stack.outages import with_outages
 from tests.simulation.stack.plan import USUAL_LIMITS, KiB, StackPlan
 from tests.simulation.stack.tier import ShardsTier
 from tests.simulation.stack.watch_load import WatchLoad
@@ -43,8 +44,6 @@ LOWERED: tuple[dict[str, float], ...] = (
 )
 """Groups of constants with their lower values. Each group applies to half of the plans."""
 
-FALLING_BEHIND = frozenset({Fault.SHORT_LOG, Fault.PARTITION})
-"""A third of the plans have these faults, because a watched replica otherwise rarely installs a snapshot."""
 
 _SHARDS = Withholding(ShardsTier())
 
@@ -57,9 +56,9 @@ class WatchesTier:
 
     def draw(self, seed: int, always: frozenset[Fault] = frozenset()) -> StackPlan:
         """Draw a dense plan of the `members` tier for one seed in three, and otherwise a plan of the `shards` tier."""
-        if seed % 6 >= 4:
-            always |= FALLING_BEHIND
         plan = dense_plan(seed, always) if seed % 3 == 2 else with_fewer_splits(_SHARDS.draw(seed, always))
+        if seed % 6 == 4 and not always:  # Only after a long outage does a watched replica often install a snapshot.
+            plan = replace(with_outages(plan), lasting=frozenset({Fault.SHORT_LOG}))
         random = plan.random("watches")
         limits = random.choice((USUAL_LIMITS, SMALL_PAGES))
         return replace(
