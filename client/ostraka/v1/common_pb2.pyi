@@ -256,8 +256,8 @@ class KeyValue(_message.Message):
     version: _builtins.int
     """The number of puts since the key was created. A new key has version 1."""
     lease: _builtins.int
-    """The id of the lease that the key is attached to, or 0. It is also 0 for a version that was replaced or deleted
-    below feature level 10.
+    """The id of the lease that the key is attached to, or 0. Below feature level 10, it is also 0 in the results of
+    writes, and for a version that is replaced or deleted.
     """
     def __init__(
         self,

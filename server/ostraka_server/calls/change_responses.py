@@ -9,6 +9,11 @@ from ostraka_server.machine import ChangePage, ChangeQuery, Machine
 from ostraka_server.values import END, row_of
 
 
+def required_revision(request: ChangesRequest) -> int:
+    """Return the revision that a replica must have reached to serve a request. `from_key` continues `after + 1`."""
+    return max(request.after + bool(request.from_key), request.until)
+
+
 def query_of(request: ChangesRequest, machine: Machine) -> ChangeQuery:
     """Return the query for the part of a request that lies within the shard and its current revision."""
     start, end = key_bounds(request.key, request.range_end)

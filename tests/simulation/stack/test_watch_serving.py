@@ -476,3 +476,20 @@ def test_invalid_requests_are_rejected_with_their_reasons() -> None:
             assert await Stream(cluster, cluster.nodes[0], **fields).ended() == Code.OUT_OF_RANGE
 
     run(scenario, size=1)
+
+
+def test_a_replica_that_lacks_a_revision_does_not_report_that_its_last_fragment_is_empty() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client, lagging = cluster.client(cluster.must_lead.address), cluster.followers[0]
+        before = (await client.put("other", "")).revision
+        await Poll(cluster, lagging, before, until=before).reply()  # The replica now knows that it is current.
+        cluster.cut_off([lagging], 0.3)
+        await client.txn(then=[Put("a", "first"), Put("b", "second")])
+        assert lagging.up.group.machine.revision == before
+        rest = Poll(cluster, lagging, before, **ALL, from_key=b"b", continuing=True)
+        await cluster.sleep(0.1)
+        assert not rest.replies
+        await cluster.sleep(1)
+        assert await Poll(cluster, lagging, before, **ALL, from_key=b"b", continuing=True).values() == [b"second"]
+
+    run(scenario)

@@ -7,7 +7,7 @@ from math import inf
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
-from ostraka_server.calls.change_responses import query_of
+from ostraka_server.calls.change_responses import query_of, required_revision
 from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.machine import ChangeQuery, ChangeScan, Machine, ScanBudget
 from ostraka_server.shard.status import GroupStats
@@ -43,7 +43,7 @@ class Replay:
         if (rejected := machine.check_changes(request.after)) is not None:
             return errors.rejected(rejected)
         if self._started is None or self._started[0] is not machine:  # A snapshot may have replaced the machine.
-            if max(request.after, request.until) > machine.revision:
+            if required_revision(request) > machine.revision:
                 return errors.no_read_index()  # That snapshot is older than the state that the replica had lost.
             query = query_of(request, machine)
             self._started = machine, query, self._replies.scan_changes(query, machine)

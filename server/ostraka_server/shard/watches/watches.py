@@ -12,7 +12,7 @@ from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
-from ostraka_server.calls.change_responses import query_of
+from ostraka_server.calls.change_responses import query_of, required_revision
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.machine import ChangePage, ChangeQuery, KeyChange
@@ -75,15 +75,14 @@ class Watches:
 
     def can_serve(self, call: Call) -> bool:
         """Return whether a request can be served without first obtaining a read index."""
-        request = call.parsed.changes
-        return max(request.after, request.until) <= self._applier.machine.revision and self._is_current()
+        return required_revision(call.parsed.changes) <= self._applier.machine.revision and self._is_current()
 
     def serve(self, call: Call) -> bool:
         """Reply to a request or hold it. Return False if its changes have to be replayed from the history."""
         request, machine, buffer = call.parsed.changes, self._applier.machine, self._activate()
         if self._last_reply is not None and self._last_reply[0] == call.command:
             self._respond(call, self._last_reply[1])
-        elif (named := max(request.after, request.until)) > machine.revision:
+        elif (named := required_revision(request)) > machine.revision:
             why = f"revision {named} does not exist yet: the shard is at revision {machine.revision}"
             call.respond(errors.future_revision(f"{why}, so use a revision or position that this shard has returned"))
         elif not request.continuing and (rejected := machine.check_changes(request.after)) is not None:
