@@ -235,6 +235,16 @@ class Compacted(Permanent):
         return self.detail.compact_revision
 
 
+@_shown_as_base
+class _ChangesCompacted(Compacted):
+    """A watch has lost changes. A later position would only hide that, so the remedy differs."""
+
+    remedy = (
+        "The watch cannot continue without missing changes. Discard what you derived from its events and start again "
+        "with initial=True, or configure the nodes to keep more history."
+    )
+
+
 class FutureRevision(Permanent):
     """The requested revision does not exist yet."""
 

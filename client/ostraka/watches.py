@@ -381,7 +381,9 @@ class BaseSubscription:
         return self._function(event)
 
     def _log_callback_failure(self, cause: object) -> None:
-        _logger.exception("the callback of %s raised an exception for %.200r", self._name, cause)
+        if isinstance(cause, Event):  # The value is not logged, because it may be a secret.
+            cause = f"the {cause.kind} of {cause.key!r:.200} at revision {cause.revision}"
+        _logger.exception("the callback of %s raised an exception for %s", self._name, cause)
 
     def _record_failure(self, error: Exception) -> None:
         self.error = error

@@ -15,7 +15,7 @@ from typing import Final
 from ostraka._calls.caller import Caller
 from ostraka._feed.feed import CLUSTER_REPLACED
 from ostraka.clock import Clock
-from ostraka.errors import Compacted, OstrakaError, Retryable
+from ostraka.errors import Compacted, OstrakaError, Retryable, _ChangesCompacted
 from ostraka.v1.exchange_pb2 import Command, Reply
 
 LONG_POLL_S: Final = 40.0
@@ -45,6 +45,8 @@ class WatchSource:
             attempt += 1
             try:
                 reply = await (self._poll(command, attempt) if key else self.call(command))
+            except Compacted as error:
+                raise _ChangesCompacted(error.why, detail=error.detail) from None
             except Retryable as error:
                 if not self._failing:
                     _logger.warning("%s is interrupted, and will continue where it stopped: %s", self._name, error)
@@ -62,8 +64,10 @@ class WatchSource:
                 reply, self._addresses[key] = await self._caller.find_replica(data, key, timeout=timeout)
             else:
                 reply = await self._caller.read(data, command.range.key, timeout=timeout, is_small=False)
-        except OstrakaError:
+        except OstrakaError as error:
             self._check_cluster()  # Another cluster may have rejected the position for a misleading reason.
+            if isinstance(error, Compacted):
+                raise _ChangesCompacted(error.why, detail=error.detail) from None
             raise
         self._cluster = self._cluster or self._caller.cluster
         self._check_cluster()
@@ -71,7 +75,7 @@ class WatchSource:
 
     def _check_cluster(self) -> None:
         if self._cluster not in (0, self._caller.cluster):
-            raise Compacted(CLUSTER_REPLACED) from None
+            raise _ChangesCompacted(CLUSTER_REPLACED) from None
 
     async def _poll(self, command: Command, attempt: int) -> Reply | None:
         """Make one attempt of a `changes` request. Return None if it should be repeated."""

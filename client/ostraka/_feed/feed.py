@@ -16,7 +16,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, Literal, NamedTuple, Protocol
 
 from ostraka._feed.cursor import Cursor
 from ostraka.background import Background
@@ -83,8 +83,9 @@ class Feed:
         self._clock = clock
         self._start = request.key
         self._end = {b"": request.key + b"\0", _END_OF_KEYS: b""}.get(request.range_end, request.range_end)
-        self._after = Cursor.within(request.after, self._start, self._end) if request.HasField("after") else None
-        self._until = Cursor.within(request.until, self._start, self._end) if request.HasField("until") else None
+        self._after, self._until = self._cursor("after"), self._cursor("until")
+        if self._after and self._until and not self._until.has_reached(self._after):
+            raise ValueError("the end position precedes the start position: `until` must not be older than `after`")
         self.cluster = 0
         """The id of the cluster that has responded, or 0."""
         self._parts: list[_Part] = []
@@ -98,8 +99,9 @@ class Feed:
     async def start(self) -> Cursor:
         """Determine and return the position at which the watch starts, and check that it can start there."""
         request = self._request
-        origin = self._after or await self._at_revision(request.after_revision) or await self.current_position()
-        until = self._until or await self._at_revision(request.until_revision)
+        for revision in filter(None, (request.after_revision, request.until_revision)):
+            await self._check_unambiguous(revision)
+        origin, until = self._after or await self.current_position(), self._until
         origin = origin.divided(until.starts if until else ())
         self._parts = [
             _Part(start, end, revision, until.revision_of(start) if until else inf)
@@ -183,15 +185,22 @@ class Feed:
 
     # Starting
 
-    async def _at_revision(self, revision: int) -> Cursor | None:
-        """Return the position for a revision number, or None for 0. This fails if it is ambiguous across shards."""
-        if not revision:
+    def _cursor(self, name: Literal["after", "until"]) -> Cursor | None:
+        """Return the request's start or end, which may be a position or a revision number, or None if it has none."""
+        if self._request.HasField(name):
+            return Cursor.within(getattr(self._request, name), self._start, self._end)
+        if f"{name}_revision" not in map(self._request.WhichOneof, ("start", "stop")):
             return None
+        if not (revision := getattr(self._request, f"{name}_revision")):
+            raise ValueError(f"{name}_revision must be at least 1, which is the revision of an empty shard")
+        return Cursor((self._start,), (revision,), self._end)
+
+    async def _check_unambiguous(self, revision: int) -> None:
+        """Raise an error unless the watched keys were in one shard at this revision, by reading at that revision."""
         command = self._count_nothing()
         command.range.revision = revision
         with suppress(Compacted):  # The changes reach back one revision further than reads.
             await self._source.call(command)
-        return Cursor((self._start,), (revision,), self._end)
 
     def _count_nothing(self) -> Command:
         key, range_end = self._request.key, self._request.range_end

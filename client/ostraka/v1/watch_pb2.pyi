@@ -39,7 +39,7 @@ class WatchRequest(_message.Message):
     range_end: _builtins.bytes
     """The exclusive end of the range, as in RangeRequest. If it is empty, only `key` is watched."""
     after_revision: _builtins.int
-    """A revision. The range must be in one shard."""
+    """A revision, at least 1. The range must have been in one shard at that revision."""
     until_revision: _builtins.int
     initial: _builtins.bool
     """First delivers the keys that exist at the start, as puts in responses that have `initial` set."""
@@ -86,8 +86,8 @@ Global___WatchRequest: _TypeAlias = WatchRequest  # noqa: Y015
 
 @_typing.final
 class WatchResponse(_message.Message):
-    """A response without events only reports the position. One is sent when the watch has started, or after the initial
-    state, and then at least every 30 seconds.
+    """The first response has the position at which the watch has started, unless the initial state comes first. After that,
+    a response arrives at least every 30 seconds. One without events only reports the position.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -104,7 +104,7 @@ class WatchResponse(_message.Message):
     def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___Event]: ...
     @_builtins.property
     def position(self) -> _common_pb2.Position:
-        """The position after these events. It is unset during the initial state, and if `fragment` is set."""
+        """The position after these events. It is unset if `fragment` is set, and if more of the initial state follows."""
 
     def __init__(
         self,

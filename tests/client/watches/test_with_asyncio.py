@@ -77,6 +77,8 @@ async def put_all(client: Client, *keys: str) -> None:
         ({"key": "a", "only": "puts"}, ValueError, "only must be"),
         ({"key": "a", "only": "delete", "initial": True}, ValueError, "delivered as puts"),
         ({"key": "a", "until": 5}, ValueError, "needs a start position"),
+        ({"key": "a", "after": 20, "until": 10}, ValueError, "precedes the start"),
+        ({"key": "a", "after": Position.at(20, b"a", b""), "until": 10}, ValueError, "precedes the start"),
         ({"key": "a", "after": 0}, ValueError, "after must be between 1 and"),
         ({"key": "a", "after": 1, "until": 2**64}, ValueError, "until must be between 1 and"),
         ({"key": "a", "after": "@text"}, TypeError, "Position.parse"),

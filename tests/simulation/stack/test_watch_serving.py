@@ -451,6 +451,8 @@ def test_invalid_requests_are_rejected_with_their_reasons() -> None:
         ({"key": b"b", "range_end": b"a"}, "range to watch is empty"),
         ({"key": bytes(100_000)}, "key_bytes_max"),
         ({"key": b"a", "until_revision": 1}, "start position"),
+        ({"key": b"a", "after_revision": 0}, "after_revision must be at least 1"),
+        ({"key": b"a", "after_revision": 2, "until_revision": 1}, "precedes the start"),
         ({"key": b"a", "no_puts": True, "no_deletes": True}, "every event"),
         ({"key": b"a", "no_puts": True, "initial": True}, "initial state"),
         ({"key": b"a", "after": position()}, "position is invalid"),

@@ -92,7 +92,7 @@ def test_a_watch_can_start_at_the_compaction_revision_but_not_before_it() -> Non
         await cluster.sleep(30)
         async with client.watch("key", after=revision - 1, until=revision, prev_kv=True) as watch:
             assert [(event.kind, event.prev.value) async for event in watch] == [("delete", b"value")]
-        with pytest.raises(Compacted):
+        with pytest.raises(Compacted, match="start again with initial=True"):
             await client.watch("key", after=revision - 2)
 
     run(scenario)

@@ -13,6 +13,7 @@ from itertools import count
 from random import Random
 from typing import Any
 
+from ostraka._feed.cursor import Cursor
 from ostraka.cache import Cache
 from ostraka.errors import Compacted, NotUpgraded, OstrakaError, Retryable
 from ostraka.position import Position
@@ -237,7 +238,9 @@ class WatchLoad:
         if self._positions and random.random() < 0.5:
             watched.after = random.choice(self._positions[-random.choice((3, 20)) :])
             if random.random() < 0.3 and not self._is_stopped:
-                watched.until = random.choice(self._positions[-2:])
+                until = random.choice(self._positions[-2:])
+                start, end = (Cursor.within(each.wire, b"\0", b"") for each in (watched.after, until))
+                watched.until = until if end.has_reached(start) else None  # The SDK rejects an earlier end.
         if random.random() < 0.3 and (watched.after or not watched.initial):
             watched.only = "put" if watched.initial else random.choice(("put", "delete"))
         return watched, arguments
