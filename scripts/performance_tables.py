@@ -24,6 +24,15 @@ def _replacement(label: str, figure: str, unit: str = "") -> Row:
     return ("replace-node", label, *cells)
 
 
+def _watch_rows(cases: dict[str, str], *names: str) -> list[Row]:
+    """Return a row for each style of client and each case. `cases` maps the names in the figures to their labels."""
+    return [
+        ("watches", style_label, label, *_cells(f"{style}, {case}, ", *names), f"{{{style}, {case}, ratio:.2f}}")
+        for style, style_label in (("asyncio", "asyncio"), ("threads", "Threads"))
+        for case, label in cases.items()
+    ]
+
+
 def _by_value_size(*names: str) -> list[Row]:
     return [("overload", f"{size:,}", *_cells(f"{size} bytes, ", *names)) for size in (128, 65_536, 1_000_000)]
 
@@ -131,6 +140,25 @@ TABLES = {
                 for callers, label in ((1, "1 caller"), (100, "100 callers"))
             ),
         ],
+    ),
+    "watch-latency": Measurements(
+        ("Client", "Watched node", "Ostraka, p50 (ms):", "p99 (ms):", "etcd, p50 (ms):", "p99 (ms):", "Ratio of p50:"),
+        _watch_rows({"leader": "Leader", "follower": "Follower"}, "p50 ms[0]", "p99 ms[0]", "p50 ms[1]", "p99 ms[1]"),
+    ),
+    "watch-rate": Measurements(
+        ("Client", "Watchers:", "Ostraka, events/s:", "Puts/s:", "etcd, events/s:", "Puts/s:", "Ratio of events/s:"),
+        _watch_rows({"1 watching": "1", "100 watching": "100"}, "events/s[0]", "puts/s[0]", "events/s[1]", "puts/s[1]"),
+    ),
+    "watch-cost": Measurements(
+        ("CPU time per put (µs)", "No watch:", "10,000 watches:", "Ratio:"),
+        [
+            ("watches", label, *_cells(f"cost, {callers} calling, ", "us[1]", "us[0]", "ratio:.2f"))
+            for callers, label in ((1, "1 caller"), (500, "500 callers"))
+        ],
+    ),
+    "watch-replay": Measurements(
+        ("Keys in the shard:", "Changes replayed:", "Time (s):"),
+        [("watches", *_cells("replay, ", "keys", "changes", "s"))],
     ),
     "balance": Measurements(
         ("Slow follower", "`round_robin`, p99 (ms):", "`weighted`, relative:", "`least_loaded`, relative:"),
