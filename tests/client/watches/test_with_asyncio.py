@@ -363,6 +363,7 @@ async def test_an_exception_in_a_callback_is_logged_and_the_calls_continue(
         (kind, (b"b",)),
     ]
     assert (fail.error, fail.position.revisions) == (None, [3])
+    assert caplog.messages[0].endswith("raised an exception for the put of b'a' at revision 2")  # It has no value.
 
 
 @pytest.mark.parametrize("has_started", [False, True])
