@@ -189,7 +189,7 @@ class Feed:
         """Return the request's start or end, which may be a position or a revision number, or None if it has none."""
         if self._request.HasField(name):
             return Cursor.within(getattr(self._request, name), self._start, self._end)
-        if f"{name}_revision" not in map(self._request.WhichOneof, ("start", "stop")):
+        if f"{name}_revision" not in (self._request.WhichOneof("start"), self._request.WhichOneof("stop")):
             return None
         if not (revision := getattr(self._request, f"{name}_revision")):
             raise ValueError(f"{name}_revision must be at least 1, which is the revision of an empty shard")
