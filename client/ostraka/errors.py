@@ -66,7 +66,7 @@ _ErrorT = TypeVar("_ErrorT", bound=OstrakaError)
 
 
 def _shown_as_base(kind: type[_ErrorT]) -> type[_ErrorT]:
-    """Make a private combination of exception classes appear under its first base's name in tracebacks and `repr`."""
+    """Make a private exception class appear under its first base's name in tracebacks and `repr`."""
     name = kind.__name__
 
     def reduce(error: OstrakaError) -> tuple[object, ...]:

@@ -22,8 +22,8 @@ def test_every_exception_is_named() -> None:
     named = {value for name in ostraka.__all__ if isinstance(value := getattr(ostraka, name), type)}
     kinds = [ostraka.OstrakaError]
     for kind in kinds:
-        is_combination = len(kind.__bases__) == 2 and kind.__name__ == kind.__bases__[0].__name__
-        assert kind in named or is_combination  # A private combination appears under a public name.
+        is_variant = kind.__bases__[0] in kinds and kind.__name__ == kind.__bases__[0].__name__
+        assert kind in named or is_variant  # A private variant or combination appears under a public name.
         kinds += kind.__subclasses__()
 
 

@@ -23,7 +23,19 @@ from ostraka.parsing.text import as_utf8, check_unquoted
 
 ENV_PREFIX = "OSTRAKA_"
 
-_UNITS = ("ms", "bytes", "entries", "rows", "calls", "streams", "rpcs", "connections", "operations", "revisions")
+_UNITS = (
+    "ms",
+    "bytes",
+    "entries",
+    "rows",
+    "calls",
+    "streams",
+    "rpcs",
+    "connections",
+    "operations",
+    "revisions",
+    "watches",
+)
 
 # Read by the command line, not by a node.
 _CLIENT_VARIABLES = frozenset(f"{ENV_PREFIX}{name}" for name in ("CONFIG", "ENDPOINTS", "TIMEOUT", "CA", "CERT", "KEY"))

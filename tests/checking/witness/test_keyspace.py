@@ -33,7 +33,7 @@ def machine_applies(machine: Machine, request: Request) -> Answer:
     if isinstance(request, Put):
         result = apply(machine, entry(put(request.key, request.value, prev_kv=request.prev)))[0]
         assert isinstance(result, PutResult)
-        return Changed(result.revision, None if result.prev is None else Row(*result.prev))
+        return Changed(result.revision, None if result.prev is None else Row(*result.prev[:5]))
     assert isinstance(request, Delete)
     result = apply(machine, entry(delete(request.start, _end(request.end))))[0]
     assert isinstance(result, DeleteResult)
@@ -43,7 +43,7 @@ def machine_applies(machine: Machine, request: Request) -> Answer:
 def machine_answers(machine: Machine, request: Request) -> Answer:
     if isinstance(request, Get):
         row = machine.get(request.key)
-        return None if row is None else Row(*row)
+        return None if row is None else Row(*row[:5])
     assert isinstance(request, Range | Count)
     if isinstance(request, Count):
         return ranged(machine, request.start, _end(request.end), bytes_max=1, count_only=True).count
@@ -55,7 +55,7 @@ def machine_answers(machine: Machine, request: Request) -> Answer:
         limit=request.limit or 0,
         keys_only=request.keys_only,
     )
-    return tuple(Row(*row) for row in found.rows)
+    return tuple(Row(*row[:5]) for row in found.rows)
 
 
 def _end(end: bytes | None) -> bytes:
