@@ -350,9 +350,12 @@ class Caller:
         finally:
             self._failover.forget(attempt)
             now = self._clock.now()
-            is_own = self._hedged_reads.end(pending, now - began)
+            other = self._hedged_reads.end(pending, now - began)
         result = reply.WhichOneof("result")
         if result is None or result == "error":
+            if other is not None:  # The router must not conclude from this rejection that `node` has responded.
+                node.outrun(now, now - began)
+                raise from_wire(reply.error, write=False, origin=other.address)
             if reply.error.detail.reason == DEADLINE:
                 self._nodes.eject_if_silent(node, now)
             if reply.error.detail.reason == NO_LEADER:  # The node has responded, although slowly.
@@ -361,9 +364,9 @@ class Caller:
             else:
                 node.failed()
             raise TransportError(reply.error)
-        (node.answered if is_own else node.outrun)(now, now - began)
+        (node.answered if other is None else node.outrun)(now, now - began)
         self.router.record_read(key, getattr(reply, result).header.shard)
-        if is_own:
+        if other is None:
             self._reached(node.address)
         return reply
 

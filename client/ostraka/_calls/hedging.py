@@ -5,6 +5,8 @@
    probe fails.
 3. Hedges are limited to a fraction of all reads, so that they do not overload a slow cluster. A read that waits for an
    ejected node is always hedged.
+4. A permanent rejection by the second node ends the read, as it would have if that node had been asked first. After
+   any other failure, the read is soon hedged again, possibly at the same node.
 """
 
 from __future__ import annotations
@@ -20,8 +22,9 @@ from ostraka._routing.retries import RetryBudget
 from ostraka.background import Background
 from ostraka.balancing import Endpoint
 from ostraka.clock import Clock, Timer
+from ostraka.errors import Permanent, ServerFault, from_wire
 from ostraka.transport.connection import Connection, ConnectionPool, Pending
-from ostraka.v1.common_pb2 import COMPACTED
+from ostraka.v1.exchange_pb2 import Reply
 
 HEDGE_AFTER_S: Final = SILENT_S
 RECHECK_S: Final = 0.1
@@ -71,7 +74,7 @@ class HedgedReads:
         self._timer: Timer | None = None
         self._check_at = 0.0
         self._background = Background()
-        self._answered_elsewhere: set[Pending] = set()
+        self._answered_by: dict[Pending, Endpoint] = {}
         self._latencies: deque[float] | None = deque(maxlen=SAMPLES) if early else None
         self._delay = HEDGE_AFTER_S
 
@@ -82,16 +85,13 @@ class HedgedReads:
         if self._timer is None or due < self._check_at:
             self._schedule(due)
 
-    def end(self, pending: Pending, seconds: float) -> bool:
-        """Stop monitoring a read that took `seconds`. Return False if another node supplied its response."""
+    def end(self, pending: Pending, seconds: float) -> Endpoint | None:
+        """Stop monitoring a read that took `seconds`. Return the other node that supplied its response, if any."""
         self._in_flight.pop(pending, None)
         self._budget.earn()
         if self._latencies is not None:
             self._latencies.append(seconds)
-        if pending in self._answered_elsewhere:
-            self._answered_elsewhere.remove(pending)
-            return False
-        return True
+        return self._answered_by.pop(pending, None)
 
     async def close(self) -> None:
         """Stop hedging, and cancel the duplicate reads that are in flight to second nodes."""
@@ -146,11 +146,24 @@ class HedgedReads:
             other.withdrawn()
             raise
         now = self._clock.now()
-        if reply.WhichOneof("result") in (None, "error") and reply.error.detail.reason != COMPACTED:
-            return other.failed()  # The first node may still succeed. Only a compaction is the same on every node.
+        if not _is_final(reply):  # The first node may still succeed.
+            other.failed()
+            read.tried.remove(other)
+            read.due = now + RECHECK_S
+            if self._timer is None or read.due < self._check_at:
+                self._schedule(read.due)
+            return
         other.answered(now, now - began)
         self._nodes.eject_if_silent(read.node, now)
         if not first.answer.done():
-            self._answered_elsewhere.add(first)
+            self._answered_by[first] = other
             read.connection.withdraw(first)
             first.answer.set_result(reply)
+
+
+def _is_final(reply: Reply) -> bool:
+    """Return whether a reply has a result, or rejects the request itself."""
+    if reply.WhichOneof("result") not in (None, "error"):
+        return True
+    error = from_wire(reply.error, write=False, origin="")
+    return isinstance(error, Permanent) and not isinstance(error, ServerFault)

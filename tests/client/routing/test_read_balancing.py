@@ -12,7 +12,7 @@ from ostraka import errors
 from ostraka.aio import Client
 from ostraka.balancing import Endpoint
 from ostraka.transport.connection import CONNECT_TIMEOUT_S
-from ostraka.v1.common_pb2 import COMPACTED, NO_LEADER
+from ostraka.v1.common_pb2 import COMPACTED, FUTURE_REVISION, INVALID, NO_LEADER, NOT_UPGRADED, TOO_LARGE
 from ostraka.v1.exchange_pb2 import Call, Reply
 from tests.client.fake_cluster import FakeCluster, failing, silent
 from tests.client.virtual_time import VirtualClock, turns, virtual_time
@@ -144,17 +144,44 @@ async def test_with_hedge_a_second_node_is_asked_as_soon_as_a_read_takes_longer_
         assert clock.now() - began < 0.02
 
 
+@pytest.mark.parametrize(
+    ("reason", "raised"),
+    [
+        (COMPACTED, errors.Compacted),
+        (INVALID, errors.InvalidRequest),
+        (TOO_LARGE, errors.TooLarge),
+        (FUTURE_REVISION, errors.FutureRevision),
+        (NOT_UPGRADED, errors.NotUpgraded),
+    ],
+)
+def test_the_rejection_of_a_hedged_read_ends_it_and_leaves_the_frozen_node_ejected(reason, raised) -> None:
+    @virtual_time
+    async def scenario(clock: VirtualClock) -> None:
+        cluster = FakeCluster()
+        async with await known(cluster, clock) as client:
+            for node in cluster.nodes:
+                node.behaviour = silent if node.name == "n2" else failing(errors.Status.INVALID_ARGUMENT, reason)
+            began = clock.now()
+            for _ in range(6):
+                with pytest.raises(raised, match=r"\(a[13]:1\)"):
+                    await client.get("k", revision=1)
+            assert clock.now() - began < 1.5
+            assert [each.node for each in client.balancer.snapshot() if each.state == "ejected"] == ["n2"]
+
+    scenario()
+
+
 @virtual_time
-async def test_a_hedged_read_of_a_compacted_revision_does_not_wait_for_a_frozen_node(clock: VirtualClock) -> None:
+async def test_a_hedged_read_that_fails_temporarily_is_hedged_again(clock: VirtualClock) -> None:
     cluster = FakeCluster()
-    async with await known(cluster, clock) as client:
+    async with await known(cluster, clock, balancer={"a2:1": 1000}) as client:
         for node in cluster.nodes:
-            node.behaviour = silent if node is cluster.named("n2") else failing(errors.Status.OUT_OF_RANGE, COMPACTED)
-        began = clock.now()
-        for _ in range(3):
-            with pytest.raises(errors.Compacted):
-                await client.get("k", revision=1)
-        assert clock.now() - began < 1.5
+            node.behaviour = silent if node.name == "n2" else failing(errors.Status.UNAVAILABLE, NO_LEADER)
+        began, reading = clock.now(), asyncio.ensure_future(client.get("k"))
+        await clock.sleep(1.35)
+        cluster.named("n1").behaviour = cluster.named("n3").behaviour = None
+        assert (await reading).value == b"v"
+        assert clock.now() - began < 1.6
 
 
 @virtual_time
