@@ -54,7 +54,7 @@ class AdminClient:
     @property
     def balancer(self) -> Balancing:
         """A view of how this client distributes reads over the nodes. `snapshot()` returns statistics for each node."""
-        return self._caller.balancing
+        return Balancing(lambda: self._caller.router.nodes.snapshot(self._clock.now()))
 
     async def locks(self, prefix: bytes | str = b"", *, timeout: float | None = None) -> list[lock_pb2.LockInfo]:
         """List the locks that are held or were held recently.

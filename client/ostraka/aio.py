@@ -60,9 +60,9 @@ from ostraka.election import Election
 from ostraka.errors import NotUpgraded
 from ostraka.locks import Lock
 from ostraka.position import Position
-from ostraka.tls import Tls
 from ostraka.transactions import Attempts, RetryQueue, Transaction
-from ostraka.transport import Transport
+from ostraka.transport import Transport, process
+from ostraka.transport.grpc import GrpcTransport
 from ostraka.txn import Compare, Operation, Txn
 from ostraka.v1 import kv_pb2
 from ostraka.v1.exchange_pb2 import Command, Reply
@@ -137,17 +137,49 @@ class Client(WatchClient, ClientFactories):
         seeds = endpoints_of(endpoints, host, port)
         self._name = ", ".join(seeds)
         named, by_address = with_weights(balancer, weights)
-        rng = random.Random() if _random is None else _random
-        nodes = Nodes(seeds, policy(named, rng, zone), rng, weights=by_address, zone=zone, stay_in_zone=stay_in_zone)
         clock = BootClock() if _clock is None else _clock
-        transport = _grpc(tls_of(endpoints, ca, cert, key)) if _transport is None else _transport
-        caller = Caller(Router(nodes, rng), transport, clock, hedge=hedge)
+        transport = GrpcTransport(tls=tls_of(endpoints, ca, cert, key)) if _transport is None else _transport
+        self._rng = rng = random.Random() if _random is None else _random
         # `rng` would generate the same ids in every process that is forked before the first call.
-        ids = random.SystemRandom() if _random is None else _random
-        super().__init__(caller, Writer(caller, clock, ids), clock, timeout)
+        self._ids = random.SystemRandom() if _random is None else _random
+
+        def new_caller() -> Caller:
+            chosen = policy(named, rng, zone)
+            nodes = Nodes(seeds, chosen, rng, weights=by_address, zone=zone, stay_in_zone=stay_in_zone)
+            return Caller(Router(nodes, rng), transport, clock, hedge=hedge, reads_directly=isinstance(named, str))
+
+        self._new_caller = new_caller
+        self._start(clock, timeout)
+        self._leasing = Leasing(self._caller, self._batcher, clock, self._ids, timeout)
+        process.restart_after_fork(self)
+
+    def _start(self, clock: Clock, timeout: float) -> None:
+        """Create the parts that belong to one process."""
+        caller = self._new_caller()
+        super().__init__(caller, Writer(caller, clock, self._ids), clock, timeout)
         self._batcher = Batcher(caller, self._writer, clock)
-        self._retry_queue = RetryQueue(caller, clock, rng)
-        self._leasing = Leasing(caller, self._batcher, clock, ids, timeout)
+        self._retry_queue = RetryQueue(caller, clock, self._rng)
+
+    def _restart_in_child(self) -> None:
+        if self._rng is not self._ids:
+            self._rng.seed()  # Otherwise all workers would choose the same nodes and retry at the same times.
+        if self._caller.is_unused:
+            return
+        process.retain(dict(vars(self)))
+        watching, was_closed = self._watching, self._leasing.is_closed
+        self._caller.disown()
+        self._start(self._clock, self._timeout)
+        self._leasing.restart(self._caller, self._batcher)
+        watching.successor = self._watching
+        if was_closed:
+            self._caller.close_unused()
+
+    def _lend(self) -> None:
+        """Let the next blocking call use the idle connections and sessions on its own thread."""
+        direct = self._caller.direct
+        direct.has_loans = direct.connections.lend()
+        if direct.has_loans:
+            self._writer.lend_sessions()
 
     def __repr__(self) -> str:
         return f"<ostraka.aio.Client of {self._name}>"
@@ -714,9 +746,3 @@ class Client(WatchClient, ClientFactories):
         except NotUpgraded:
             return None
         return reply.txn.responses[0].range
-
-
-def _grpc(tls: Tls | None) -> Transport:
-    from ostraka.transport.grpc import GrpcTransport  # A client with another transport does not need grpc.
-
-    return GrpcTransport(tls=tls)

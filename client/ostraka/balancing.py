@@ -125,6 +125,15 @@ class Endpoint:
     def answered(self, now: float, seconds: float) -> None:
         """Record that the node responded at time `now` to a read that was sent `seconds` earlier."""
         self.in_flight -= 1
+        self._responded(now, seconds)
+
+    def served(self, now: float, seconds: float) -> None:
+        """Record a read and its response in one step, which an interruption cannot leave in flight."""
+        self.picks += 1
+        self._asked_at = now - seconds
+        self._responded(now, seconds)
+
+    def _responded(self, now: float, seconds: float) -> None:
         self._unanswered_since = math.inf
         if self._known_at == math.inf:
             self._known_at = now + BLACKOUT_S

@@ -49,6 +49,18 @@ class Mirror:
         self._task: asyncio.Task[None] | None = None
         self._waiting: dict[asyncio.Event, None] = {}
 
+    @property
+    def is_inherited(self) -> bool:
+        """Whether the cache is open but no longer updated, because this process was forked."""
+        return self._watching.successor is not None and not self.is_closed
+
+    def replacement(self) -> Cache:
+        """Return a new cache of the same keys for this process."""
+        watching = self._watching
+        while watching.successor is not None:
+            watching = watching.successor
+        return Cache(watching, self._request, self._timeout)
+
     async def start(self) -> None:
         """Load the keys, unless they are loaded, and follow their changes from then on."""
         if self.cursor is None and not self.is_closed:
@@ -236,10 +248,15 @@ class CacheView(Mapping[bytes, bytes]):
         return self._mirror.is_closed
 
     def _loaded(self) -> Mirror:
-        process.check_fork()  # Nothing would update the cache in a forked process.
+        process.check_fork()
+        if self._mirror.is_inherited:
+            self._reload_in_child()
         if self._mirror.cursor is None:
             raise RuntimeError("the cache is not loaded yet: use `await client.cache(...)` or `async with`")
         return self._mirror
+
+    def _reload_in_child(self) -> None:
+        raise ClientClosed("the cache was loaded before the process was forked: call `cache` again in the child")
 
 
 class Cache(CacheView):

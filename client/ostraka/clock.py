@@ -11,7 +11,8 @@ import asyncio
 import sys
 import time
 import types
-from collections.abc import Callable, Generator
+from collections.abc import AsyncIterator, Callable, Generator
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final, Protocol
 
@@ -51,6 +52,17 @@ class WallClock(Protocol):
 def next_turn() -> Generator[None]:
     """Yield to the event loop for one iteration, so that all ready tasks run. No time needs to pass."""
     yield
+
+
+@asynccontextmanager
+async def time_limit(clock: Clock, seconds: float) -> AsyncIterator[None]:
+    """Cancel an `async with` block after `seconds` on `clock`, and raise TimeoutError, as `asyncio.timeout` does."""
+    async with asyncio.timeout(None) as limit:
+        timer = clock.call_at(clock.now() + seconds, lambda: limit.reschedule(0.0))
+        try:
+            yield
+        finally:
+            timer.cancel()
 
 
 class BootClock:

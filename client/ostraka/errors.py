@@ -350,10 +350,10 @@ class ServerFault(Permanent):
 
 
 class ClientClosed(Permanent):
-    """The client was closed before or during the call, or the process was forked after the first call."""
+    """The client was closed before or during the call, or the watch or cache belongs to the parent of this process."""
 
     what = "client not usable"
-    remedy = "Use a client that is open in this process. docs/processes.md explains the rule for forked processes."
+    remedy = "Use a client that is open in this process. docs/processes.md explains what a forked process inherits."
 
 
 # The reason in a server's error selects the exception. Without a reason, the gRPC status selects it.

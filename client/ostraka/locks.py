@@ -34,6 +34,7 @@ from ostraka.errors import (
     Permanent,
     Retryable,
 )
+from ostraka.transport import process
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.lock_pb2 import AcquireResponse, LockInfo
 
@@ -288,6 +289,9 @@ class Lock:
 
     # -- ownership
 
+    def _restart_in_child(self) -> None:
+        self._holds, self._blocks = {}, []
+
     def _me(self) -> object:
         """Return the caller's identity as an owner of this lock: its thread or task, or None without `thread_local`."""
         return _actor() if self.thread_local else None
@@ -374,6 +378,7 @@ class Lock:
 
     def _begin(self, site: CallSite, held: HeldLease, token: int) -> None:
         """Record that the lock was acquired with the fencing token `token`, and start to renew or watch its lease."""
+        process.restart_after_fork(self)
         leasing, me = self._leasing, self._me()
         hold = Hold(me, _actor(), held, token, site)
         held.in_use = site.is_open or _can_release(me, self)

@@ -1,4 +1,4 @@
-"""The synchronous client, which runs the asyncio client in a background thread.
+"""The synchronous client, which runs the asyncio client on the calling thread or on a background thread.
 
     with Client("127.0.0.1:7401") as client:
         client.put("greeting", "hello")
@@ -159,8 +159,8 @@ class Client(Wrapper[aio.Client], ClientFactories):
     by KeyboardInterrupt, is cancelled, but a write may still be applied.
 
     A client is closed automatically when the interpreter exits, or when neither the client nor any of its locks,
-    leases, scans, watches and transactions is in use. In a process that was forked after the first call, calls raise
-    `ClientClosed`: fork before the first call, or use the `spawn` or `forkserver` start method.
+    leases, scans, watches and transactions is in use. It can be used after a fork: the child makes its own connections,
+    and holds none of the parent's locks and leases.
 
     Example:
         with Client("127.0.0.1:7401") as client:
@@ -171,7 +171,7 @@ class Client(Wrapper[aio.Client], ClientFactories):
     @_made_like(aio.Client)
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         inner = aio.Client(*args, **kwargs)
-        super().__init__(Portal(inner.close), inner)
+        super().__init__(Portal(inner), inner)
 
     def __repr__(self) -> str:
         return f"<ostraka.Client of {self._inner._name}>"
@@ -256,14 +256,14 @@ class Client(Wrapper[aio.Client], ClientFactories):
         watch(timeout=timeout)  # This validates the arguments now, and sends nothing.
         return lambda function: Subscription(Watch(self._portal, watch(timeout=timeout)), function, on_error)
 
-    get = blocking_method(aio.Client.get)
-    read = blocking_method(aio.Client.read)
-    put = blocking_method(aio.Client.put)
-    delete = blocking_method(aio.Client.delete)
+    get = blocking_method(aio.Client.get, is_short=True)
+    read = blocking_method(aio.Client.read, is_short=True)
+    put = blocking_method(aio.Client.put, is_short=True)
+    delete = blocking_method(aio.Client.delete, is_short=True)
     range = _iterating(aio.Client.range)
-    count = blocking_method(aio.Client.count)
-    txn = blocking_method(aio.Client.txn)
-    position = blocking_method(aio.Client.position)
+    count = blocking_method(aio.Client.count, is_short=True)
+    txn = blocking_method(aio.Client.txn, is_short=True)
+    position = blocking_method(aio.Client.position, is_short=True)
     compact = blocking_method(aio.Client.compact)
     watch = _making(aio.Client.watch, Watch)
     cache = _making(aio.Client.cache, Cache)

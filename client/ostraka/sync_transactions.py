@@ -20,10 +20,10 @@ Result = TypeVar("Result")
 
 @documented_like(transactions.Transaction)
 class Transaction(Wrapper[transactions.Transaction]):
-    get = blocking_method(transactions.Transaction.get)
+    get = blocking_method(transactions.Transaction.get, is_short=True)
     range = blocking_method(transactions.Transaction.range)
-    commit = blocking_method(transactions.Transaction.commit)
-    holds = blocking_method(transactions.Transaction.holds)
+    commit = blocking_method(transactions.Transaction.commit, is_short=True)
+    holds = blocking_method(transactions.Transaction.holds, is_short=True)
 
     @property
     def revision(self) -> int:
@@ -51,7 +51,7 @@ class Transaction(Wrapper[transactions.Transaction]):
     ) -> None:
         self._inner._is_active = False  # The call below may never run, if it is interrupted or the client is closed.
         if kind is None:
-            self._portal.run(self._inner.__aexit__(kind, error, trace))
+            self._portal.run(self._inner.__aexit__(kind, error, trace), is_short=True)
         else:  # Discarding needs no call, whose failure would replace the block's exception.
             self._inner._outcome = self._inner._outcome or False
 
@@ -59,13 +59,14 @@ class Transaction(Wrapper[transactions.Transaction]):
 def transact(portal: Portal, attempts: transactions.Attempts, function: Callable[[Transaction], Result]) -> Result:
     """Run `function` in the calling thread until its transaction commits, retrying after conflicts."""
     check_not_generator(function)
+    has_paused = False
     try:
         while True:
             transaction = Transaction(portal, attempts.transaction())
             try:
                 result = function(transaction)
             except Exception:
-                if not portal.run(transaction._inner._has_conflict()):
+                if not portal.run(transaction._inner._has_conflict(), is_short=True):
                     raise
             else:
                 if inspect.iscoroutine(result):
@@ -73,7 +74,9 @@ def transact(portal: Portal, attempts: transactions.Attempts, function: Callable
                     raise TypeError("ostraka.Client cannot run an `async def` function: use ostraka.aio.Client")
                 if transaction.commit():
                     return result
+            has_paused = True
             portal.run(attempts.pause())
     finally:
         attempts.seal()
-        portal.run(attempts.end())
+        if has_paused:
+            portal.run(attempts.end())

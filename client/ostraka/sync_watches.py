@@ -172,7 +172,12 @@ class Cache(cache.CacheView):
 
     @documented_like(cache.Cache.sync)
     def sync(self, timeout: float | None = None) -> None:
+        self._loaded()
         self._portal.run(self._inner.sync(timeout))
+
+    def _reload_in_child(self) -> None:
+        inner = self._portal.run(self._mirror.replacement().__aenter__())
+        self._inner, self._mirror = inner, inner._mirror
 
     @documented_like(cache.Cache.close)
     def close(self) -> None:

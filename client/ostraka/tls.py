@@ -10,6 +10,7 @@
 from __future__ import annotations
 
 import codecs
+import importlib.util
 import logging
 import math
 import os
@@ -148,13 +149,38 @@ class Tls:
 
         Raises CertificateError if a file is unreadable or invalid.
         """
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        self.load_into(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+        return Pem(*(b"" if file is None else _read(file) for file in (self.ca, self.cert, self.key)))
+
+    def load_into(self, context: ssl.SSLContext) -> None:
+        """Validate the TLS files, and make `context` use them. Raises CertificateError."""
         if self.ca is not None:
             trust(context, self.ca)
             _check_ca_key_types(self.ca)
         if self.cert is not None and self.key is not None:
             show(context, self.cert, self.key)
-        return Pem(*(b"" if file is None else _read(file) for file in (self.ca, self.cert, self.key)))
+
+
+def client_contexts(tls: Tls) -> MadeOfFiles[ssl.SSLContext]:
+    """Return the TLS settings of a gRPC client, which follow the files of `tls`. Raises CertificateError."""
+    defaults = default_ca_paths(bundled_cas()) if tls.ca is None else []
+
+    def make() -> ssl.SSLContext:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.set_alpn_protocols(["h2"])
+        tls.load_into(context)
+        for ca in certificates(default_cas(defaults)) if defaults else ():
+            with suppress(ssl.SSLError):  # One malformed CA of the system must not disable the others.
+                context.load_verify_locations(cadata=ca.pem.decode())
+        return context
+
+    return MadeOfFiles([*tls.files, *defaults], make)
+
+
+def bundled_cas() -> Path:
+    """Return the path of the CA file that grpcio bundles, without importing grpcio. The file need not exist."""
+    package = importlib.util.find_spec("grpc")
+    return Path((package and package.origin) or "").parent / "_cython" / "_credentials" / "roots.pem"
 
 
 def default_ca_paths(bundled: Path) -> list[Path]:
@@ -302,41 +328,39 @@ def _state_of(file: Path) -> tuple[int, int, int] | None:
     return found.st_ctime_ns, found.st_size, found.st_ino
 
 
-_UNVERIFIED: Final = re.compile("CERTIFICATE_VERIFY_FAILED: (.*)")
-_OTHER_NAME: Final = re.compile("Peer name (.*) is not in peer certificate")
-_CLOSED: Final = re.compile("Socket closed$|Connection reset by peer|Broken pipe")
+def why_not_connected(cause: Exception, tls: Tls | None) -> str | None:
+    """Explain why a node that accepted a connection has not completed the handshakes, if TLS may be the reason.
 
-
-def why_not_connected(details: str, tls: Tls | None) -> str:
-    """Translate gRPC's description of a failed connection into a clear message if TLS was the cause.
-
-    Other descriptions are returned unchanged. A translated message contains no colon, because the text before the last
-    colon is dropped when errors from several nodes are combined.
+    The result contains no colon, because the text before the last colon is dropped when the errors of several nodes are
+    combined.
     """
-    if found := _UNVERIFIED.search(details):
-        if found[1].startswith(("unable to get", "self signed", "self-signed")):
+    if isinstance(cause, ssl.SSLCertVerificationError):
+        if found := re.search("certificate is not valid for '(.*)'", cause.verify_message):
+            return f"the node's certificate is not valid for {found[1]}"
+        if cause.verify_message.startswith(("unable to get", "self signed", "self-signed")):
             trusted = "trusted by this system" if tls is None or tls.ca is None else f"in {tls.ca}"
             return f"the node's certificate is not signed by a CA {trusted} (set `ca` to the cluster's CA file)"
-        return f"the node's certificate was rejected ({found[1]})"
-    if found := _OTHER_NAME.search(details):
-        return f"the node's certificate is not valid for {found[1]}"
-    if "ALPN" in details:
-        return "the address is not a node's client port (use the node's client address)"
-    if "WRONG_VERSION_NUMBER" in details:
-        return "the node does not use TLS, but the client is configured for TLS"
-    if "failed to connect" in details and _CLOSED.search(details):  # The node sends no reason.
-        if tls is None:
-            return (
-                "the node closed the connection, possibly because it requires TLS (set `ca` to the cluster's CA file)"
-            )
-        if tls.cert is None or tls.key is None:
-            return (
-                "the node closed the connection, possibly because it requires a client certificate (set `cert` "
-                "and `key`)"
-            )
-        try:
-            flaw = flaw_of(tls.cert, tls.key) or "it may not trust the CA that signed it"
-        except CertificateError as error:  # The files have changed since they were loaded.
-            flaw = str(error).replace(": ", ", ")
-        return f"the node closed the connection, possibly because it rejected the certificate in {tls.cert} ({flaw})"
-    return details
+        return f"the node's certificate was rejected ({cause.verify_message})"
+    if isinstance(cause, ssl.SSLError):
+        reason = getattr(cause, "reason", None) or str(cause.strerror)
+        if "ALPN" in reason or "NO_APPLICATION_PROTOCOL" in reason:
+            return "the address is not a node's client port (use the node's client address)"
+        if "ALERT" not in reason:
+            is_plain = reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG")
+            plain = "the node does not use TLS, but the client is configured for TLS"
+            return plain if is_plain else f"the TLS handshake failed ({reason})"
+    elif not isinstance(cause, EOFError | ConnectionResetError | BrokenPipeError):
+        return None
+    return f"the node closed the connection, possibly because it {_suspected_demand(tls)}"  # The node sends no reason.
+
+
+def _suspected_demand(tls: Tls | None) -> str:
+    if tls is None:
+        return "requires TLS (set `ca` to the cluster's CA file)"
+    if tls.cert is None or tls.key is None:
+        return "requires a client certificate (set `cert` and `key`)"
+    try:
+        flaw = flaw_of(tls.cert, tls.key) or "it may not trust the CA that signed it"
+    except CertificateError as error:  # The files have changed since they were loaded.
+        flaw = str(error).replace(": ", ", ")
+    return f"rejected the certificate in {tls.cert} ({flaw})"

@@ -85,6 +85,8 @@ class Watching:
         """The tasks that send requests. They end when the client is closed."""
         self.callbacks = Background()
         """The tasks that run the user's functions. Nothing waits for them, because a function may close the client."""
+        self.successor: Watching | None = None
+        """The object that has replaced this one in a forked process."""
 
     def feed(self, request: WatchRequest, timeout: float, name: str) -> Feed:
         """Create the feed of a watch. Raises ValueError."""
@@ -349,8 +351,7 @@ class Watch(AsyncIterator[Event]):
         delivery, feed = self._delivery, self._feed
         if self._is_closed or delivery is None:
             return False
-        if self._watching.caller.is_closed:
-            raise ClientClosed("close() was called")
+        self._watching.caller.check_open()
         if not delivery.batches:  # A call that a thread has stopped waiting for may have added some.
             await feed.wait(until)
             delivery.batches += feed.take()

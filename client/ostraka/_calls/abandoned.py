@@ -49,6 +49,10 @@ class AbandonedWrites(Generic[S]):
             [AbandonedWrite(key, *each) for key in keys if key in known for each in known[key].items()] if known else ()
         )
 
+    def mentions(self, keys: Iterable[bytes]) -> bool:
+        """Return whether any of `keys` has an abandoned write. This is thread-safe."""
+        return bool(self._by_key) and any(key in self._by_key for key in keys)
+
     def forget(self, writes: Iterable[AbandonedWrite[S]]) -> None:
         """Stop tracking abandoned writes that can no longer be applied, because the nodes would now reject them."""
         for key, session, sequence in writes:

@@ -218,6 +218,8 @@ class _Queue(Generic[Request, Result]):
 
     async def call(self, request: Request, key: bytes, timeout: float) -> Result:
         """Add a request to the batch for its shard and timeout, and return its result."""
+        if self._caller.direct.current() is not None:  # The call is alone, and runs on its own thread.
+            return (await self._send((request,), timeout))[0]
         loop, lane = self._caller.check_loop(), (self._caller.router.shard_of(key), timeout)
         batch = self._filling.get(lane)
         if batch is None or len(batch.calls) == CALLS_MAX:

@@ -15,13 +15,14 @@ from typing import Any, Final, TypeVar
 
 from google.protobuf.message import Message
 
+from ostraka._calls.direct import DirectCall, DirectCalls, Sent
 from ostraka._calls.discovery import REFRESH_TIMEOUT_S, Discovery
 from ostraka._calls.failover import LONG_OVERDUE_S, OVERDUE_S, RECHECK_S, Failover
 from ostraka._calls.hedging import HedgedReads
 from ostraka._routing.failures import Failures, TimeoutWithoutLeader, no_node
 from ostraka._routing.retries import BACKOFF_MAX_S
 from ostraka._routing.router import Router
-from ostraka.balancing import Balancing, Endpoint
+from ostraka.balancing import Endpoint
 from ostraka.clock import Clock
 from ostraka.errors import (
     ClientClosed,
@@ -34,7 +35,7 @@ from ostraka.errors import (
     to_wire,
 )
 from ostraka.transport import MEMBERS, Method, Transport, TransportError, process
-from ostraka.transport.connection import ConnectionPool
+from ostraka.transport.connection import Connection, ConnectionPool, Pending
 from ostraka.transport.identity import OneCluster, OtherCluster
 from ostraka.v1.cluster_pb2 import MembersRequest, MembersResponse, SplitRequest, TransferLeaderRequest
 from ostraka.v1.common_pb2 import DEADLINE, NO_LEADER, SHUTTING_DOWN
@@ -60,10 +61,13 @@ class Caller:
     Each method that takes a `timeout` ends within that many seconds, and raises OstrakaError if it fails.
     """
 
-    def __init__(self, router: Router, transport: Transport, clock: Clock, *, hedge: bool = False) -> None:
+    def __init__(
+        self, router: Router, transport: Transport, clock: Clock, *, hedge: bool = False, reads_directly: bool = False
+    ) -> None:
         """Create the object that sends and retries a client's calls.
 
-        If `hedge` is true, reads are hedged at the p95 latency instead of after a second (`hedging.py`).
+        If `hedge` is true, reads are hedged at the p95 latency instead of after a second (`hedging.py`). If
+        `reads_directly` is true, the balancing policy may be called on other threads than the loop's (`direct.py`).
         """
         self.router = router
         self._nodes = router.nodes
@@ -78,18 +82,26 @@ class Caller:
             self._nodes, self._connections, clock, early=hedge, probe=self._discovery.probe
         )
         self._failover = Failover(router, self._connections, transport, clock)
+        self.direct = DirectCalls(router, self._connections)
+        self._reads_directly = reads_directly and not hedge
         self._loop: asyncio.AbstractEventLoop | None = None  # The first call determines the loop.
         self._pauses: set[asyncio.Future[None]] = set()
         self._closed = False
+        self.is_inherited = False
+        """Whether the object belongs to the process from which this one was forked."""
         self._has_warned = False  # The warning is not repeated until a node has been reached.
 
     async def call(self, command: bytes, key: bytes, *, write: bool, timeout: float) -> Reply:
         """Send a serialized Command to the leader of the key's shard, and return its successful reply."""
-
-        began = self._clock.now()
-        address = self._pick(key, began)
+        began, sent = self._clock.now(), None
+        if (direct := self.direct.current()) is not None:
+            leader = self.router.usable_leader(key)
+            if leader and (reply := direct.exchange(leader, command, key, began, timeout, to_leader=True)) is not None:
+                return reply
+            sent = await direct.hand_over()
+        address = self._pick(key, began) if sent is None else sent.connection.address
         try:
-            return await self._call(command, key, address, timeout)
+            return await self._call(command, key, address, timeout, sent)
         except TransportError as failed:
             failures = Failures(address, failed)
         send = functools.partial(self._call, command, key)
@@ -104,11 +116,17 @@ class Caller:
         async def send(address: str, remaining: float) -> Reply:
             return await self._read(self._nodes.at(address), command, key, remaining, is_small=is_small)
 
-        self._check_usable()
-        began = self._clock.now()
-        node = self.router.pick_to_read(key, began)
+        began, node, sent = self._clock.now(), None, None
+        if (direct := self.direct.current()) is not None:
+            node = self.router.pick_to_read(key, began) if self._reads_directly else None
+            if node and (reply := self._read_directly(direct, node, command, key, began, timeout)) is not None:
+                return reply
+            sent = await direct.hand_over()
+        if sent is None:
+            self._check_usable()
+        node = node or self.router.pick_to_read(key, began)
         try:
-            return await self._read(node, command, key, timeout, is_small=is_small)
+            return await self._read(node, command, key, timeout, sent, is_small=is_small)
         except TransportError as failed:
             failures = Failures(node.address, failed)
         return await self._retry(send, None, failures, write=False, timeout=timeout, began=began, reads=key)
@@ -196,14 +214,29 @@ class Caller:
         return self._closed
 
     @property
+    def is_unused(self) -> bool:
+        """Whether no call has been made."""
+        return self._loop is None
+
+    def disown(self) -> None:
+        """Reject all further calls, because the process was forked and the connections belong to its parent."""
+        self._closed = self.is_inherited = True
+
+    def close_unused(self) -> None:
+        """Close an object that has made no call, which needs no event loop."""
+        self._closed = True
+
+    def check_open(self) -> None:
+        """Raise ClientClosed if no further calls are possible."""
+        if self.is_inherited:
+            raise ClientClosed("this object was created before the process was forked: create it again in the child")
+        if self._closed:
+            raise ClientClosed("close() was called")
+
+    @property
     def cluster(self) -> int:
         """The id of the cluster that the client uses, or 0 if it is unknown. It changes if the cluster is replaced."""
         return self._transport.cluster
-
-    @property
-    def balancing(self) -> Balancing:
-        """A read-only view of the balancer, for users."""
-        return Balancing(lambda: self._nodes.snapshot(self._clock.now()))
 
     def key_in(self, shard: int) -> bytes | None:
         """Return the first key of a shard. If the shard is unknown, start a refresh and return None."""
@@ -272,10 +305,28 @@ class Caller:
 
     # -- attempts
 
-    async def _call(self, command: bytes, key: bytes, address: str, timeout: float) -> Reply:
-        """Make one attempt of a call that needs the leader. Raises TransportError."""
+    def _send(
+        self, address: str, command: bytes, timeout: float, *, elsewhere: bool
+    ) -> tuple[Connection, Pending, float]:
         connection, began = self._connections.to(address), self._clock.now()
-        pending = connection.send(command, began + timeout, elsewhere=self._nodes.has_alternative(address))
+        return connection, connection.send(command, began + timeout, elsewhere=elsewhere), began
+
+    def _read_directly(
+        self, direct: DirectCall, node: Endpoint, command: bytes, key: bytes, began: float, timeout: float
+    ) -> Reply | None:
+        if (reply := direct.exchange(node.address, command, key, began, timeout, to_leader=False)) is not None:
+            now = self._clock.now()
+            node.served(now, now - began)
+            self._hedged_reads.earn()
+        return reply
+
+    async def _call(self, command: bytes, key: bytes, address: str, timeout: float, sent: Sent | None = None) -> Reply:
+        """Make one attempt of a call that needs the leader, or complete the one that was `sent`.
+
+        Raises TransportError.
+        """
+        elsewhere = self._nodes.has_alternative(address)
+        connection, pending, began = sent or self._send(address, command, timeout, elsewhere=elsewhere)
         attempt = self._failover.watch(address, key, began, functools.partial(connection.abandon, pending), command)
         try:
             reply = await pending.answer
@@ -333,10 +384,11 @@ class Caller:
             return self.router.key_in(request.shard)
         return request.key if isinstance(request, SplitRequest) else None
 
-    async def _read(self, node: Endpoint, command: bytes, key: bytes, timeout: float, *, is_small: bool) -> Reply:
-        """Make one attempt of a read. Raises TransportError."""
-        connection, began = self._connections.to(node.address), self._clock.now()
-        pending = connection.send(command, began + timeout, elsewhere=True)
+    async def _read(
+        self, node: Endpoint, command: bytes, key: bytes, timeout: float, sent: Sent | None = None, *, is_small: bool
+    ) -> Reply:
+        """Make one attempt of a read, or complete the one that was `sent`. Raises TransportError."""
+        connection, pending, began = sent or self._send(node.address, command, timeout, elsewhere=True)
         node.asked(began)
         self._hedged_reads.begin(pending, node, connection, began, is_small=is_small)
         abandon = functools.partial(connection.abandon, pending)
@@ -372,8 +424,7 @@ class Caller:
 
     async def _poll(self, address: str, command: bytes, key: bytes, timeout: float, check_s: float) -> Reply:
         """Make one attempt of a watch's request, whose latency says nothing about the node. Raises TransportError."""
-        connection, began = self._connections.to(address), self._clock.now()
-        pending = connection.send(command, began + timeout, elsewhere=True)
+        connection, pending, began = self._send(address, command, timeout, elsewhere=True)
         abandon = functools.partial(connection.abandon, pending)
         attempt = self._failover.watch(address, None, began, abandon, checks=(check_s, check_s))
         connection.long_polls += 1
@@ -459,10 +510,8 @@ class Caller:
         return self.router.pick(key, now)
 
     def _check_usable(self) -> None:
-        process.check_fork()
+        self.check_open()
         self.check_loop()
-        if self._closed:
-            raise ClientClosed("close() was called")
 
     def _stream_ended(self) -> None:
         self._discovery.refresh()  # The node may have been removed from the cluster.

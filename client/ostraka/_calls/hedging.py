@@ -93,6 +93,10 @@ class HedgedReads:
             self._latencies.append(seconds)
         return self._answered_by.pop(pending, None)
 
+    def earn(self) -> None:
+        """Record a read that was not monitored, which also adds to the budget for hedged reads."""
+        self._budget.earn()
+
     async def close(self) -> None:
         """Stop hedging, and cancel the duplicate reads that are in flight to second nodes."""
         if self._timer is not None:

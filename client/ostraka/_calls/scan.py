@@ -101,7 +101,9 @@ class Scan(AsyncIterator[KeyValue]):
     async def _next(self) -> RangeResponse:
         """Return the response with the scan's next page of keys, which may have been prefetched."""
         prefetch, self._prefetch = self._prefetch, None
-        return await (self._ask() if prefetch is None else prefetch)
+        if prefetch is None or prefetch.get_loop() is not asyncio.get_running_loop():  # The process may have forked.
+            return await self._ask()
+        return await prefetch
 
     async def _ask(self) -> RangeResponse:
         if self._request.sort_target == BY_KEY:

@@ -20,6 +20,8 @@ Rules for writes:
 7. A write that was cancelled or stayed in doubt is never applied after a later write to the same key. The later write
    reports that the abandoned sequence number has ended, or first sends a no-op that does (`abandoned.py`). If a
    cancelled write is part of a batch that continues, later writes that may touch its shard wait for that batch.
+8. A write on the caller's own thread (`direct.py`) borrows an idle session, and has it to itself. If the write is
+   abandoned, that session is never lent again, because the event loop needs it for rule 7.
 """
 
 from __future__ import annotations
@@ -28,10 +30,12 @@ import asyncio
 import contextlib
 import random
 from collections.abc import Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 from ostraka._calls.abandoned import AbandonedWrite, AbandonedWrites
 from ostraka._calls.caller import Caller
+from ostraka._calls.direct import DirectCall
 from ostraka._routing.retries import backoff
 from ostraka.clock import Clock
 from ostraka.errors import (
@@ -86,6 +90,8 @@ class Writer:
         self._orphaned: dict[asyncio.Task[None], list[bytes]] = {}
         """The tasks that are still sending a batch of partly cancelled writes, with the cancelled writes' keys."""
         self._abandoned = AbandonedWrites[Session]()
+        self._fencing = 0
+        """The number of writes that have chosen a session, but wait for abandoned writes before they use it."""
 
     async def write(self, command: Command, key: bytes, timeout: float, keys: Sequence[bytes] = ()) -> Reply:
         """Add a sequence number to a write, execute it, and return its successful reply.
@@ -93,13 +99,20 @@ class Writer:
         `key` selects the shard. For a batch, `keys` lists all its keys. Raises OstrakaError within `timeout` seconds.
         """
         sessions, deadline, keys = self._sessions, self._clock.now() + timeout, keys or (key,)
+        direct = self._caller.direct.current()
+        if direct and (reply := await self._write_directly(direct, command, key, keys, deadline)) is not None:
+            return reply
         if self._orphaned:
             await self._wait_for_orphaned(command, keys, deadline)
         was_evicted, earlier = False, self._abandoned.of(keys)
         while True:
             session = sessions.current(key) or await sessions.registered(key, deadline - self._clock.now())
             if earlier:
-                await self._fence_off(earlier, session, deadline)
+                self._fencing += 1
+                try:
+                    await self._fence_off(earlier, session, deadline)
+                finally:
+                    self._fencing -= 1
             sequence = session.number(command)
             try:
                 reply = await self._send(command.SerializeToString(), key, deadline)
@@ -109,7 +122,7 @@ class Writer:
                     await self._caller.refresh(deadline)
                 was_evicted = True
             except (asyncio.CancelledError, OutcomeUnknown):
-                self._abandoned.add(keys, session, sequence)
+                self._abandon_write(keys, session, sequence)
                 raise
             else:
                 self._abandoned.forget(earlier)
@@ -125,9 +138,48 @@ class Writer:
             task.add_done_callback(self._orphaned.pop)
         self._orphaned.setdefault(task, []).append(key)
 
+    def lend_sessions(self) -> None:
+        """Let writes on other threads use the sessions that are idle."""
+        if not self._fencing:
+            self._sessions.lend()
+
     async def close(self) -> None:
         """Close the client's write sessions in bounded time. This never fails, and writes in flight continue."""
         await self._sessions.close()
+
+    async def _write_directly(
+        self, direct: DirectCall, command: Command, key: bytes, keys: Sequence[bytes], deadline: float
+    ) -> Reply | None:
+        """Execute a write in a borrowed session. Return None, on the event loop, if it has to start again there."""
+        session = None if self._orphaned or self._abandoned.mentions(keys) else self._sessions.borrow(key)
+        if session is None:
+            await direct.hand_over()
+            return None
+        direct.undo = partial(self._abandon_borrowed, keys, session)
+        sequence = session.number(command)
+        try:
+            reply = await self._send(command.SerializeToString(), key, deadline)
+        except BaseException as error:
+            if not direct.is_on_loop:  # A signal handler has raised it.
+                raise
+            if not isinstance(error, OstrakaError) or isinstance(error, OutcomeUnknown):
+                direct.finish()
+                raise
+            direct.undo = None
+            if isinstance(error, SessionExpired):
+                return None
+            self._sessions.give_back(session, sequence)
+            raise
+        direct.undo = None
+        self._sessions.give_back(session, sequence)
+        return reply
+
+    def _abandon_borrowed(self, keys: Sequence[bytes], session: Session) -> None:
+        self._abandon_write(keys, session, session.end_all())
+
+    def _abandon_write(self, keys: Sequence[bytes], session: Session, sequence: int) -> None:
+        session.has_abandoned = True
+        self._abandoned.add(keys, session, sequence)
 
     async def _wait_for_orphaned(self, command: Command, keys: Sequence[bytes], deadline: float) -> None:
         shard_of = self._caller.router.shard_of
@@ -192,12 +244,13 @@ class Session:
     `key` is any key in that shard.
     """
 
-    __slots__ = ("_ended", "_lowest", "_next", "client", "key", "shard")
+    __slots__ = ("_ended", "_lowest", "_next", "client", "has_abandoned", "key", "shard")
 
     def __init__(self, client: int, shard: int, key: bytes) -> None:
         self.client = client
         self.shard = shard
         self.key = key
+        self.has_abandoned = False
         self._next = self._lowest = 1
         self._ended: set[int] = set()  # The ended numbers above `_lowest`, which is still in use.
 
@@ -237,6 +290,11 @@ class Session:
             sequence += 1
         self._lowest = sequence
 
+    def end_all(self) -> int:
+        """Record that every write of the session has ended, and return the highest sequence number so far."""
+        self._lowest, self._ended = self._next, set()
+        return self._next - 1
+
 
 class _Registration(NamedTuple):
     """A request to register a client session in one shard, which all writes to that shard wait for together.
@@ -273,13 +331,34 @@ class Sessions:
         self._clock = clock
         self._rng = rng
         self._current: dict[int, Session] = {}  # The keys are shard numbers.
+        self._lent: dict[int, Session] = {}
+        """Idle sessions that any thread may take. Removing one from the dict is atomic, and makes it the taker's."""
         self._registrations: dict[int, _Registration] = {}  # The latest registration in each shard.
         self._closed = False
 
     def current(self, key: bytes) -> Session | None:
         """Return the session of the key's shard, or None if there is none that can take another write."""
-        session = self._current.get(self._caller.router.shard_of(key))
+        session = self._current.get(shard := self._caller.router.shard_of(key))
+        if session is None and (session := self._lent.pop(shard, None)) is not None:
+            self._current[shard] = session
         return None if session is None or session.is_full else session
+
+    def lend(self) -> None:
+        """Move the idle sessions to where threads can borrow them, or replace those that must not be lent."""
+        for shard, session in list(self._current.items()):
+            if session.is_idle and shard == session.shard and shard not in self._lent:
+                self.discard(session)
+                if not session.has_abandoned:
+                    self._lent.setdefault(shard, session)
+
+    def borrow(self, key: bytes) -> Session | None:
+        """Take the session that is lent for the key's shard, if there is one. This is thread-safe."""
+        return self._lent.pop(self._caller.router.shard_of(key), None)
+
+    def give_back(self, session: Session, sequence: int) -> None:
+        """End the one write of a borrowed session, and let the next write borrow it. This is thread-safe."""
+        session.end(sequence)
+        self._lent[session.shard] = session
 
     async def registered(self, key: bytes, timeout: float) -> Session:
         """Return a usable session of the key's shard, registering one if necessary.
@@ -322,6 +401,10 @@ class Sessions:
             registration.task.cancel()
         idle = {id(session): session for session in self._current.values() if session.is_idle}
         self._current.clear()
+        with contextlib.suppress(KeyError):
+            while True:
+                session = self._lent.popitem()[1]
+                idle[id(session)] = session
         await asyncio.gather(*map(self._close, idle.values()))
 
     async def _register(self, shard: int, key: bytes, deadline: float) -> OstrakaError | None:

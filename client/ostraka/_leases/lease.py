@@ -25,6 +25,7 @@ from ostraka._leases.keepalive import LeaseKeeper
 from ostraka._leases.validity import HeldLease
 from ostraka.clock import Clock
 from ostraka.errors import ClientClosed, DeadlineExceeded, OstrakaError
+from ostraka.transport import process
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.lock_pb2 import LockClient, LockInfo
 
@@ -63,13 +64,22 @@ class Leasing:
     """The services that all leases and locks of one client share: ids, writes, background renewal and loss reports."""
 
     def __init__(self, caller: Caller, batcher: Batcher, clock: Clock, ids: random.Random, timeout: float) -> None:
-        self.caller = caller
         self.clock = clock
         self.timeout = timeout
-        self.keeper = LeaseKeeper(caller, clock)
+        self.is_closed = False
+        self._ids = ids
+        self._start(caller, batcher)
+
+    def restart(self, caller: Caller, batcher: Batcher) -> None:
+        """Forget all leases and locks without releasing them, because they belong to the parent of this process."""
+        process.retain(dict(vars(self)))
+        self._start(caller, batcher)
+
+    def _start(self, caller: Caller, batcher: Batcher) -> None:
+        self.caller = caller
+        self.keeper = LeaseKeeper(caller, self.clock)
         self.by: LockClient | None = None
         """How this client appears in lock listings. The default is its host and process id."""
-        self.is_closed = False
         self.waiting: dict[int, Callable[..., Coroutine[Any, Any, bool]]] = {}
         """The ids of this client's pending requests for locks, each with the function that withdraws the request."""
         self.holds: weakref.WeakValueDictionary[bytes, Hold] = weakref.WeakValueDictionary()
@@ -79,7 +89,6 @@ class Leasing:
         """
         self._batcher = batcher
         self._callbacks: set[asyncio.Future[Any]] = set()
-        self._ids = ids
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def draw(self) -> int:
@@ -226,6 +235,13 @@ class Lease:
         self._held = HeldLease(lease or leasing.draw(), near, self._ttl)
         self._site: CallSite | None = None
         """The place in the program that granted the lease, or None once the lease is revoked."""
+        self._given_id = lease
+        self._is_inherited = False
+        """Whether the lease belongs to the parent of this process. This process can only put keys with it."""
+
+    def _restart_in_child(self) -> None:
+        if self._site is not None:
+            self._site, self._is_foreign, self._is_inherited, self._held.is_lost = None, True, True, True
 
     def __repr__(self) -> str:
         return f"<ostraka lease {self.id}>"
@@ -305,6 +321,10 @@ class Lease:
         return revoked
 
     async def _grant(self, site: CallSite, renew: bool = True, timeout: float | None = None) -> None:
+        if self._is_inherited:
+            self._held = HeldLease(self._given_id or self._leasing.draw(), self._held.key, self._ttl)
+            self._is_foreign, self._is_inherited = self._given_id is not None, False
+        process.restart_after_fork(self)
         leasing, before = self._leasing, self._held
         call = leasing.call(timeout)
         held = await call.find(self.id) if self._is_foreign or before.renewed_at else None
@@ -332,7 +352,7 @@ class Lease:
             self._leasing.keeper.drop(self._held)
 
     async def _is_found(self, call: LeaseCall) -> bool:
-        if self._is_foreign and (held := await call.find(self.id)):
+        if self._is_foreign and not self._is_inherited and (held := await call.find(self.id)):
             self._held, self._is_foreign = held, False
         return not self._is_foreign
 

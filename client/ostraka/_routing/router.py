@@ -59,6 +59,7 @@ class Router:
         self._layout = 0  # The layout's number, or 0 until it is known.
         self._starts: list[bytes] = [b""]  # Until the layout is known, one shard has all keys.
         self._shards: list[int] = [SYSTEM_SHARD]  # The number of the shard at each of `_starts`.
+        self._table = self._starts, self._shards  # Both lists in one attribute, which any thread can read.
         self._leaders: dict[int, str] = {}  # The address of each shard's leader.
         self._last_leaders: dict[int, str] = {}  # The same, but failures do not remove entries.
         self._voters: dict[int, frozenset[str]] = {}  # The voters' addresses, for each shard that has learners.
@@ -67,11 +68,16 @@ class Router:
     def pick(self, key: bytes | None, now: float) -> str:
         """Return the address for a request that needs the leader of the key's shard. If `key` is None, any node will
         do."""
-        if key is not None:
-            leader = self._leaders.get(self.shard_of(key))
-            if leader is not None and not self.nodes.is_ejected(leader):
-                return leader
-        return self.nodes.pick(now).address
+        return (key is not None and self.usable_leader(key)) or self.nodes.pick(now).address
+
+    def usable_leader(self, key: bytes) -> str | None:
+        """Return the address of the leader of the key's shard, if it is known and not ejected. This is thread-safe."""
+        leader = self._leaders.get(self.shard_of(key))
+        return None if leader is None or self.nodes.is_ejected(leader) else leader
+
+    def address_of(self, node: str) -> str | None:
+        """Return the client address of a node, if it is known. This is thread-safe."""
+        return self._addresses.get(node)
 
     def last_leader(self, key: bytes) -> str | None:
         """Return the address of the last reported leader of the key's shard, even if calls to it have failed."""
@@ -87,7 +93,7 @@ class Router:
         node = self.nodes.pick(now, self._voters.get(self.shard_of(key)) if self._voters else None)
         if self._avoided and (avoided := self._avoided.get(shard := self.shard_of(key))) is not None:
             if avoided[1] <= now:
-                del self._avoided[shard]
+                self._avoided.pop(shard, None)
             elif avoided[0] is node:
                 return self.nodes.another((node,)) or node
         return node
@@ -99,7 +105,8 @@ class Router:
 
     def shard_of(self, key: bytes) -> int:
         """Return the number of the key's shard, or `SYSTEM_SHARD` if the shard layout is not yet known."""
-        return self._shards[bisect_right(self._starts, key) - 1]
+        starts, shards = self._table
+        return shards[bisect_right(starts, key) - 1]
 
     @property
     def starts(self) -> Sequence[bytes]:
@@ -147,6 +154,7 @@ class Router:
             self.layout_changes += self._shards != [shard.shard for shard in present]
             self._starts = [shard.start for shard in present]
             self._shards = [shard.shard for shard in present]
+            self._table = self._starts, self._shards
             self._leaders = {s.shard: s.leader_address for s in present if s.leader_address}
             self._last_leaders |= self._leaders
         self.stale = layout < self._layout

@@ -39,12 +39,14 @@ def documented_like(original: object) -> Callable[[Documented], Documented]:
 
 def blocking_method(
     method: Callable[Concatenate[Any, Parameters], Coroutine[Any, Any, Result]],
+    *,
+    is_short: bool = False,
 ) -> Callable[Concatenate[Wrapper[Any], Parameters], Result]:
-    """Return a blocking version of an asyncio method."""
+    """Return a blocking version of an asyncio method. `is_short` is explained in `Portal`."""
 
     @documented_like(method)
     @functools.wraps(method)
     def call(self: Wrapper[Any], /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
-        return self._portal.run(method(self._inner, *args, **kwargs))
+        return self._portal.run(method(self._inner, *args, **kwargs), is_short=is_short)
 
     return call

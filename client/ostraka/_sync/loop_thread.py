@@ -5,12 +5,10 @@ Each client submits its calls through a `Portal`.
 1. Any number of threads can call concurrently. Calls submitted in the same loop iteration share one gRPC message.
 2. Every call ends within the asyncio client's deadline. This module adds no timeout of its own.
 3. If a thread stops waiting, for example on KeyboardInterrupt, its call is cancelled and withdrawn from the node.
-4. Calls raise ClientClosed after `close`, and in a process that was forked after any client's first call. They raise
-   RuntimeError on the loop thread, where they would deadlock, and if gevent has replaced threads.
-
-All clients share one loop, because grpc.aio has one poller per process, which wakes every loop that it has ever seen on
-every event. With several loops, each event wakes that many threads, all but one of which log a BlockingIOError
-(grpc/grpc#25364). A loop that has ended also stays referenced until the last one ends.
+4. Calls raise ClientClosed after `close`. They raise RuntimeError on the loop thread, where they would deadlock.
+5. A short call starts on its own thread if no other short call is in flight (`_calls/direct.py`). An interrupted call
+   counts as in flight until the loop has cancelled it, so that a later write cannot overtake it.
+6. A forked process starts its own loop thread with its first call.
 
 The thread runs from the first call of the first client until the last client has closed. It is a daemon thread, and an
 exit handler closes the remaining clients. The interpreter waits for other threads *before* it runs exit handlers, so an
@@ -22,15 +20,16 @@ from __future__ import annotations
 import asyncio
 import atexit
 import contextvars
-import os
 import threading
 import weakref
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, Protocol, TypeVar, cast
 
+from ostraka._calls.caller import Caller
+from ostraka._calls.direct import DirectCall
 from ostraka.clock import BootClock
-from ostraka.errors import ClientClosed
+from ostraka.errors import ClientClosed, OutcomeUnknown
 from ostraka.transport import process
 
 Result = TypeVar("Result")
@@ -59,14 +58,27 @@ def called_here() -> Iterator[None]:
         caller.reset(before)
 
 
+class AsyncioClient(Protocol):
+    """The members of `ostraka.aio.Client` that a portal uses."""
+
+    @property
+    def _caller(self) -> Caller: ...
+
+    def _lend(self) -> None: ...
+
+    async def close(self) -> None: ...
+
+
 class Portal:
     """A synchronous client's handle for running coroutines on the background event loop thread.
+
+    Pass `is_short=True` to `run` if the coroutine meets the conditions of `DirectCalls.step`.
 
     The client shares its portal with its locks, leases, scans, watches and transactions. The client is closed when the
     last of them has been garbage collected."""
 
-    def __init__(self, close_client: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        link = _Link(close_client)
+    def __init__(self, client: AsyncioClient) -> None:
+        link = _Link(client)
         self.run, self.start, self.close = link.run, link.start, link.close
         weakref.finalize(self, link.start_closing).atexit = False  # `_close_all` closes it at exit, and waits.
 
@@ -77,42 +89,73 @@ class _Link:
     The loop thread references it from the first call until the client is closed.
     """
 
-    def __init__(self, close_client: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Create the state that connects a synchronous client to its background event loop.
+    def __init__(self, client: AsyncioClient) -> None:
+        self._client = client
+        self._closed = False
+        self._restart_in_child()
+        process.restart_after_fork(self)
 
-        `close_client` ends all calls of the client. It runs once on the loop, unless no call was ever made.
-        """
-        self._close_client = close_client
+    def _restart_in_child(self) -> None:
         self._lock = threading.RLock()  # A finalizer or signal handler can re-enter on the same thread.
         self._thread: LoopThread | None = None
-        self._closed = False
+        self._in_flight: set[Call[Any]] = set()
+        """The short calls that have not ended, and the interrupted calls that have not been cancelled yet."""
 
-    def run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
-        """Run a coroutine on the background event loop, wait for it, and return its result or raise its exception."""
-        call, thread = Call(coroutine), None
+    def run(self, coroutine: Coroutine[Any, Any, Result], *, is_short: bool = False) -> Result:
+        """Run a coroutine, wait for it, and return its result or raise its exception."""
+        call, thread = Call(coroutine, self._finish), None
         try:
             process.check_fork()  # This comes first, because a fork may have left the lock held.
+            if is_short:
+                call.is_alone = not self._in_flight
+                self._in_flight.add(call)
+                if call.is_alone and (calls := self._client._caller.direct).has_loans and self._may_block():
+                    call.direct = DirectCall(calls)
+                    try:
+                        calls.step(call.direct, coroutine)
+                    except StopIteration as done:
+                        self._in_flight.discard(call)
+                        return cast(Result, done.value)
             with self._lock:  # Nothing may be submitted after the close.
-                thread = self._entered()
+                thread = self._entered(call)
                 thread.submit(call)
             call.wait()
         except BaseException:
-            if thread is None:
-                coroutine.close()
-            else:
-                thread.withdraw(call)
+            self._withdraw(call, is_submitted=thread is not None)
             raise
         return call.result()
+
+    def _may_block(self) -> bool:
+        return not self._closed and self._thread is not None and not self._thread.current
+
+    def _withdraw(self, call: Call[Any], *, is_submitted: bool) -> None:
+        if not is_submitted:
+            call.discard()
+        if self._thread is not None and (is_submitted or call.direct is not None):
+            self._in_flight.add(call)
+            self._thread.withdraw(call)
+        else:
+            self._in_flight.discard(call)
+
+    def _finish(self, call: Call[Any]) -> None:
+        """Record that a call has ended. This runs on the background event loop, possibly more than once."""
+        if call.direct is not None:
+            call.direct.finish()
+        self._in_flight.discard(call)
+        if call.is_alone and not self._in_flight and not self._closed:
+            self._client._lend()
+        elif self._in_flight:
+            self._client._caller.direct.has_loans = False
 
     def start(self, coroutine: Coroutine[Any, Any, object]) -> None:
         """Submit a coroutine to the background event loop without waiting. Do nothing if the client is closed.
 
         The coroutine starts after the earlier calls of this thread.
         """
-        if not process.is_lost():
-            with self._lock:
-                if self._thread is not None and not self._closed:
-                    return self._thread.submit(Call(coroutine))
+        process.check_fork()
+        with self._lock:
+            if self._thread is not None and not self._closed:
+                return self._thread.submit(Call(coroutine))
         coroutine.close()
 
     def close(self) -> None:
@@ -131,8 +174,7 @@ class _Link:
 
         Return None if there is nothing to close.
         """
-        if process.is_lost():
-            return None
+        process.check_fork()
         with self._lock:
             thread, was_closed = self._thread, self._closed
             self._closed = True
@@ -142,12 +184,14 @@ class _Link:
             thread.submit(closing)
             return closing
 
-    def _entered(self) -> LoopThread:
+    def _entered(self, call: Call[Any]) -> LoopThread:
         """Return the background event loop thread, which is started on first use.
 
         Raises ClientClosed if the client is closed, or RuntimeError if the current thread cannot wait for a call.
         """
         if self._closed:
+            if call.direct is not None and call.direct.may_have_written:
+                raise OutcomeUnknown("close() was called after the write had been sent")
             raise ClientClosed("close() was called on this client")
         if self._thread is None:
             process.check_threads()
@@ -160,7 +204,7 @@ class _Link:
 
     async def _leave(self, thread: LoopThread) -> None:
         try:
-            await self._close_client()
+            await self._client.close()
         finally:
             thread.leave(self)
 
@@ -168,7 +212,13 @@ class _Link:
 class Call(Generic[Result]):
     """One call of a synchronous client: a coroutine on the background event loop, for which a thread waits."""
 
-    def __init__(self, coroutine: Coroutine[Any, Any, Result]) -> None:
+    def __init__(
+        self, coroutine: Coroutine[Any, Any, Result], on_end: Callable[[Call[Any]], None] = lambda _: None
+    ) -> None:
+        self.is_alone = False
+        """Whether the call is short, and began while no other short call was in flight."""
+        self.direct: DirectCall | None = None
+        self._on_end = on_end
         self._coroutine = coroutine
         self._caller = threading.current_thread()
         self._task: asyncio.Task[Result] | None = None
@@ -193,20 +243,29 @@ class Call(Generic[Result]):
     def begin(self, loop: asyncio.AbstractEventLoop) -> None:
         """Start the call's coroutine as a task with its own context. This method runs on the background event loop."""
         caller.set(self._caller)
+        if self.direct is not None:
+            self.direct.is_on_loop = True
         self._task = loop.create_task(self._coroutine)
         self._task.add_done_callback(self._end)
 
     def cancel(self) -> None:
         """Cancel the call's coroutine, even if it has not started. This method runs on the background event loop."""
         if self._task is None:
-            self._coroutine.close()
-        else:
-            self._task.cancel()
+            self.discard()
+        if self._task is None or not self._task.cancel():
+            self._on_end(self)
+
+    def discard(self) -> None:
+        """Close the coroutine of a call that the event loop has not started."""
+        self._coroutine.close()
 
     def _end(self, task: asyncio.Task[Result]) -> None:
         if not task.cancelled():
             task.exception()  # Mark it as retrieved, even if the thread has stopped waiting.
-        self._running.release()
+        try:
+            self._on_end(self)
+        finally:
+            self._running.release()
 
 
 class LoopThread:
@@ -214,7 +273,7 @@ class LoopThread:
 
     def __init__(self) -> None:
         self.portals: set[_Link] = set()
-        self._loop = asyncio.new_event_loop()
+        self._loop = asyncio.SelectorEventLoop()  # Other kinds of loop cannot lend their sockets.
         self._stop = asyncio.Event()
         self._thread = threading.Thread(target=self._main, name=THREAD_NAME, daemon=True)
         try:
@@ -226,7 +285,7 @@ class LoopThread:
     @property
     def current(self) -> bool:
         """Whether the calling code is running on the background event loop thread."""
-        return threading.current_thread() is self._thread
+        return threading.get_ident() == self._thread.ident
 
     def submit(self, call: Call[Any]) -> None:
         """Schedule a call on the background event loop. This is safe from any thread, finalizer or signal handler."""
@@ -262,8 +321,7 @@ class LoopThread:
     async def _serve(self) -> None:
         """Keep the background event loop running until the last client has closed, and then let its tasks finish.
 
-        These are calls whose responses have just arrived, and gRPC's tasks, which would otherwise deliver their last
-        events to a closed loop and log an error.
+        These are calls whose responses have just arrived, and for which threads are waiting.
         """
         await self._stop.wait()
         rest = asyncio.gather(*(asyncio.all_tasks() - {asyncio.current_task()}), return_exceptions=True)
@@ -277,17 +335,11 @@ class LoopThread:
 _lock = threading.RLock()  # A finalizer or signal handler can re-enter on the same thread.
 _is_exiting = False
 _shared: LoopThread | None = None
-_inherited: LoopThread | None = None
-"""In a forked process, the parent's background event loop thread.
-
-It stays referenced, because finalizing its gRPC objects would crash.
-"""
 
 
 def _enter(portal: _Link) -> LoopThread:
     """Register a synchronous client, and return the background event loop thread that all clients share."""
     global _shared
-    process.mark_used()
     with _lock:
         if _shared is None:
             _shared = LoopThread()
@@ -307,13 +359,15 @@ def _close_all() -> None:
         portal.close()
 
 
-def _after_fork_in_child() -> None:
-    global _lock, _shared, _inherited
-    if _shared is not None:
-        _inherited = _shared
-    _lock, _shared = threading.RLock(), None
+class _SharedState:
+    """Represents this module's variables when the process is forked."""
+
+    def _restart_in_child(self) -> None:
+        global _lock, _shared
+        process.retain(_shared)
+        _lock, _shared = threading.RLock(), None
 
 
+_shared_state: Final = _SharedState()
+process.restart_after_fork(_shared_state)
 atexit.register(_close_all)
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_after_fork_in_child)

@@ -1,7 +1,9 @@
 """The network layer with which the SDK calls nodes, and with which nodes call each other's client ports.
 
 - This module defines the interfaces `Transport` and `Stream`, and the method names that both ends use.
-- `ostraka.transport.grpc` implements the transport with grpc.aio. Tests and the simulator have their own transports.
+- `ostraka.transport.grpc` implements the transport. Tests and the simulator have their own transports.
+- `connector`, `link`, `http2` and `loan` are its parts: establishing a connection, running it on the event loop, its
+  protocol without I/O, and lending it to threads.
 - `ostraka.transport.connection` multiplexes many concurrent calls over one stream to each node.
 - `ostraka.transport.identity` is a wrapper that rejects the nodes of other clusters.
 - `ostraka.transport.frames_pb2` defines the stream's messages, with their commands and replies left as bytes.

@@ -18,6 +18,7 @@ Rules:
    requests of watches do not count as calls in flight, because they wait by design and the node limits their number.
 7. A call waits at most `CONNECT_TIMEOUT_S` for the stream to open and then fails unsent, so that it can go to another
    node. The connection attempt continues for up to `CONNECT_ATTEMPT_S`, so that a slow one succeeds for later calls.
+8. An idle connection can be lent to threads (`loan.py`). The next call from the event loop recalls it.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, Protocol, TypeAlias, TypeVar, runtime_checkable
 
 from google.protobuf.message import DecodeError
 
@@ -37,6 +38,7 @@ from ostraka.clock import Clock, Timer, next_turn
 from ostraka.errors import Status, to_wire
 from ostraka.transport import CONNECT_ATTEMPT_S, Stream, Transport, TransportError
 from ostraka.transport.frames_pb2 import ExchangeRequest
+from ostraka.transport.loan import Loan
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Error, ExchangeResponse, Reply
 from ostraka.v1.load_pb2 import LoadReport
@@ -67,6 +69,14 @@ OnFrame: TypeAlias = Callable[[str, ExchangeResponse], None]
 OnFailure: TypeAlias = Callable[[str, TransportError], None]
 
 
+@runtime_checkable
+class Lendable(Protocol):
+    """A stream that threads can use outside the event loop."""
+
+    def lend(self) -> Loan | None:
+        """Lend the stream, or return None if it is busy."""
+
+
 @dataclass(slots=True, eq=False)
 class Pending:
     """A call that has no reply yet. A caller that stops waiting for `answer` must call `Connection.withdraw`."""
@@ -95,6 +105,8 @@ class Connection:
         self.address: Final = address
         self.long_polls = 0
         """The number of calls in flight that belong to watches (rule 6). The code that sends them keeps the count."""
+        self.loan: Loan | None = None
+        self._lendable: Lendable | None = None
         self._on_stream_end = on_stream_end
         self._on_frame = on_frame
         self._on_failure = on_failure
@@ -143,6 +155,9 @@ class Connection:
 
         `deadline` is a time on the client's clock.
         """
+        if self.loan is not None:
+            self.loan.recall()
+            self.loan = None
         answer = self._loop.create_future()
         pending = Pending(next(self._ids), command, forwarded, elsewhere, deadline, answer)
         rejection = self._rejection(len(command))
@@ -174,6 +189,40 @@ class Connection:
         """End the stream, and fail every call that has no reply yet."""
         self._end(to_wire(Status.UNAVAILABLE, "the connection was closed on this side"))
         await asyncio.gather(self._task, return_exceptions=True)
+
+    # -- calls that a thread sends
+
+    def lend(self) -> bool:
+        """Lend the connection to threads if it is idle, and return whether it is lent."""
+        if self.loan is None or self.loan.is_recalled:
+            is_idle = self.takes_calls and not (self._unanswered or self._queue or self._withdrawn)
+            self.loan = self._lendable.lend() if is_idle and self._lendable is not None else None
+        return self.loan is not None
+
+    def encode(self, command: bytes, timeout: float, *, elsewhere: bool) -> tuple[int, bytes] | None:
+        """Return a new call id and a frame with that one call, or None if it is too large. This is thread-safe."""
+        if len(command) > COMMAND_BYTES_MAX:
+            return None
+        frame, call_id = ExchangeRequest(), next(self._ids)
+        call = frame.calls.add()
+        call.id, call.timeout_ms, call.command, call.elsewhere = call_id, _node_timeout_ms(timeout), command, elsewhere
+        return call_id, frame.SerializeToString()
+
+    def record(self, frame: ExchangeResponse) -> None:
+        """Record that a frame has arrived. This is thread-safe."""
+        if self._on_frame is not None:
+            self._on_frame(self.address, frame)
+
+    def adopt(self, call_id: int, command: bytes, deadline: float) -> Pending:
+        """Wait for the reply to a call that a thread has sent, as if `send` had sent it."""
+        pending = Pending(call_id, command, False, False, deadline, self._loop.create_future(), sent=True)
+        if self._end_error is not None:
+            _resolve(pending, _ended_reply(self._end_error, sent=True))
+        else:
+            self._unanswered[call_id] = pending
+            if deadline < self._expiry_at:
+                self._expire_at(deadline)
+        return pending
 
     # -- calls that end without the node's reply
 
@@ -240,6 +289,7 @@ class Connection:
     async def _run(self) -> None:
         try:
             stream = await self._connect()
+            self._lendable = stream if isinstance(stream, Lendable) else None
             try:
                 async with asyncio.TaskGroup() as tasks:
                     tasks.create_task(self._write(stream))
@@ -314,7 +364,7 @@ class Connection:
             pending.sent = True
             call = calls.add()
             call.id = pending.id
-            call.timeout_ms = min(max(1, int((pending.deadline - now) * 1000 * NODE_TIMEOUT_SHARE)), TIMEOUT_MS_MAX)
+            call.timeout_ms = _node_timeout_ms(pending.deadline - now)
             call.command = pending.command
             if pending.forwarded:
                 call.forwarded = True
@@ -332,8 +382,7 @@ class Connection:
             except DecodeError:
                 self._end(to_wire(Status.INTERNAL, "the node sent a frame that is not an ExchangeResponse"))
                 return
-            if self._on_frame is not None:
-                self._on_frame(self.address, response)
+            self.record(response)
             await self._deliver(response.replies)
             self._retiring = self._retiring or response.retire
             self._end_if_retired()
@@ -388,6 +437,14 @@ class ConnectionPool:
         )
         return self._current[address]
 
+    def existing(self, address: str) -> Connection | None:
+        """Return the latest connection to this node without creating one. This is thread-safe."""
+        return self._current.get(address)
+
+    def lend(self) -> bool:
+        """Lend the idle connections to threads, and return whether any connection is lent."""
+        return sum(connection.lend() for connection in self._current.values()) > 0
+
     def heard_at(self, address: str) -> float:
         """Return when the last frame arrived from this node on any connection, or minus infinity if none has."""
         return self._heard_at.get(address, -math.inf)
@@ -428,6 +485,10 @@ async def resolve_in_halves(answered: Sequence[Answered], waiting: int, resolve:
     finally:  # Deliver the remaining results even if this task is cancelled.
         for each in left:
             resolve(each)
+
+
+def _node_timeout_ms(seconds: float) -> int:
+    return min(max(1, int(seconds * 1000 * NODE_TIMEOUT_SHARE)), TIMEOUT_MS_MAX)
 
 
 def _resolve(pending: Pending | None, reply: Reply) -> None:

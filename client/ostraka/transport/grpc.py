@@ -1,267 +1,187 @@
-"""Implements the transport with grpc.aio. This is the only module of the SDK that imports grpc.
+"""Implements the transport as gRPC over HTTP/2, with one connection to each node.
 
+It is written in Python on top of the `h2` library, and does not use grpcio, whose threads do not survive a fork.
 Messages are passed as raw bytes, because `ostraka.transport.connection` serializes and parses the frames.
 """
 
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass, field
-from pathlib import Path
-from typing import Final
+import ssl
+from functools import partial
+from typing import Any, Final, NamedTuple
 
-import grpc
-from google.protobuf.message import DecodeError
-
-from ostraka.clock import BootClock, Clock, SystemWallClock
+from ostraka.clock import BootClock, Clock, time_limit
 from ostraka.errors import Status, to_wire
-from ostraka.tls import GrpcCredentials, MadeOfFiles, Pem, Tls, default_ca_paths, default_cas, why_not_connected
-from ostraka.transport import CONNECT_ATTEMPT_S, DETAIL_KEY, EXCHANGE, TransportError, process
-from ostraka.transport.connect_failures import ConnectFailures
-from ostraka.v1.common_pb2 import REASON_UNSPECIFIED, ErrorDetail
+from ostraka.tls import Tls
+from ostraka.transport import EXCHANGE, TransportError, process
+from ostraka.transport.connector import Connector
+from ostraka.transport.http2 import Rpc
+from ostraka.transport.link import Link
+from ostraka.transport.loan import Loan
+from ostraka.v1.common_pb2 import REASON_UNSPECIFIED
 from ostraka.v1.exchange_pb2 import Error
 
-MESSAGE_BYTES_MAX: Final = 8 * 1024 * 1024
-KEEPALIVE_INTERVAL_MS: Final = 2000
-KEEPALIVE_TIMEOUT_MS: Final = 5000
-"""The time to wait for the acknowledgement of a keepalive ping.
+CONNECTIONS_TRIED_MAX: Final = 3
+"""The number of connections on which a call is tried if they turn out to accept no more calls."""
+CLOSE_TIMEOUT_S: Final = 0.5
 
-A hung node is detected within this time plus `KEEPALIVE_INTERVAL_MS`. The timeout is the longer one because on a slow
-link the acknowledgement is queued behind data.
-"""
-OPTIONS: Final = (
-    ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
-    ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
-    # A restarted node is found again quickly. Despite its name, the minimum is not a pause: it is the time limit for
-    # the TCP, TLS and HTTP/2 handshakes together, and matches the limit that nodes apply.
-    ("grpc.initial_reconnect_backoff_ms", 50),
-    ("grpc.min_reconnect_backoff_ms", 5000),
-    ("grpc.max_reconnect_backoff_ms", 500),
-    # A node that returns at another address is found by its name. This is the minimum interval between name lookups
-    # after a failure; the default is 30 seconds.
-    ("grpc.dns_min_time_between_resolutions_ms", 1000),
-    # The http_proxy variable is meant for web requests. Such a proxy would reject the calls to nodes.
-    ("grpc.enable_http_proxy", 0),
-    # The server must allow pings this often (grpc.http2.min_ping_interval_without_data_ms), or it closes connections.
-    ("grpc.keepalive_time_ms", KEEPALIVE_INTERVAL_MS),
-    # gRPC 1.76 applies only ping_timeout_ms, which defaults to a minute. The documented option is set to match.
-    ("grpc.http2.ping_timeout_ms", KEEPALIVE_TIMEOUT_MS),
-    ("grpc.keepalive_timeout_ms", KEEPALIVE_TIMEOUT_MS),
-    ("grpc.http2.max_pings_without_data", 0),
-    # Each client has its own connection, even if other code in the process connects to the same node.
-    ("grpc.use_local_subchannel_pool", 1),
-)
-
-# The statuses with which gRPC reports a broken stream ("Stream removed", "RST_STREAM", "Internal error from Core"),
-# depending on where it first notices the break. An error from a node always has an ErrorDetail.
-_BREAKS: Final = frozenset((Status.CANCELLED, Status.UNKNOWN, Status.INTERNAL))
-# The statuses with which gRPC reports a call that may never have reached its node.
-_UNREACHED: Final = frozenset((Status.UNAVAILABLE, Status.DEADLINE_EXCEEDED))
-_DISCONNECTED: Final = frozenset((grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.TRANSIENT_FAILURE))
-
-BUNDLED_CAS: Final = Path(grpc.__file__).parent / "_cython" / "_credentials" / "roots.pem"
-"""The path of the CA file that gRPC bundles and trusts by default. gRPC has no API for adding other CAs to it."""
-
-CHANNEL_SECONDS_MIN: Final = 0.5
-"""The minimum lifetime of a channel, so that a node that is down does not cost a name lookup for each call."""
+_BREAKS: Final = frozenset((0, Status.CANCELLED, Status.UNKNOWN, Status.INTERNAL))
+"""The statuses that mean only that a stream has ended. An error from a node always has an ErrorDetail."""
+_CLOSED: Final = "the connection was closed on this side"
 
 
 class GrpcStream:
-    """A `Stream` over grpc.aio: one running call of the Exchange RPC, which carries requests to a node."""
+    """A `Stream`: one running call of the Exchange RPC, which carries requests to a node."""
 
-    def __init__(self, call: grpc.aio.StreamStreamCall[bytes, bytes]) -> None:
-        self._call = call
+    def __init__(self, link: Link, rpc: Rpc) -> None:
+        self._link = link
+        self._rpc = rpc
 
     async def send(self, frame: bytes) -> None:
-        try:
-            await self._call.write(frame)
-        except grpc.aio.AioRpcError as error:
-            raise TransportError(_stream_error(error)) from error
-        except asyncio.InvalidStateError as over:  # gRPC raises this if the call already has a status.
-            raise TransportError(to_wire(Status.UNAVAILABLE, "the node ended the stream")) from over
+        await self._link.send(self._rpc, frame)
+        if (status := self._link.status_of(self._rpc)) is not None:
+            raise TransportError(_stream_error(status))
 
     async def receive(self) -> bytes:
         try:
-            frame = await self._call.read()
-        except grpc.aio.AioRpcError as error:
-            raise TransportError(_stream_error(error)) from error
-        if isinstance(frame, bytes):
-            return frame
-        raise TransportError(to_wire(Status.UNAVAILABLE, "the node ended the stream"))
+            return await self._link.receive(self._rpc)
+        except TransportError as ended:
+            raise TransportError(_stream_error(ended.error)) from None
 
     def close(self) -> None:
-        self._call.cancel()
+        self._link.cancel(self._rpc)
+
+    def lend(self) -> Loan | None:
+        """Let threads use the stream outside the event loop. Return None if its connection is busy."""
+        return self._link.lend(self._rpc)
 
 
-@dataclass(slots=True, eq=False)
-class _Channel:
-    """A channel to one node, and those of its calls that may still be running."""
+class _Current(NamedTuple):
+    """The connection for new calls to a node, which may still be connecting, and its TLS settings."""
 
-    channel: grpc.aio.Channel
-    credentials: grpc.ChannelCredentials | None
-    made: float
-    calls: list[grpc.aio.Call] = field(default_factory=list)
-
-    def add(self, call: grpc.aio.Call) -> None:
-        self.calls = [each for each in self.calls if not each.done()]
-        self.calls.append(call)
+    link: asyncio.Task[Link]
+    context: ssl.SSLContext | None
 
 
 class GrpcTransport:
-    """A `Transport` that keeps one gRPC channel for each address.
+    """A `Transport` that keeps one connection to each node.
 
-    A channel is replaced when the certificates change, and when it cannot reach its node. After a failed name lookup,
-    gRPC would otherwise wait for up to two minutes before the next one, regardless of its options.
+    The connection is replaced when it breaks, when the node asks for that, and when the certificates change. Its
+    running calls continue in the last two cases.
     """
 
     def __init__(self, clock: Clock | None = None, tls: Tls | None = None) -> None:
         """Create a gRPC transport, which is unencrypted if `tls` is None. Raises CertificateError."""
         self._clock = BootClock() if clock is None else clock
-        self._tls = tls
-        self._credentials = None if tls is None else _credentials(tls)
-        self._channels: dict[str, _Channel] = {}
-        self._failures: dict[str, ConnectFailures] = {}
-        self._current_credentials: grpc.ChannelCredentials | None = None
+        self._connector = Connector(self._clock, tls)
+        self._current: dict[str, _Current] = {}
+        self._open: set[Link] = set()
+        process.restart_after_fork(self)
+
+    def _restart_in_child(self) -> None:
+        process.retain(self._current, self._open)
+        self._current, self._open = {}, set()
 
     async def open(self, address: str) -> GrpcStream:
-        channel = self._channel(address)
-        exchange: grpc.aio.StreamStreamMultiCallable[bytes, bytes] = channel.channel.stream_stream(EXCHANGE)
-        call = exchange()
-        channel.add(call)
-        try:
-            await call.wait_for_connection()
-        except grpc.aio.AioRpcError as error:
-            mapped = _stream_error(error)
-            mapped.message = self._explain(address, mapped.message)
-            self._not_reached(address, call)
-            raise TransportError(mapped) from error
-        except asyncio.CancelledError:
-            call.cancel()
-            self._not_reached(address, call)
-            raise
-        self._failures.pop(address, None)
-        return GrpcStream(call)
+        return GrpcStream(*await self._start(address, EXCHANGE, None))
 
     async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
-        self._drop_unused_channels()
-        channel = self._channel(address)
-        function: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.channel.unary_unary(method)
-        call = function(request, timeout=timeout)
-        channel.add(call)
         try:
-            response = await call
-        except grpc.aio.AioRpcError as error:
-            mapped = _error(error)
-            if mapped.code in _UNREACHED and mapped.detail.reason == REASON_UNSPECIFIED:
-                mapped.message = self._explain(address, mapped.message)
-                self._not_reached(address, call)
-            raise TransportError(mapped) from error
-        except asyncio.CancelledError as cancelled:
-            if _cancelled_by_caller():
-                raise
-            why = "the connection was closed on this side"  # gRPC reports this by cancelling the call's task.
-            raise TransportError(to_wire(Status.UNAVAILABLE, why)) from cancelled
-        self._failures.pop(address, None)
-        return response
+            async with time_limit(self._clock, timeout):
+                return await self._unary(address, method, request, self._clock.now() + timeout)
+        except TimeoutError:
+            raise TransportError(to_wire(Status.DEADLINE_EXCEEDED, "no response in time")) from None
 
     async def close(self) -> None:
-        if process.is_lost():  # The channels belong to the parent process, which closing them would disturb.
-            return
-        channels = list(self._channels.values())
-        self._channels.clear()
-        for each in channels:
-            await each.channel.close()
-
-    def _channel(self, address: str) -> _Channel:
-        """Return the channel for a new call. Raises TransportError during the backoff after a failed handshake."""
-        channel = self._channels.get(address)
-        credentials = None if self._credentials is None else self._credentials.get()
-        if credentials is not self._current_credentials:  # The new certificates may have fixed the failures.
-            self._current_credentials = credentials
-            self._failures.clear()
-        if (details := self._paused_by(address)) is not None:
-            raise TransportError(to_wire(Status.UNAVAILABLE, why_not_connected(details, self._tls)))
-        if channel is None or channel.credentials is not credentials:
-            process.mark_used()
-            made = (
-                grpc.aio.insecure_channel(address, options=OPTIONS)
-                if credentials is None
-                else grpc.aio.secure_channel(address, credentials, options=OPTIONS)
-            )
-            channel = self._channels[address] = _Channel(made, credentials, self._clock.now())
-        return channel
-
-    def _drop_unused_channels(self) -> None:
-        """Drop the old channels that have neither calls nor a connection, such as those of removed nodes.
-
-        gRPC would otherwise keep trying to connect to their addresses.
-        """
-        made_before = self._clock.now() - CONNECT_ATTEMPT_S
-        for address, each in list(self._channels.items()):
-            is_unused = each.made < made_before and all(call.done() for call in each.calls)
-            if is_unused and each.channel.get_state() in _DISCONNECTED:
-                del self._channels[address]
-
-    def _explain(self, address: str, details: str) -> str:
-        """Record a failure to reach a node, and return the message for it."""
-        failures = self._failures.setdefault(address, ConnectFailures())
-        return why_not_connected(failures.record(details, self._clock.now()), self._tls)
-
-    def _paused_by(self, address: str) -> str | None:
-        failures = self._failures.get(address)
-        return None if failures is None else failures.paused_by(self._clock.now())
-
-    def _not_reached(self, address: str, failed: grpc.aio.Call) -> None:
-        """Drop the channel of a failed call, unless it is new, may still connect, or carries other calls.
-
-        After a failed handshake, even a new channel is dropped, because it would keep reconnecting in the background.
-        gRPC closes a channel that is no longer referenced. Calling its `close` method would scan all tasks of the loop.
-        """
-        channel = self._channels.get(address)
-        if channel is None or failed not in channel.calls:
-            return
-        has_failed = channel.channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
-        is_new = self._clock.now() < channel.made + (CHANNEL_SECONDS_MIN if has_failed else CONNECT_ATTEMPT_S)
-        if is_new and self._paused_by(address) is None:
-            return
-        if all(call.done() for call in channel.calls if call is not failed):
-            del self._channels[address]
-
-
-def _credentials(tls: Tls) -> GrpcCredentials[grpc.ChannelCredentials]:
-    """Return credentials that follow the files of `tls`, or else the default CAs. Raises CertificateError."""
-    defaults = default_ca_paths(BUNDLED_CAS) if tls.ca is None else []
-
-    def read() -> Pem:
-        return tls.read()._replace(ca=default_cas(defaults)) if defaults else tls.read()
-
-    def make(pem: Pem) -> grpc.ChannelCredentials:
-        return grpc.ssl_channel_credentials(pem.ca or None, pem.key or None, pem.cert or None)
-
-    return GrpcCredentials(MadeOfFiles([*tls.files, *defaults], read), make, SystemWallClock())
-
-
-def _cancelled_by_caller() -> bool:
-    task = asyncio.current_task()
-    return task is not None and task.cancelling() > 0
-
-
-def _error(error: grpc.aio.AioRpcError) -> Error:
-    """Convert a gRPC exception to an `Error` message, including any valid ErrorDetail in its trailing metadata."""
-    detail = ErrorDetail()
-    for key, value in error.trailing_metadata():
-        if key == DETAIL_KEY and isinstance(value, bytes):
+        attempts, links = [each.link for each in self._current.values()], list(self._open)
+        self._current.clear()
+        for attempt in attempts:
+            attempt.cancel()
+        for link in links:
+            link.close(ConnectionError(_CLOSED))
+        pending: list[asyncio.Future[Any]] = [*attempts, *(link.closed for link in links)]
+        if pending:
             try:
-                detail = ErrorDetail.FromString(value)
-            except DecodeError:
-                detail = ErrorDetail()  # The metadata did not come from a node, so only the status is used.
-    code: int = error.code().value[0]
-    return Error(code=code, message=error.details() or error.code().name, detail=detail)
+                async with time_limit(self._clock, CLOSE_TIMEOUT_S):
+                    await asyncio.wait(pending)
+            except TimeoutError:  # A signal handler is closing the client, and has interrupted a call on its thread.
+                pass
+
+    async def _unary(self, address: str, method: str, request: bytes, deadline: float) -> bytes:
+        for attempt in range(1, CONNECTIONS_TRIED_MAX + 1):
+            link, rpc = await self._start(address, method, deadline)
+            responses: list[bytes] = []
+            try:
+                await link.send(rpc, request, is_last=True)
+                while len(responses) < 2:
+                    responses.append(await link.receive(rpc))
+            except TransportError as ended:
+                status = ended.error
+                if status.code == 0 and responses:
+                    return responses[0]
+                was_refused = status.detail.surely_not_done and status.detail.reason == REASON_UNSPECIFIED
+                if was_refused and attempt < CONNECTIONS_TRIED_MAX:
+                    continue
+                if status.code:
+                    raise
+            finally:
+                link.cancel(rpc)
+            break
+        raise TransportError(to_wire(Status.INTERNAL, f"the server sent {len(responses)} responses to a unary call"))
+
+    async def _start(self, address: str, method: str, deadline: float | None) -> tuple[Link, Rpc]:
+        """Start a call on the node's current connection, or on a new one. Raises TransportError."""
+        for _ in range(CONNECTIONS_TRIED_MAX):
+            current = self._connection_to(address)
+            if not current.link.done():
+                await asyncio.wait((current.link,))  # The attempt continues for other calls if this one is cancelled.
+            if current.link.cancelled():
+                raise TransportError(to_wire(Status.UNAVAILABLE, _CLOSED))
+            if isinstance(failure := current.link.exception(), TransportError):
+                raise TransportError(_copy(failure.error))
+            link = current.link.result()
+            if (
+                rpc := await link.start(method, None if deadline is None else deadline - self._clock.now())
+            ) is not None:
+                return link, rpc
+            self._forget(address, current.link)
+        raise TransportError(to_wire(Status.UNAVAILABLE, "the node accepts connections, but no calls"))
+
+    def _connection_to(self, address: str) -> _Current:
+        context, current = self._connector.context(), self._current.get(address)
+        if current is not None and current.context is not context and current.link.done():
+            if not current.link.cancelled() and current.link.exception() is None:
+                current.link.result().drain()
+            current = None
+        if current is None:
+            current = self._current[address] = _Current(asyncio.create_task(self._connect(address)), context)
+            current.link.add_done_callback(partial(self._connected, address))
+        return current
+
+    async def _connect(self, address: str) -> Link:
+        link = await self._connector.connect(address)
+        self._open.add(link)
+        link.closed.add_done_callback(lambda _: self._open.discard(link))
+        return link
+
+    def _connected(self, address: str, attempt: asyncio.Task[Link]) -> None:
+        if attempt.cancelled() or attempt.exception() is not None:
+            self._forget(address, attempt)
+        else:
+            attempt.result().closed.add_done_callback(lambda _: self._forget(address, attempt))
+
+    def _forget(self, address: str, attempt: asyncio.Task[Link]) -> None:
+        if (current := self._current.get(address)) is not None and current.link is attempt:
+            del self._current[address]
 
 
-def _stream_error(error: grpc.aio.AioRpcError) -> Error:
-    """Convert a stream's gRPC error to an `Error`. A status that only means a broken stream becomes UNAVAILABLE."""
-    mapped = _error(error)
-    if mapped.code in _BREAKS and mapped.detail.reason == REASON_UNSPECIFIED:
-        mapped.code = Status.UNAVAILABLE
-    return mapped
+def _copy(error: Error) -> Error:
+    return Error(code=error.code, message=error.message, detail=error.detail)
+
+
+def _stream_error(status: Error) -> Error:
+    """Return the error for a stream that has ended. A status that only means a broken stream becomes UNAVAILABLE."""
+    if status.code in _BREAKS and status.detail.reason == REASON_UNSPECIFIED:
+        return to_wire(Status.UNAVAILABLE, status.message if status.code else "the node ended the stream")
+    return _copy(status)

@@ -1,65 +1,73 @@
-"""Detects processes in which gRPC cannot work. gRPC starts its own threads with the first call.
+"""Makes the SDK's objects usable in a forked process, without disturbing the parent.
 
-- A process that is forked after that call lacks those threads. Its calls would hang or crash, and could disturb the
-  parent, with which it shares an epoll instance. This applies even after all clients have been closed, because
-  uncollected objects can keep gRPC alive.
-- gevent and eventlet replace threads with cooperative ones, and gRPC's threads would never yield.
-
-gRPC's own fork handlers stop its threads at every fork, even for workers that make no calls, and occasionally hang or
-abort. They are disabled unless GRPC_ENABLE_FORK_SUPPORT is set, which gRPC reads when it starts.
+1. The child loses the parent's connections. Nothing that it does can reach them, and it does not keep them open.
+2. Each object that has registered with `restart_after_fork` starts again in the child, as if it had made no call.
+3. The parent's state stays referenced in the child, because its finalizers would run code of the parent's event loop.
 """
 
 from __future__ import annotations
 
 import os
+import socket
 import sys
-from typing import Final
-
-from ostraka.errors import ClientClosed
-
-LOST: Final = "gRPC cannot work in a process forked after the first call; fork earlier, or use the spawn start method"
-
-_used = False
-_lost = False
+import weakref
+from typing import Final, Protocol
 
 
-def mark_used() -> None:
-    """Record that gRPC is about to start. Processes that are forked from now on cannot use it."""
-    global _used
-    _used = True
+class Restartable(Protocol):
+    """An object that has state which a forked process must not use."""
+
+    def _restart_in_child(self) -> None:
+        """Replace that state. This is called in the child, which has only one thread, and must not raise."""
 
 
-def is_lost() -> bool:
-    """Return whether this process was forked after gRPC had started, and therefore cannot make calls."""
-    return _lost
+_restartable: Final = weakref.WeakSet[Restartable]()
+_sockets: Final = weakref.WeakSet[socket.socket]()
+_inherited: Final[list[object]] = []
+_pid = os.getpid()
+
+
+def restart_after_fork(owner: Restartable) -> None:
+    """Restart `owner` in every process that is forked while it exists."""
+    _restartable.add(owner)
+
+
+def keep_from_children(sock: socket.socket) -> None:
+    """Make a socket inaccessible in every process that is forked while it is open."""
+    _sockets.add(sock)
+
+
+def retain(*state: object) -> None:
+    """Keep the parent's objects from being finalized in this process."""
+    _inherited.extend(state)
 
 
 def check_fork() -> None:
-    """Raise ClientClosed if this process was forked after gRPC had started."""
-    if _lost:
-        raise ClientClosed(LOST)
+    """Restart the SDK's objects if this process was forked by C code that did not inform Python, as uWSGI does."""
+    if os.getpid() != _pid:
+        _after_fork_in_child()
 
 
 def check_threads() -> None:
-    """Raise RuntimeError if gevent or eventlet has replaced the threads of this process."""
-    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
-    if gevent is not None and gevent.is_module_patched("threading"):
-        culprit = "gevent"
-    elif eventlet is not None and eventlet.is_monkey_patched("thread"):
-        culprit = "eventlet"
-    else:
-        return
-    raise RuntimeError(
-        f"{culprit} has replaced the threads of this process, and calls over gRPC would hang: use workers with real "
-        f"threads instead (`gunicorn --worker-class gthread`, `celery worker --pool threads`)"
-    )
+    """Raise RuntimeError if eventlet has replaced the threads of this process."""
+    if (eventlet := sys.modules.get("eventlet.patcher")) is not None and eventlet.is_monkey_patched("thread"):
+        raise RuntimeError(
+            "eventlet has replaced the threads of this process, which the client does not support: use gevent or real "
+            "threads instead (`gunicorn --worker-class gevent`, `celery worker --pool threads`)"
+        )
 
 
 def _after_fork_in_child() -> None:
-    global _lost
-    _lost = _used
+    global _pid
+    _pid = os.getpid()
+    if descriptors := [each.fileno() for each in _sockets if each.fileno() >= 0]:
+        with open(os.devnull, "rb", buffering=0) as nothing:
+            for descriptor in descriptors:  # A closed descriptor could be reused while its old owner still names it.
+                os.dup2(nothing.fileno(), descriptor, inheritable=False)
+    _sockets.clear()
+    for owner in list(_restartable):
+        owner._restart_in_child()
 
 
-os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_after_fork_in_child)

@@ -1,0 +1,136 @@
+"""Lets a blocking call make its first attempt on the calling thread, over a connection that the event loop has lent.
+
+The thread runs the same coroutine as the event loop would. At the point where that coroutine sends a request, it either
+gets the reply without suspending, or suspends once and continues as a task of the loop.
+
+1. Only a successful reply that confirms the client's routing completes a call directly. Everything else is left unread
+   for the loop, which adopts the attempt as if it had sent it. Only the loop retries, fails over and hedges.
+2. A signal handler can raise an exception between any two instructions of the thread. The thread therefore changes only
+   statistics and what it has borrowed: a connection, and a session. It records each of them before it takes it, and
+   `DirectCall.finish` disposes of them on the loop.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, NamedTuple
+
+from google.protobuf.message import DecodeError
+
+from ostraka._routing.router import Router
+from ostraka.clock import next_turn
+from ostraka.transport.connection import Connection, ConnectionPool, Pending
+from ostraka.transport.loan import Loan
+from ostraka.v1.exchange_pb2 import ExchangeResponse, Reply
+
+PATIENCE_S: Final = 0.1
+"""The time after which the loop takes over a call that has no reply. It is shorter than the timers of failover."""
+
+
+class Sent(NamedTuple):
+    """An attempt that a thread has sent, and that the event loop has adopted."""
+
+    connection: Connection
+    pending: Pending
+    began: float
+
+
+class DirectCalls:
+    """The calls of one client that are running on their own threads."""
+
+    def __init__(self, router: Router, connections: ConnectionPool) -> None:
+        self.router = router
+        self.connections = connections
+        self.has_loans = False
+        """Whether a direct call is likely to find a connection."""
+        self._running: dict[int, DirectCall] = {}
+
+    def current(self) -> DirectCall | None:
+        """Return the call that is running on this thread, or None on the event loop."""
+        return self._running.get(threading.get_ident()) if self._running else None
+
+    def step(self, call: DirectCall, coroutine: Coroutine[Any, Any, object]) -> None:
+        """Run a coroutine on this thread. Raises StopIteration with its result, or returns if the loop must continue.
+
+        The coroutine must not change shared state, and must await nothing but the requests of `Batcher`,
+        `Writer.write`, `Caller.call` and `Caller.read`.
+        """
+        thread = threading.get_ident()
+        try:
+            self._running[thread] = call
+            coroutine.send(None)
+        finally:
+            self._running.pop(thread, None)
+
+
+class DirectCall:
+    """What one call has borrowed and sent on its own thread."""
+
+    __slots__ = ("_attempt", "_calls", "_loan", "is_on_loop", "undo")
+
+    def __init__(self, calls: DirectCalls) -> None:
+        self._calls = calls
+        self._loan: Loan | None = None
+        self._attempt: tuple[Connection, int, bytes, float, float] | None = None
+        self.is_on_loop = False
+        self.undo: Callable[[], None] | None = None
+        """Abandons the write that the call has begun, unless its outcome is known."""
+
+    @property
+    def may_have_written(self) -> bool:
+        """Whether the call has sent a write whose outcome is unknown."""
+        return self.undo is not None and self._attempt is not None
+
+    def exchange(
+        self, address: str, command: bytes, key: bytes, began: float, timeout: float, *, to_leader: bool
+    ) -> Reply | None:
+        """Send a command if the node's connection is free, and return its reply. After None, await `hand_over`."""
+        router, connection = self._calls.router, self._calls.connections.existing(address)
+        if connection is None or (loan := connection.loan) is None or not router.is_up_to_date:
+            return None
+        self._loan = loan
+        if not loan.borrow(self) or not loan.is_quiet():
+            return None
+        elsewhere = not to_leader or router.nodes.has_alternative(address)
+        if (encoded := connection.encode(command, timeout, elsewhere=elsewhere)) is None:
+            return None
+        self._attempt = connection, encoded[0], command, began, began + timeout
+        try:
+            frame = ExchangeResponse.FromString(loan.exchange(encoded[1], began + min(timeout, PATIENCE_S)) or b"")
+        except DecodeError:
+            return None
+        if len(replies := frame.replies) != 1 or frame.retire or (reply := replies[0]).id != encoded[0]:
+            return None
+        if (result := reply.WhichOneof("result")) is None or result == "error":
+            return None
+        header = getattr(reply, result).header
+        if header.shard != router.shard_of(key) or (to_leader and router.address_of(header.node) != address):
+            return None
+        connection.record(frame)
+        loan.give_back()
+        self._loan = self._attempt = None
+        router.budget.earn()
+        return reply
+
+    async def hand_over(self) -> Sent | None:
+        """Continue on the event loop. Return the attempt that `exchange` has sent, if there is one."""
+        await next_turn()
+        sent = None
+        if self._attempt is not None:
+            connection, call_id, command, began, deadline = self._attempt
+            sent = Sent(connection, connection.adopt(call_id, command, deadline), began)
+        self._settle(was_interrupted=False)
+        return sent
+
+    def finish(self) -> None:
+        """Dispose of what the call has not returned. Call this on the event loop, once its coroutine has ended."""
+        self._settle(was_interrupted=True)
+        undo, self.undo = self.undo, None
+        if undo is not None:
+            undo()
+
+    def _settle(self, *, was_interrupted: bool) -> None:
+        loan, self._loan, self._attempt = self._loan, None, None
+        if loan is not None:
+            loan.settle(self, was_interrupted=was_interrupted)

@@ -1,0 +1,171 @@
+"""Establishes connections to nodes: the name lookup, and the TCP, TLS and HTTP/2 handshakes.
+
+1. The IP addresses of a name are tried in a race with staggered starts (RFC 8305), so a dead one costs `STAGGER_S`.
+2. If all fail, the error of an address that accepted the connection is reported, because it describes the node.
+3. The result of a name lookup is reused for `LOOKUP_REUSED_S`, so a node that is down does not cost a lookup per call.
+4. Failed TLS handshakes are repeated with exponential backoff, because they are expensive for the node and fill its
+   log. New certificate files end the backoff. Other failures have none, because a restarted node must be found quickly.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import socket
+import ssl
+import threading
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from ostraka.clock import Clock, time_limit
+from ostraka.errors import Status, to_wire
+from ostraka.parsing.addresses import host_and_port
+from ostraka.tls import Tls, client_contexts, why_not_connected
+from ostraka.transport import TransportError, process
+from ostraka.transport.http2 import Http2, TlsSession, describe
+from ostraka.transport.link import Link
+
+STAGGER_S: Final = 0.25
+HANDSHAKE_TIMEOUT_S: Final = 5.0
+"""The time limit of the TCP, TLS and HTTP/2 handshakes together. Nodes apply the same limit."""
+LOOKUP_REUSED_S: Final = 0.5
+HANDSHAKE_PAUSE_MIN_S: Final = 1.0
+HANDSHAKE_PAUSE_MAX_S: Final = 5.0
+
+_Target = tuple[socket.AddressFamily, tuple[Any, ...]]
+"""An address family, and a socket address of that family."""
+
+
+class _Failure(NamedTuple):
+    cause: Exception
+    was_accepted: bool
+
+
+class _Backoff(NamedTuple):
+    message: str
+    until: float
+    seconds: float
+    context: ssl.SSLContext | None
+
+
+class Connector:
+    """Opens connections, and remembers recent name lookups and failed TLS handshakes."""
+
+    def __init__(self, clock: Clock, tls: Tls | None) -> None:
+        """Create a connector, whose connections are unencrypted if `tls` is None. Raises CertificateError."""
+        self._clock = clock
+        self._tls = tls
+        self._contexts = None if tls is None else client_contexts(tls)
+        self._lookups: dict[str, tuple[float, list[_Target] | Exception]] = {}
+        self._backoffs: dict[str, _Backoff] = {}
+
+    def context(self) -> ssl.SSLContext | None:
+        """Return the TLS settings for a new connection. They are the same object until the certificates change."""
+        return None if self._contexts is None else self._contexts.get()
+
+    async def connect(self, address: str) -> Link:
+        """Return a new connection on which calls can start. Raises TransportError."""
+        context, backoff = self.context(), self._backoffs.get(address)
+        if backoff is not None and backoff.context is not context:
+            backoff = None
+        if backoff is not None and self._clock.now() < backoff.until:
+            raise _unavailable(backoff.message)
+        outcome = await self._race(address, await self._resolve(address), context)
+        if isinstance(outcome, Link):
+            self._backoffs.pop(address, None)
+            return outcome
+        explained = why_not_connected(outcome.cause, self._tls) if outcome.was_accepted else None
+        message = explained or f"failed to connect: {describe(outcome.cause)}"
+        if isinstance(outcome.cause, ssl.SSLError):
+            seconds = HANDSHAKE_PAUSE_MIN_S if backoff is None else min(2 * backoff.seconds, HANDSHAKE_PAUSE_MAX_S)
+            self._backoffs[address] = _Backoff(message, self._clock.now() + seconds, seconds, context)
+        raise _unavailable(message)
+
+    async def _resolve(self, address: str) -> list[_Target]:
+        now = self._clock.now()
+        self._lookups = {each: lookup for each, lookup in self._lookups.items() if lookup[0] > now}
+        if address not in self._lookups:
+            found = await _look_up(address)
+            self._lookups[address] = self._clock.now() + LOOKUP_REUSED_S, found
+        if isinstance(found := self._lookups[address][1], Exception):
+            raise _unavailable(f"the name lookup failed ({describe(found)})")
+        return found
+
+    async def _race(self, address: str, targets: list[_Target], context: ssl.SSLContext | None) -> Link | _Failure:
+        ended, attempts, winner = asyncio.Event(), list[asyncio.Task[Link | _Failure]](), None
+        try:
+            while True:
+                outcomes = [each.result() for each in attempts if each.done()]
+                if winner := next((each for each in outcomes if isinstance(each, Link)), None):
+                    return winner
+                if len(outcomes) == len(targets):
+                    return max((each for each in outcomes if isinstance(each, _Failure)), key=lambda each: each[1])
+                if len(attempts) < len(targets):
+                    attempts.append(asyncio.create_task(self._attempt(address, targets[len(attempts)], context)))
+                    attempts[-1].add_done_callback(lambda _: ended.set())
+                ended.clear()
+                with suppress(TimeoutError):
+                    async with time_limit(self._clock, STAGGER_S):
+                        await ended.wait()
+        finally:
+            for each in attempts:
+                loser = None if each.cancel() or each.cancelled() else each.result()
+                if isinstance(loser, Link) and loser is not winner:
+                    loser.close(ConnectionError("another address of the node responded first"))
+
+    async def _attempt(self, address: str, target: _Target, context: ssl.SSLContext | None) -> Link | _Failure:
+        loop, sock, link, was_accepted = asyncio.get_running_loop(), None, None, False
+        try:
+            async with time_limit(self._clock, HANDSHAKE_TIMEOUT_S):
+                sock = socket.socket(target[0], socket.SOCK_STREAM)
+                process.keep_from_children(sock)
+                sock.setblocking(False)
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                await loop.sock_connect(sock, target[1])
+                was_accepted, host = True, host_and_port(address)[0].partition("%")[0].removesuffix(".")
+                made = Link(sock, Http2(address, None if context is None else TlsSession(context, host)), self._clock)
+                _, link = await loop.create_connection(lambda: made, sock=sock)
+                cause = await link.handshake()
+                return link if cause is None else _Failure(cause, was_accepted)
+        except BaseException as error:
+            if link is not None:
+                link.close(ConnectionError("the connection attempt was abandoned"))
+            elif sock is not None:
+                sock.close()
+            if isinstance(error, TimeoutError):
+                return _Failure(TimeoutError(f"no response within {HANDSHAKE_TIMEOUT_S:g} s"), was_accepted)
+            if isinstance(error, OSError | ValueError):
+                return _Failure(error.with_traceback(None), was_accepted)
+            raise
+
+
+async def _look_up(address: str) -> list[_Target] | Exception:
+    """Resolve an address, or return the error. The event loop's executor would delay the exit during a slow lookup."""
+    if not isinstance(found := _targets_of(address, socket.AI_NUMERICHOST), Exception):
+        return found
+    loop = asyncio.get_running_loop()
+    result: asyncio.Future[list[_Target] | Exception] = loop.create_future()
+
+    def look_up() -> None:
+        found = _targets_of(address, 0)
+        with suppress(RuntimeError):  # The loop has been closed.
+            loop.call_soon_threadsafe(lambda: None if result.done() else result.set_result(found))
+
+    threading.Thread(target=look_up, name="ostraka-name-lookup", daemon=True).start()
+    return await result
+
+
+def _targets_of(address: str, flags: int) -> list[_Target] | Exception:
+    """Return the IP addresses of a node, with alternating families, or the error of the lookup."""
+    try:
+        found = socket.getaddrinfo(*host_and_port(address), type=socket.SOCK_STREAM, flags=flags)
+    except (OSError, ValueError) as error:
+        return error.with_traceback(None)
+    families: dict[socket.AddressFamily, list[_Target]] = {}
+    for family, _, _, _, target in found:
+        families.setdefault(family, []).append((family, target))
+    return list(dict.fromkeys(filter(None, itertools.chain(*itertools.zip_longest(*families.values())))))
+
+
+def _unavailable(message: str) -> TransportError:
+    return TransportError(to_wire(Status.UNAVAILABLE, message))

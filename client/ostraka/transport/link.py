@@ -1,0 +1,232 @@
+"""Runs one HTTP/2 connection on the event loop, and checks with pings that its node is alive."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from contextlib import suppress
+from typing import Final, cast
+
+from ostraka.clock import Clock, Timer
+from ostraka.errors import Status, to_wire
+from ostraka.transport import TransportError
+from ostraka.transport.http2 import READ_BYTES, Http2, Rpc, describe
+from ostraka.transport.loan import Loan
+from ostraka.v1.exchange_pb2 import Error
+
+KEEPALIVE_INTERVAL_S: Final = 2
+"""The silence after which a node with running calls is pinged. Nodes reject more than one ping per second."""
+KEEPALIVE_TIMEOUT_S: Final = 5
+"""The further silence after which the connection is dropped. On a slow link, the response is queued behind data."""
+TICK_S: Final = 1.0
+"""Silence is counted in ticks of a timer, so that a pause of this process does not look like a silent node."""
+
+
+class Link(asyncio.BufferedProtocol):
+    """The asyncio protocol of one connection to a node. It closes itself after its last call if it is draining."""
+
+    def __init__(self, sock: socket.socket, http2: Http2, clock: Clock) -> None:
+        self._socket = sock
+        self._http2 = http2
+        self._clock = clock
+        self._loop = asyncio.get_running_loop()
+        self._transport: asyncio.Transport | None = None
+        self._buffer = memoryview(bytearray(READ_BYTES))
+        self._waiters: list[asyncio.Future[None]] = []
+        self._is_congested = False
+        self._loan: Loan | None = None
+        self._lent: Rpc | None = None
+        self._failure: Exception | None = None
+        self._silent_ticks = 0
+        self._timer: Timer | None = None
+        self.closed: Final[asyncio.Future[None]] = self._loop.create_future()
+        """Completes when the event loop no longer uses the socket."""
+
+    # -- calls
+
+    async def handshake(self) -> Exception | None:
+        """Wait until calls can start. Return the cause if the connection has failed instead."""
+        while not self._http2.is_ready and self._failure is None:
+            await self._changed()
+        return self._failure
+
+    async def start(self, method: str, timeout: float | None = None) -> Rpc | None:
+        """Start a call, or return None if this connection accepts no more calls."""
+        await self._reclaim()
+        if self._failure is not None or not self._http2.takes_rpcs:
+            self.drain()
+            return None
+        if self._timer is None:
+            self._silent_ticks, self._timer = 0, self._clock.call_at(self._clock.now() + TICK_S, self._tick)
+        rpc = self._http2.start(method, timeout)
+        self._flush()
+        return rpc
+
+    async def send(self, rpc: Rpc, message: bytes, *, is_last: bool = False) -> None:
+        """Send a message unless the call has ended, and wait until there is capacity for the next one."""
+        if self._loan is not None:
+            await self._reclaim()
+        if rpc.status is None and self._failure is None:
+            self._http2.send(rpc, message, is_last=is_last)
+            self._flush()
+        while (rpc.unsent or self._is_congested) and self.status_of(rpc) is None:
+            await self._changed()
+
+    async def receive(self, rpc: Rpc) -> bytes:
+        """Return the next message of a call. Raises TransportError with the call's status once it has ended."""
+        while rpc is self._lent or not rpc.inbox:
+            if (status := self.status_of(rpc)) is not None:
+                raise TransportError(status)
+            await self._changed()
+        message = self._http2.take(rpc)
+        if not rpc.unacknowledged:  # The window has just been replenished.
+            self._flush()
+        return message
+
+    def status_of(self, rpc: Rpc) -> Error | None:
+        """Return how a call has ended, or None while it runs."""
+        if rpc is not self._lent:
+            return rpc.status
+        return None if self._failure is None else to_wire(Status.UNAVAILABLE, describe(self._failure))
+
+    def cancel(self, rpc: Rpc) -> None:
+        """End a call immediately. This has no effect if it has ended."""
+        if rpc.status is None:
+            if self._loan is not None:
+                self._loan.revoke()
+            if self._failure is None:
+                self._http2.end(rpc, to_wire(Status.CANCELLED, "the call was cancelled"))
+                self._flush()
+                self._wake()
+
+    def lend(self, rpc: Rpc) -> Loan | None:
+        """Lend the connection to threads, if `rpc` is its only call and nothing is being sent or received."""
+        transport, http2 = self._transport, self._http2
+        if self._loan is not None or self._failure is not None or transport is None or http2.rpcs != {rpc.id: rpc}:
+            return None
+        if rpc.inbox or rpc.unsent or transport.get_write_buffer_size():
+            return None
+        transport.pause_reading()
+        self._loan, self._lent = Loan(self, self._socket, http2, rpc, self._clock), rpc
+        return self._loan
+
+    def drain(self) -> None:
+        """Start no further calls, and close the connection when the running ones have ended."""
+        self._http2.is_draining = True
+        if self._loan is None:
+            self._flush()
+
+    def close(self, cause: Exception) -> None:
+        """Drop the connection, and end its calls with `cause`."""
+        if self._loan is not None:
+            self._loan.revoke()
+        if self._failure is None:
+            self._http2.fail(cause)
+            self._flush()
+
+    # -- the end of a loan
+
+    def resume(self, unsent: bytes) -> None:
+        assert self._transport is not None
+        self._loan, self._lent, self._silent_ticks = None, None, 0
+        if self._http2.failure is None:
+            self._transport.write(unsent)
+            self._transport.resume_reading()
+        self._flush()
+        self._wake()
+
+    def break_off(self, cause: Exception) -> None:
+        with suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
+        self._fail(cause)
+
+    async def _reclaim(self) -> None:
+        while self._loan is not None and self._failure is None:
+            self._loan.recall()
+            if self._loan is not None:
+                await self._changed()
+
+    # -- the protocol
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transports do not inherit from it.
+        self._flush()
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self._silent_ticks = 0
+        self._http2.receive(self._buffer[:nbytes])
+        self._flush()
+        self._wake()
+
+    def eof_received(self) -> None:
+        self._http2.receive(b"")
+        self._flush()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.close(exc or EOFError("the node closed the connection"))
+        self._transport = None
+        if not self.closed.done():
+            self.closed.set_result(None)
+
+    def pause_writing(self) -> None:
+        self._is_congested = True
+
+    def resume_writing(self) -> None:
+        self._is_congested = False
+        self._wake()
+
+    # -- internals
+
+    def _flush(self) -> None:
+        """Write the pending bytes, and close the connection if it has failed or is of no further use."""
+        http2, transport = self._http2, self._transport
+        if self._failure is not None or transport is None:
+            return
+        if (data := http2.data_to_send()) and not transport.is_closing():
+            transport.write(data)
+        if http2.is_draining and not http2.rpcs:
+            http2.fail(EOFError("the node closed the connection"))
+        if http2.failure is not None:
+            self._fail(http2.failure)
+
+    def _fail(self, cause: Exception) -> None:
+        self._failure = cause
+        self._abort()
+        self._wake()
+
+    def _abort(self) -> None:
+        """Close the socket. If a thread may be using it, wait, because its descriptor could be reused meanwhile."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._loan is not None and self._loan.is_borrowed:
+            self._timer = self._clock.call_at(self._clock.now() + TICK_S / 100, self._abort)
+        elif self._transport is not None:
+            self._transport.abort()
+
+    def _tick(self) -> None:
+        if self._loan is None:  # Otherwise the loan's calls show that the node is alive, or the loan ends soon.
+            if not self._http2.rpcs:
+                self._timer = None
+                return
+            self._silent_ticks += 1
+            if self._silent_ticks * TICK_S > KEEPALIVE_INTERVAL_S + KEEPALIVE_TIMEOUT_S - TICK_S / 2:
+                return self.close(TimeoutError("the node has not responded to a keepalive ping"))
+            if self._silent_ticks * TICK_S == KEEPALIVE_INTERVAL_S:
+                self._http2.ping()
+                self._flush()
+        if self._failure is None:
+            self._timer = self._clock.call_at(self._clock.now() + TICK_S, self._tick)
+
+    def _changed(self) -> asyncio.Future[None]:
+        """Return a future that completes when the state of any call may have changed."""
+        self._waiters.append(waiter := self._loop.create_future())
+        return waiter
+
+    def _wake(self) -> None:
+        waiters, self._waiters = self._waiters, []
+        for waiter in waiters:
+            if not waiter.done():
+                waiter.set_result(None)

@@ -1,0 +1,177 @@
+"""Lends an idle connection to threads, so that a blocking call can do its own I/O.
+
+1. While a loan lasts, the event loop does not touch the connection's socket or protocol state.
+2. One thread at a time borrows it. Borrowing and returning are single operations on a dict, so an exception from a
+   signal handler cannot leave them half done.
+3. The loop recalls the loan when it needs the connection, or when no thread has used it for `IDLE_S`. A thread that is
+   waiting for a response notices that within `SLICE_S`, and lets the loop finish its call.
+4. The state of the connection is unknown if its borrower was interrupted, or has not responded to a recall within
+   `RECALL_S`. The loop then drops the connection, like any other that has broken.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import select
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, Protocol
+
+from ostraka.clock import Clock
+from ostraka.transport.http2 import READ_BYTES, Http2, Rpc
+
+IDLE_S: Final = 0.25
+"""The interval at which unused loans are ended. Nothing responds to the node's pings during such a loan."""
+SLICE_S: Final = 0.005
+RECALL_S: Final = 0.25
+"""A borrower that takes longer is probably running a signal handler, which may itself be calling the client."""
+
+_HOLDER: Final = "holder"
+
+
+class Lender(Protocol):
+    """The event loop's side of a connection that is lent."""
+
+    def resume(self, unsent: bytes) -> None:
+        """Take over the connection, and write `unsent` before anything else."""
+
+    def break_off(self, cause: Exception) -> None:
+        """End the connection and its calls, without touching its protocol state or closing its socket."""
+
+
+class Loan:
+    """The right to use one streaming call and its connection outside the event loop."""
+
+    def __init__(self, lender: Lender, sock: socket.socket, http2: Http2, rpc: Rpc, clock: Clock) -> None:
+        self.is_recalled = False
+        self._lender = lender
+        self._socket = sock
+        self._http2 = http2
+        self._rpc = rpc
+        self._clock = clock
+        self._loop = asyncio.get_running_loop()
+        self._slot: dict[str, object] = {}
+        self._has_ended = False
+        self._was_used = True
+        self._unsent = b""
+        self._is_readable = _readiness_of(sock)
+        self._timer = clock.call_at(clock.now() + IDLE_S, self._recall_if_idle)
+
+    # -- on the borrower's thread
+
+    def borrow(self, borrower: object) -> bool:
+        """Take the connection, and return whether it was free. Call `give_back` or, on the loop, `settle` later."""
+        self._was_used = True
+        return not self.is_recalled and self._slot.setdefault(_HOLDER, borrower) is borrower
+
+    def is_quiet(self) -> bool:
+        """Process what has arrived since the last call, and return whether a call can be sent now."""
+        if self._is_readable(0.0):
+            self._read()
+        return self._rpc.status is None and not (self._rpc.inbox or self._unsent)
+
+    def exchange(self, message: bytes, until: float) -> bytes | None:
+        """Send a message, and return the next one that arrives, which stays in the inbox until `give_back`.
+
+        Return None if the loop has to continue: at the time `until`, after a recall, or after a failure.
+        """
+        rpc = self._rpc
+        self._http2.send(rpc, message)
+        self._write()
+        while not rpc.inbox and rpc.status is None and not self._unsent:
+            if self._is_readable(SLICE_S):
+                self._read()
+            elif self.is_recalled or self._clock.now() >= until:
+                break
+        return rpc.inbox[0] if rpc.inbox else None
+
+    def give_back(self) -> None:
+        """Discard the message that `exchange` has returned, and return the connection."""
+        self._http2.take(self._rpc)
+        del self._slot[_HOLDER]
+        if self.is_recalled:
+            with suppress(RuntimeError):  # The loop has been closed.
+                self._loop.call_soon_threadsafe(self.recall)
+
+    def _read(self) -> None:
+        try:
+            data = self._socket.recv(READ_BYTES)
+        except OSError as error:
+            self._fail(error)
+        else:
+            self._http2.receive(data)
+            self._write()
+
+    def _write(self) -> None:
+        if data := self._unsent + self._http2.data_to_send():
+            self._unsent = data
+            try:
+                self._unsent = data[self._socket.send(data) :]
+            except OSError as error:
+                self._fail(error)
+
+    def _fail(self, error: OSError) -> None:
+        if error.errno is None:  # A signal handler has raised it. TimeoutError, for example, is an OSError.
+            raise error
+        if not isinstance(error, BlockingIOError):
+            self._http2.fail(error)
+
+    # -- on the event loop
+
+    def recall(self) -> None:
+        """End the loan now if nothing has borrowed the connection, and otherwise as soon as it is returned."""
+        was_recalled, self.is_recalled = self.is_recalled, True
+        if self._slot.setdefault(_HOLDER, self) is self:
+            if self._end():
+                if self._is_readable(0.0):  # A write must not be sent to a node that has closed the connection.
+                    self._read()
+                self._lender.resume(self._unsent)
+        elif not was_recalled:
+            self._timer.cancel()
+            self._timer = self._clock.call_at(self._clock.now() + RECALL_S, self.revoke)
+
+    def settle(self, borrower: object, *, was_interrupted: bool) -> None:
+        """End the loan on behalf of a borrower that has stopped using the connection, and may not have returned it."""
+        if self._slot.get(_HOLDER) is borrower:
+            if was_interrupted:
+                self.revoke()
+            del self._slot[_HOLDER]
+        self.recall()
+
+    def revoke(self) -> None:
+        """End the loan immediately. If the connection is borrowed, it is dropped."""
+        self.is_recalled = True
+        if self._slot.setdefault(_HOLDER, self) is self:
+            self.recall()
+        elif self._end():
+            self._lender.break_off(ConnectionError("the connection was dropped because a call on it was interrupted"))
+
+    @property
+    def is_borrowed(self) -> bool:
+        """Whether a thread may be using the socket."""
+        return self._slot.get(_HOLDER, self) is not self
+
+    def _end(self) -> bool:
+        had_ended, self._has_ended = self._has_ended, True
+        self._timer.cancel()
+        return not had_ended
+
+    def _recall_if_idle(self) -> None:
+        if self._was_used or self.is_borrowed:
+            self._was_used = False
+            self._timer = self._clock.call_at(self._clock.now() + IDLE_S, self._recall_if_idle)
+        else:
+            self.recall()
+
+
+def _readiness_of(sock: socket.socket) -> Callable[[float], object]:
+    """Return a function that waits for some seconds until the socket is readable, and returns a true value if it is.
+
+    The `select` module is consulted late, because gevent may have replaced its functions.
+    """
+    if not hasattr(select, "poll"):
+        return lambda seconds: select.select([sock], [], [], seconds)[0]
+    poller = select.poll()  # On POSIX, `select.select` fails for file descriptors above 1023.
+    poller.register(sock, select.POLLIN)
+    return lambda seconds: poller.poll(seconds * 1000)
