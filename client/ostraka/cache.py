@@ -7,9 +7,9 @@ Rule 2. The copy stays readable during an outage and during a reload. Only `sync
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import logging
-import threading
 from collections.abc import Generator, ItemsView, Iterator, KeysView, Mapping, Sequence, ValuesView
 from types import TracebackType
 from typing import Any, Final, Self
@@ -35,7 +35,7 @@ class Mirror:
 
     def __init__(self, watching: Watching, request: WatchRequest, timeout: float) -> None:
         self.name = f"the cache of {describe_keys(request)}"
-        self.lock = threading.RLock()  # A signal handler can read the cache on a thread that is already reading it.
+        self.lock = _thread.RLock()  # A signal handler can read the cache on a thread that is already reading it.
         self.entries: dict[bytes, KeyValue] = {}
         self.cursor: Cursor | None = None
         """The position of `entries`, or None before they are loaded."""
@@ -48,6 +48,10 @@ class Mirror:
         self._startup = Startup(watching.background)
         self._task: asyncio.Task[None] | None = None
         self._waiting: dict[asyncio.Event, None] = {}
+        process.restart_after_fork(self)
+
+    def _restart_in_child(self) -> None:
+        self.lock = _thread.RLock()  # Another thread may have held it.
 
     @property
     def is_inherited(self) -> bool:
@@ -91,6 +95,8 @@ class Mirror:
     def close(self) -> None:
         """Stop following the changes."""
         self.is_closed = True
+        if self._watching.successor is not None:  # The tasks belong to the parent of this process.
+            return
         self._startup.cancel()
         self._feed.close()
         if self._task is not None:

@@ -24,6 +24,7 @@ from ostraka._leases.call_site import CallSite
 from ostraka._leases.lease import DEFAULT_TTL_S, RETRY_PAUSE_S, WAIT_S, Hold, Leasing, Lost, describe, logging_failure
 from ostraka._leases.validity import HeldLease
 from ostraka._sync.loop_thread import caller
+from ostraka._sync.waiting import is_alive
 from ostraka.errors import (
     DeadlineExceeded,
     LockError,
@@ -104,6 +105,8 @@ class Lock:
         """The latest acquisition of this lock by each thread or task, until it is released."""
         self._blocks: list[Hold] = []
         """The acquisitions of this lock by `with` blocks that have not yet been left, oldest first."""
+        self._parents_blocks: list[Hold] = []
+        """The `with` blocks that were open when this process was forked. Leaving one of them releases nothing."""
 
     def __repr__(self) -> str:
         return f"<ostraka lock {self.name!r}{', held' if self else ''}>"
@@ -290,6 +293,7 @@ class Lock:
     # -- ownership
 
     def _restart_in_child(self) -> None:
+        self._parents_blocks += self._blocks
         self._holds, self._blocks = {}, []
 
     def _me(self) -> object:
@@ -405,6 +409,8 @@ class Lock:
 
     async def _leave(self, site: CallSite) -> None:
         """Release the lock for the `with` block that is being left, which another thread or task may have entered."""
+        if self._parents_blocks and self._leave_parents_block(site):
+            return
         newest_first, own = self._blocks[::-1], self._find()
         hold = (
             next((each for each in newest_first if each.site.frame == site.frame), None)
@@ -416,6 +422,16 @@ class Lock:
         if hold is not None and hold.is_released:  # The block released the lock, and may have acquired it again.
             hold = own if own is not None and not own.site.is_block else None
         await self._release_hold(hold)
+
+    def _leave_parents_block(self, site: CallSite) -> bool:
+        """Forget the block that is being left, and return True, if it was entered before this process was forked."""
+        if any(each.site.frame == site.frame for each in self._blocks):
+            return False
+        block = next((each for each in self._parents_blocks if each.site.frame == site.frame), None)
+        if block is None and self._blocks:
+            return False
+        self._parents_blocks.remove(block or self._parents_blocks[-1])
+        return True
 
     async def _release_hold(self, hold: Hold | None) -> None:
         if hold is None:
@@ -573,7 +589,7 @@ class _Acquisition:
 def _actor() -> object:
     """Return the thread or task that makes the current call."""
     try:
-        return caller.get() or asyncio.current_task()
+        return asyncio.current_task() if (thread := caller.get()) is None else thread
     except RuntimeError:
         return None
 
@@ -583,5 +599,4 @@ def _can_release(owner: object, lock: Lock) -> Callable[[], bool]:
     if isinstance(owner, asyncio.Task):
         its_lock = weakref.ref(lock)
         return lambda: not owner.done() or its_lock() is not None
-    is_alive: Callable[[], bool] | None = getattr(owner, "is_alive", None)
-    return is_alive or (lambda: True)
+    return lambda: is_alive(owner)

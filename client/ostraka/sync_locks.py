@@ -25,6 +25,7 @@ from ostraka._leases.call_site import CallSite
 from ostraka._leases.lease import await_callback, logging_failure
 from ostraka._sync.blocking import Wrapper, blocking_method, documented_like
 from ostraka._sync.loop_thread import called_here, is_exiting
+from ostraka._sync.waiting import spawn
 
 Result = TypeVar("Result")
 Inner = TypeVar("Inner")
@@ -37,7 +38,7 @@ that this thread looked up last."""
 
 
 def in_a_thread(on_lost: Callable[[Any], object] | None, of: Callable[[], object]) -> Callable[[Any], object] | None:
-    """Wrap `on_lost` so that it runs in a new thread, where it can block and call the client."""
+    """Wrap `on_lost` so that it runs in a new thread or greenlet, where it can block and call the client."""
     if on_lost is None:
         return None
 
@@ -55,7 +56,7 @@ def in_a_thread(on_lost: Callable[[Any], object] | None, of: Callable[[], object
         if is_exiting():  # A program that ends while it holds a lock has not lost it.
             return None
         ended = asyncio.get_running_loop().create_future()
-        threading.Thread(target=run, args=(of(), ended), name="ostraka-on-lost", daemon=True).start()
+        spawn(functools.partial(run, of(), ended), "ostraka-on-lost")
         return ended
 
     return start

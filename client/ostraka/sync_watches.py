@@ -119,6 +119,7 @@ class Subscription(watches.BaseSubscription):
 
     @documented_like(watches.Subscription.wait)
     def wait(self) -> None:
+        self._watch._inner._check_not_inherited()
         self._thread.join()
         if self.error is not None:
             raise self.error
@@ -126,7 +127,7 @@ class Subscription(watches.BaseSubscription):
     @documented_like(watches.Subscription.close)
     def close(self) -> None:
         self._watch.close()
-        if self._thread is not threading.current_thread():
+        if self._thread is not threading.current_thread() and not self._watch._inner._is_inherited:
             self._thread.join()
 
     def _run(self) -> None:
@@ -176,8 +177,10 @@ class Cache(cache.CacheView):
         self._portal.run(self._inner.sync(timeout))
 
     def _reload_in_child(self) -> None:
-        inner = self._portal.run(self._mirror.replacement().__aenter__())
-        self._inner, self._mirror = inner, inner._mirror
+        with self._mirror.lock:  # Concurrent readers share one load.
+            if self._inner._mirror.is_inherited:
+                self._inner = self._inner._mirror.replacement()
+        self._mirror = self._portal.run(self._inner.__aenter__())._mirror
 
     @documented_like(cache.Cache.close)
     def close(self) -> None:

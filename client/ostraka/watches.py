@@ -317,11 +317,22 @@ class Watch(AsyncIterator[Event]):
     async def close(self) -> None:
         """Stop the watch, and end the iteration. `position` stays valid. Closing a closed watch has no effect."""
         self._is_closed = True
-        self._startup.cancel()
-        self._feed.close()
+        if not self._is_inherited:
+            self._startup.cancel()
+            self._feed.close()
+
+    @property
+    def _is_inherited(self) -> bool:
+        """Whether the watch belongs to the process from which this one was forked."""
+        return self._watching.successor is not None
+
+    def _check_not_inherited(self) -> None:
+        if self._is_inherited:
+            self._watching.caller.check_open()
 
     async def _start(self) -> None:
         if self._delivery is None and not self._is_closed:
+            self._check_not_inherited()
             await self._startup.run(self._start_feed)
 
     async def _start_feed(self) -> None:
@@ -421,12 +432,14 @@ class Subscription(BaseSubscription):
 
     async def started(self) -> None:
         """Wait until the watch has started. Raises the exceptions of `Client.watch`."""
+        self._watch._check_not_inherited()
         await self._has_started.wait()
         if self._start_error is not None:
             raise self._start_error
 
     async def wait(self) -> None:
         """Wait until the subscription has ended, and raise its `error` if it has one."""
+        self._watch._check_not_inherited()
         await asyncio.wait((self._task,))
         if self.error is not None:
             raise self.error
@@ -434,7 +447,7 @@ class Subscription(BaseSubscription):
     async def close(self) -> None:
         """Stop calling the function, and wait for a call that is in progress, unless that call is the caller."""
         await self._watch.close()
-        if _calling.get() is not self:
+        if _calling.get() is not self and not self._watch._is_inherited:
             await asyncio.wait((self._task,))
 
     async def _run(self) -> None:

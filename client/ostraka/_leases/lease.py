@@ -238,10 +238,13 @@ class Lease:
         self._given_id = lease
         self._is_inherited = False
         """Whether the lease belongs to the parent of this process. This process can only put keys with it."""
+        process.restart_after_fork(self)
 
     def _restart_in_child(self) -> None:
-        if self._site is not None:
+        if self._site is not None or (self._given_id is None and self._held.renewed_at):
             self._site, self._is_foreign, self._is_inherited, self._held.is_lost = None, True, True, True
+        elif self._given_id is None:  # Each process must grant a lease of its own.
+            self._held = HeldLease(self._leasing.draw(), self._held.key, self._ttl)
 
     def __repr__(self) -> str:
         return f"<ostraka lease {self.id}>"
@@ -324,7 +327,6 @@ class Lease:
         if self._is_inherited:
             self._held = HeldLease(self._given_id or self._leasing.draw(), self._held.key, self._ttl)
             self._is_foreign, self._is_inherited = self._given_id is not None, False
-        process.restart_after_fork(self)
         leasing, before = self._leasing, self._held
         call = leasing.call(timeout)
         held = await call.find(self.id) if self._is_foreign or before.renewed_at else None

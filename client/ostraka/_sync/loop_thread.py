@@ -9,6 +9,8 @@ Each client submits its calls through a `Portal`.
 5. A short call starts on its own thread if no other short call is in flight (`_calls/direct.py`). An interrupted call
    counts as in flight until the loop has cancelled it, so that a later write cannot overtake it.
 6. A forked process starts its own loop thread with its first call.
+7. Under gevent, the callers are greenlets (`waiting.py`), and all calls run on the loop. A greenlet could not return a
+   borrowed connection while another one computes.
 
 The thread runs from the first call of the first client until the last client has closed. It is a daemon thread, and an
 exit handler closes the remaining clients. The interpreter waits for other threads *before* it runs exit handlers, so an
@@ -17,10 +19,11 @@ unclosed client would otherwise keep the program from exiting.
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import atexit
 import contextvars
-import threading
+import selectors
 import weakref
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
@@ -28,6 +31,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar, cast
 
 from ostraka._calls.caller import Caller
 from ostraka._calls.direct import DirectCall
+from ostraka._sync.waiting import current_caller, new_signal, uses_gevent
 from ostraka.clock import BootClock
 from ostraka.errors import ClientClosed, OutcomeUnknown
 from ostraka.transport import process
@@ -38,11 +42,13 @@ THREAD_NAME: Final = "ostraka-client"
 DRAIN_S_MAX: Final = 1.0
 """The maximum time for which the background event loop waits for its remaining tasks when it shuts down."""
 
-caller: Final = contextvars.ContextVar[threading.Thread | None]("ostraka_caller", default=None)
-"""The application thread on whose behalf a task of the background event loop runs.
+caller: Final = contextvars.ContextVar[object]("ostraka_caller", default=None)
+"""The application thread or greenlet on whose behalf a task of the background event loop runs.
 
 That thread owns the locks that the task acquires. The value is None for code that uses the asyncio client directly.
 """
+
+_thread_id: Final[Callable[[], int]] = process.original(_thread, "get_ident")
 
 
 @contextmanager
@@ -51,7 +57,7 @@ def called_here() -> Iterator[None]:
 
     If a calling thread is already recorded, it is kept.
     """
-    before = caller.set(caller.get() or threading.current_thread())
+    before = caller.set(current_caller() if caller.get() is None else caller.get())
     try:
         yield
     finally:
@@ -92,11 +98,15 @@ class _Link:
     def __init__(self, client: AsyncioClient) -> None:
         self._client = client
         self._closed = False
-        self._restart_in_child()
+        self._reset()
         process.restart_after_fork(self)
 
     def _restart_in_child(self) -> None:
-        self._lock = threading.RLock()  # A finalizer or signal handler can re-enter on the same thread.
+        process.retain(self._in_flight)
+        self._reset()
+
+    def _reset(self) -> None:
+        self._lock = _thread.RLock()  # A finalizer or signal handler can re-enter on the same thread.
         self._thread: LoopThread | None = None
         self._in_flight: set[Call[Any]] = set()
         """The short calls that have not ended, and the interrupted calls that have not been cancelled yet."""
@@ -106,7 +116,7 @@ class _Link:
         call, thread = Call(coroutine, self._finish), None
         try:
             process.check_fork()  # This comes first, because a fork may have left the lock held.
-            if is_short:
+            if is_short and not uses_gevent():
                 call.is_alone = not self._in_flight
                 self._in_flight.add(call)
                 if call.is_alone and (calls := self._client._caller.direct).has_loans and self._may_block():
@@ -220,17 +230,16 @@ class Call(Generic[Result]):
         self.direct: DirectCall | None = None
         self._on_end = on_end
         self._coroutine = coroutine
-        self._caller = threading.current_thread()
+        self._caller = current_caller()
         self._task: asyncio.Task[Result] | None = None
-        self._running = threading.Lock()  # Held until the call ends. A Future would be much slower.
-        self._running.acquire()
+        self._wait, self._wake = new_signal()
 
     def wait(self) -> None:
         """Block the calling thread until the call's coroutine has ended on the background event loop.
 
         Call this only once.
         """
-        self._running.acquire()
+        self._wait()
 
     def result(self) -> Result:
         """Return the coroutine's result or raise its exception. Call this only once, after it has ended."""
@@ -265,7 +274,7 @@ class Call(Generic[Result]):
         try:
             self._on_end(self)
         finally:
-            self._running.release()
+            self._wake()
 
 
 class LoopThread:
@@ -273,11 +282,12 @@ class LoopThread:
 
     def __init__(self) -> None:
         self.portals: set[_Link] = set()
-        self._loop = asyncio.SelectorEventLoop()  # Other kinds of loop cannot lend their sockets.
+        selector = process.original(selectors, "DefaultSelector")()
+        self._loop = asyncio.SelectorEventLoop(selector)  # Other kinds of loop cannot lend their sockets.
         self._stop = asyncio.Event()
-        self._thread = threading.Thread(target=self._main, name=THREAD_NAME, daemon=True)
+        self._id: int | None = None
         try:
-            self._thread.start()
+            self._join = process.start_thread(self._main, THREAD_NAME)
         except RuntimeError:  # There are too many threads, or the interpreter is exiting.
             self._loop.close()
             raise
@@ -285,7 +295,7 @@ class LoopThread:
     @property
     def current(self) -> bool:
         """Whether the calling code is running on the background event loop thread."""
-        return threading.get_ident() == self._thread.ident
+        return _thread_id() == self._id
 
     def submit(self, call: Call[Any]) -> None:
         """Schedule a call on the background event loop. This is safe from any thread, finalizer or signal handler."""
@@ -312,9 +322,10 @@ class LoopThread:
     def join(self) -> None:
         """Wait for the background event loop thread to end, if the last client that used it has closed."""
         if not self.portals:
-            self._thread.join()
+            self._join()
 
     def _main(self) -> None:
+        self._id = _thread_id()
         with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
             runner.run(self._serve())
 
@@ -332,7 +343,7 @@ class LoopThread:
         timer.cancel()
 
 
-_lock = threading.RLock()  # A finalizer or signal handler can re-enter on the same thread.
+_lock = _thread.RLock()  # A finalizer or signal handler can re-enter on the same thread.
 _is_exiting = False
 _shared: LoopThread | None = None
 
@@ -365,7 +376,7 @@ class _SharedState:
     def _restart_in_child(self) -> None:
         global _lock, _shared
         process.retain(_shared)
-        _lock, _shared = threading.RLock(), None
+        _lock, _shared = _thread.RLock(), None
 
 
 _shared_state: Final = _SharedState()

@@ -3,15 +3,23 @@
 1. The child loses the parent's connections. Nothing that it does can reach them, and it does not keep them open.
 2. Each object that has registered with `restart_after_fork` starts again in the child, as if it had made no call.
 3. The parent's state stays referenced in the child, because its finalizers would run code of the parent's event loop.
+
+This module also provides the threads and sockets of the operating system in a process where gevent has replaced them.
 """
 
 from __future__ import annotations
 
+import _thread
+import atexit
 import os
 import socket
 import sys
+import threading
 import weakref
-from typing import Final, Protocol
+from collections.abc import Callable
+from contextlib import suppress
+from types import ModuleType
+from typing import Any, Final, Protocol
 
 
 class Restartable(Protocol):
@@ -55,6 +63,45 @@ def check_threads() -> None:
             "eventlet has replaced the threads of this process, which the client does not support: use gevent or real "
             "threads instead (`gunicorn --worker-class gevent`, `celery worker --pool threads`)"
         )
+
+
+def original(module: ModuleType, name: str) -> Any:
+    """Return a member of the standard library as it was before gevent replaced it."""
+    monkey = sys.modules.get("gevent.monkey")
+    return getattr(module, name) if monkey is None else monkey.get_original(module.__name__, name)
+
+
+def start_thread(function: Callable[[], object], name: str) -> Callable[[], object]:
+    """Run a function on a new daemon thread of the operating system. Return a function that waits for its end."""
+    if (start := original(_thread, "start_new_thread")) is _thread.start_new_thread:
+        thread = threading.Thread(target=function, name=name, daemon=True)
+        thread.start()
+        return thread.join
+    running = original(_thread, "allocate_lock")()
+
+    def run() -> None:
+        try:
+            function()
+        finally:
+            running.release()
+
+    def join() -> None:
+        with running:
+            pass
+
+    running.acquire()
+    start(run, ())
+    return join
+
+
+@atexit.register
+def _leak_inherited() -> None:
+    """Keep the parent's objects referenced even while the interpreter clears its modules."""
+    if _inherited:
+        with suppress(ImportError, AttributeError):
+            import ctypes
+
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object(_inherited))
 
 
 def _after_fork_in_child() -> None:

@@ -289,25 +289,22 @@ needs_fork = pytest.mark.skipif(not hasattr(os, "fork"), reason="there is no for
 
 
 @needs_fork
-def test_a_process_forked_after_the_first_call_says_so_and_its_parent_goes_on() -> None:
-    lost = "gRPC cannot work in a process forked after the first call; fork earlier, or use the spawn start method"
+def test_a_process_forked_after_the_first_call_works_and_a_closed_client_stays_closed() -> None:
     program = """
 import warnings
-warnings.simplefilter("ignore", DeprecationWarning)  # from 3.12 on for a fork beside threads, and rightly so
+warnings.simplefilter("ignore", DeprecationWarning)  # Python 3.12 warns about a fork in a process with threads.
 attempt(client)
-unused = Client("a1:1", _transport=cluster)
 def work():
     attempt(client)
-    attempt(unused)
-    attempt(Client("a1:1", _transport=cluster))
     child_of(lambda: attempt(client))
     client.close()
 child_of(work)
 attempt(client)
 client.close()
-child_of(lambda: attempt(unused))
+child_of(lambda: attempt(client))
 """
-    assert printed(SETTING + program) == ["2", lost, lost, lost, lost, "3", lost]
+    # Each process has its own copy of the fake cluster.
+    assert printed(SETTING + program) == ["2", "3", "4", "3", "close() was called on this client"]
 
 
 @needs_fork

@@ -204,20 +204,20 @@ print("done")
 
 
 @needs_fork
-def test_a_forked_process_gets_errors_instead_of_a_stale_cache_or_a_silent_watch() -> None:
+def test_a_forked_process_gets_errors_instead_of_a_silent_watch_or_subscription() -> None:
     program = """
 import warnings
 from ostraka import ClientClosed
 warnings.simplefilter("ignore", DeprecationWarning)
-watch, cache = client.watch("key"), client.cache("key")
+watch, subscription = client.watch("key"), client.on_change("key")(lambda event: None)
 def work():
-    for call in (watch.poll, cache.snapshot):
+    for call in (watch.poll, subscription.wait):
         try:
             call()
         except ClientClosed:
             print("closed", flush=True)
     watch.close()
-    cache.close()
+    subscription.close()
 child_of(work)
 client.put("key", "value")
 print(next(watch).value)

@@ -30,8 +30,8 @@ from ostraka.cli.process.tree import ProcessTree, read_proc
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
-_ADDED_VARIABLES = {b"GRPC_VERBOSITY": b"NONE", b"GRPC_ENABLE_FORK_SUPPORT": b"0"}
-"""The environment variables that the `ostraka` command and the SDK set in their own process by default."""
+_ADDED_VARIABLES = {b"GRPC_VERBOSITY": b"NONE"}
+"""The environment variables that the `ostraka` command sets in its own process by default."""
 
 
 def is_available() -> bool:

@@ -1,0 +1,79 @@
+"""Identifies the callers of the synchronous client and lets them wait, whether they are threads or gevent's greenlets.
+
+1. The event loop always runs on a thread of the operating system. As a greenlet, it would not renew leases while
+   another greenlet computes, it would continue after a fork, and asyncio would consider it running in every greenlet.
+2. A greenlet waits in its hub, which the loop wakes with a thread-safe callback. If the process forks meanwhile, the
+   child's copy of that greenlet is not woken, just as the child has no copy of a waiting thread.
+3. gevent can be activated at any time, so nothing here is decided at import.
+"""
+
+from __future__ import annotations
+
+import _thread
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+from ostraka.transport import process
+
+_new_lock: Final[Callable[[], _thread.LockType]] = process.original(_thread, "allocate_lock")
+
+_main_hub: Any = None
+"""The hub of the main thread, once one of its greenlets has made a call."""
+
+
+def uses_gevent() -> bool:
+    """Return whether gevent has patched the standard library."""
+    return (monkey := sys.modules.get("gevent.monkey")) is not None and bool(monkey.is_anything_patched())
+
+
+def current_caller() -> object:
+    """Return the greenlet or thread that is running. A thread's main greenlet counts as that thread."""
+    if uses_gevent() and (greenlet := sys.modules["gevent"].getcurrent()).parent is not None:
+        return greenlet
+    return threading.current_thread()
+
+
+def is_alive(caller: object) -> bool:
+    """Return False if a result of `current_caller` has ended."""
+    return caller.is_alive() if hasattr(caller, "is_alive") else not getattr(caller, "dead", False)
+
+
+def spawn(function: Callable[[], object], name: str) -> None:
+    """Run a function of the application in a new thread, or in a new greenlet if the application uses greenlets."""
+    if _main_hub is not None and _main_hub.loop is not None:
+        _main_hub.loop.run_callback_threadsafe(sys.modules["gevent"].spawn, function)
+    else:
+        process.start_thread(function, name)
+
+
+def new_signal() -> tuple[Callable[[], object], Callable[[], object]]:
+    """Return a function that waits, and a function with which any thread ends that wait. Call each only once."""
+    if uses_gevent() and (hub := sys.modules["gevent"].get_hub()) is not sys.modules["gevent"].getcurrent():
+        signal = _GreenletSignal(hub)  # The hub itself, which runs signal handlers, can wait only by blocking.
+        return signal.wait, signal.send
+    lock = _new_lock()  # A Future would be much slower.
+    lock.acquire()
+    return lock.acquire, lock.release
+
+
+class _GreenletSignal:
+    """Suspends one greenlet until another thread resumes it."""
+
+    def __init__(self, hub: Any) -> None:
+        global _main_hub
+        if hub.main_hub:
+            _main_hub = hub
+        self._loop = hub.loop
+        self._waiter = sys.modules["gevent.hub"].Waiter(hub)
+
+    def wait(self) -> None:
+        with self._loop.async_() as watcher:
+            watcher.start(lambda: None)  # A hub without an active watcher would raise LoopExit.
+            self._waiter.get()
+
+    def send(self) -> None:
+        with suppress(ValueError):  # The greenlet was killed, and its hub has been destroyed.
+            self._loop.run_callback_threadsafe(self._waiter.switch, None)
