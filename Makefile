@@ -85,7 +85,7 @@ mutants: $(DEV) ## Check that the simulator finds seeded bugs, or that the tests
 	$(BIN)/python -m $(if $(SAMPLE),tests.mutation --sample $(SAMPLE) $(if $(SEED),--seed $(SEED)),tests.simulation.mutants --publish)
 
 bench: $(RUN) ## Benchmark a temporary cluster; LOAD=--help lists the options, and PEERS=etcd compares it with etcd
-	$(BIN)/python -m $(if $(PEERS),bench.peers,bench.load $(LOAD))
+	$(BIN)/python -m $(if $(PEERS),bench.python_clients,bench.load) $(LOAD)
 
 report: $(DEV) ## Run the benchmarks (about an hour) and update the figures in docs/; select with PARTS="cost tls"
 	$(BIN)/python -m scripts.report $(PARTS)

@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import urllib.request
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -17,6 +18,7 @@ from time import perf_counter
 
 from bench.figures import Figures
 from bench.trial import Trial
+from ostraka import Client
 
 ROOT = Path(__file__).parent.parent
 NODES = 3
@@ -89,6 +91,22 @@ class Cluster:
         """The process ID of each node of an Ostraka cluster, in the order of `endpoints`."""
         return [node["pid"] for node in json.loads((self.data / "cluster.json").read_text())["nodes"]]
 
+    def leader(self) -> str:
+        """Return the endpoint of the current leader. For Ostraka, that is the leader of the first shard."""
+        if self.system.name == "etcd":
+            (leader,) = filter(_is_etcd_leader, self.endpoints.split(","))
+            return leader
+        with Client(self.endpoints.split(",")) as client:
+            return client.shards().shards[0].leader_address
+
+    def python_environment(self) -> dict[str, str]:
+        """Return the environment of a process that imports this system's Python clients. Installs etcd's if needed."""
+        environment = dict(os.environ)
+        if self.system.name == "etcd":
+            prepare = [str(ROOT / "bench" / "etcd" / "prepare-python"), sys.executable]
+            environment["PYTHONPATH"] = subprocess.check_output(prepare, text=True).strip()
+        return environment
+
     def load_command(self, *options: str) -> list[str]:
         """Return the command line of a load generator for this cluster."""
         return [*self.system.load, f"--endpoints={self.endpoints}", *options]
@@ -139,6 +157,11 @@ def temporary(system: System | None = None, parent: Path | None = None) -> Itera
         running(system or ostraka(), Path(directory)) as cluster,
     ):
         yield cluster
+
+
+def _is_etcd_leader(endpoint: str) -> bool:
+    with urllib.request.urlopen(f"http://{endpoint}/metrics", timeout=10) as page:
+        return b"\netcd_server_is_leader 1\n" in page.read()
 
 
 def _wait_until_ready(cluster: Cluster, process: subprocess.Popen[bytes], log_path: Path) -> None:

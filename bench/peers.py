@@ -1,6 +1,6 @@
 """Compares etcd's Go client, Ostraka called in the same way, and Ostraka's SDK, with 1 and with 100 callers.
 
-    make bench PEERS=etcd
+    python -m bench.peers
 
 Each system has three nodes and syncs every write to the same disk. The load has up to 10,000 keys with 128-byte values.
 The systems alternate under each load, so that other activity on the machine affects all alike. The table shows the

@@ -25,7 +25,7 @@ from ostraka.aio import Client
 from ostraka.clock import BootClock
 from ostraka.errors import OstrakaError
 
-_SPAWN = multiprocessing.get_context("spawn")  # gRPC does not work after a fork.
+_SPAWN = multiprocessing.get_context("spawn")
 
 
 class LoadFailed(Exception):

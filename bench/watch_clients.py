@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import queue
 import sys
 import threading
@@ -48,7 +49,7 @@ def _ostraka(module: str, *, is_async: bool) -> Library:
     )
 
 
-def _host_and_port(endpoint: str) -> tuple[str, int]:
+def host_and_port(endpoint: str) -> tuple[str, int]:
     host, _, port = endpoint.rpartition(":")
     return host, int(port)
 
@@ -57,12 +58,12 @@ LIBRARIES = {
     "ostraka.aio": _ostraka("ostraka.aio", is_async=True),
     "ostraka": _ostraka("ostraka", is_async=False),
     "aetcd": Library(
-        lambda endpoint: import_module("aetcd").Client(*_host_and_port(endpoint)),
+        lambda endpoint: import_module("aetcd").Client(*host_and_port(endpoint)),
         lambda client, prefix: client.watch_prefix(prefix),
         is_async=True,
     ),
     "etcd3": Library(
-        lambda endpoint: import_module("etcd3").client(*_host_and_port(endpoint)),
+        lambda endpoint: import_module("etcd3").client(*host_and_port(endpoint)),
         lambda client, prefix: client.watch_prefix(prefix)[0],
         is_async=False,
     ),
@@ -176,9 +177,13 @@ def _total(counters: Iterable[_Counter]) -> int:
 
 
 def _report(result: object) -> None:
-    """Print the result, and block until the process is killed, so that no library has to be shut down."""
+    """Print the result, and exit when standard input ends, without shutting down any library.
+
+    A normal exit would close the event loop while watches are still open, and the libraries would print tracebacks.
+    """
     print(json.dumps(result), flush=True)
     sys.stdin.read()
+    os._exit(0)
 
 
 def main() -> None:

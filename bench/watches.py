@@ -10,14 +10,12 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
-import os
 import random
 import statistics
 import subprocess
 import sys
 import tempfile
 import threading
-import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -52,14 +50,8 @@ class Side:
 
     def leader_and_follower(self) -> tuple[str, str]:
         """Return the endpoints of the current leader and of one follower."""
-        endpoints = self.cluster.endpoints.split(",")
-        if self.cluster.system.name == "etcd":
-            (leader,) = filter(_is_etcd_leader, endpoints)
-        else:
-            with ostraka.Client(endpoints) as client:
-                leader = client.shards().shards[0].leader_address
-        endpoints.remove(leader)
-        return leader, endpoints[0]
+        leader = self.cluster.leader()
+        return leader, next(endpoint for endpoint in self.cluster.endpoints.split(",") if endpoint != leader)
 
     def latencies_ms(self, *, on_follower: bool, puts: int) -> list[float]:
         """Return the time from each put to its event."""
@@ -80,7 +72,7 @@ class Side:
         with subprocess.Popen(
             command,
             cwd=clusters.ROOT,
-            env=self._environment(),
+            env=self.cluster.python_environment(),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -91,15 +83,6 @@ class Side:
                 yield process
             finally:
                 process.kill()
-
-    def _environment(self) -> dict[str, str]:
-        environment = dict(os.environ)
-        if self.cluster.system.name == "etcd":
-            prepare = [str(clusters.ROOT / "bench" / "etcd" / "prepare-python"), sys.executable]
-            environment["PYTHONPATH"] = subprocess.check_output(prepare, text=True).strip()
-        if self.library == "etcd3":  # Its generated code is too old for protobuf's native implementation.
-            environment["PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION"] = "python"
-        return environment
 
 
 def _result(process: subprocess.Popen[str]) -> Any:
@@ -113,11 +96,6 @@ def _result(process: subprocess.Popen[str]) -> Any:
         timer.cancel()
     assert line, f"{process.args!r} failed, or had no result within {MEASUREMENT_SECONDS_MAX} s"
     return json.loads(line)
-
-
-def _is_etcd_leader(endpoint: str) -> bool:
-    with urllib.request.urlopen(f"http://{endpoint}/metrics", timeout=10) as page:
-        return b"\netcd_server_is_leader 1\n" in page.read()
 
 
 def compare(options: argparse.Namespace) -> Figures:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bench import python_clients
 from scripts.results import Measurements, Results, Row
 
 OPERATIONS = ("put", "get")
@@ -37,7 +38,23 @@ def _by_value_size(*names: str) -> list[Row]:
     return [("overload", f"{size:,}", *_cells(f"{size} bytes, ", *names)) for size in (128, 65_536, 1_000_000)]
 
 
+def _python_clients(title: str, figure: str, note: str = "") -> Measurements:
+    """Return a table of one figure, with a row for each kind of program and a column for each operation."""
+    operations = python_clients.OPERATIONS
+    return Measurements(
+        (title, *(f"{label}:" for label in operations.values())),
+        [
+            ("python-clients", shape.label, *(f"{{{shape.name}, {operation}, {figure}}}" for operation in operations))
+            for shape in python_clients.SHAPES
+        ],
+        note,
+    )
+
+
 TABLES = {
+    "python-ratios": _python_clients("Ostraka's throughput divided by etcd's", "ratio:.2f", "Versions: {versions}."),
+    "python-rates": _python_clients("Calls/s, Ostraka / etcd", "calls/s"),
+    "python-cpu": _python_clients("Client CPU time per call (µs), Ostraka / etcd", "client us"),
     "etcd": Measurements(
         ("Load", "Ostraka, requests/s:", "p99 (ms):", "etcd, requests/s:", "p99 (ms):", "Ratio (range):"),
         [_etcd(operation, callers) for operation in OPERATIONS for callers in CALLERS],
@@ -236,13 +253,19 @@ def headlines(results: Results) -> str:
             ("etcd-put-500", "Puts/s", "{ostraka/s}", "{etcd/s}"),
         ],
     )
+    python = _python_clients(
+        "Ostraka's throughput divided by etcd's",
+        "ratio:.2f",
+        "Both systems are called from Python: Ostraka through its SDK, and etcd 3.4 through python-etcd3 or aetcd.",
+    )
     unary, killed = results["single-calls"], results["kill-leader"]
     cells = (unary.fill(f"{{{operation}, 100 callers, requests/s[1]}}") for operation in ("get", "put"))
     gets, puts = (float(cell.partition("(")[2].rstrip(")")) for cell in cells)
     comparison = (
-        "This compares a batching client with an unbatched one: Ostraka's SDK combines concurrent calls into one "
-        "message, while etcd's client sends one RPC per call. With one RPC per call and 100 callers, Ostraka reaches "
+        "With many callers in one process, Ostraka's SDK combines concurrent calls into one message, while etcd's "
+        "clients send one RPC per call. With one RPC per call and 100 callers, Ostraka reaches "
         f"{gets:.0%} of etcd's get rate and {puts:.0%} of its put rate ({unary.date})."
     )
     pause = "When the leader was killed {rounds} times under load, writes paused for at most {longest gap s} s"
-    return f"{throughput.render(results)}\n\n{comparison}\n\n{killed.fill(pause)} ({killed.date})."
+    failover = f"{killed.fill(pause)} ({killed.date})."
+    return "\n\n".join((python.render(results), throughput.render(results), comparison, failover))

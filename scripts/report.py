@@ -23,6 +23,7 @@ RESULTS = ROOT / "bench" / "results"
 _SHOWN = {row[0] for measurements in TABLES.values() for row in measurements.rows}
 
 PARTS = (
+    Part("python-clients", "bench.python_clients --json", "Compares the SDK with etcd's Python clients."),
     *(
         Part(
             f"etcd-{operation}-{callers}",

@@ -53,12 +53,17 @@ class Measurements:
 
     head: Sequence[str]
     rows: Sequence[Row]
+    note: str = ""
+    """The template of a paragraph below the table. It is filled with the figures of the first row's part."""
 
     def render(self, results: Results) -> str:
-        """Return the table and its provenance in Markdown."""
+        """Return the table and its provenance in Markdown, or the command to run if a part has no result yet."""
+        if missing := dict.fromkeys(name for name, *_ in self.rows if name not in results):
+            return f"Run `python -m scripts.report {' '.join(missing)}` to measure these figures."
         rows = [map(results[name].fill, templates) for name, *templates in self.rows]
         used = {name: results[name] for name, *_ in self.rows}
-        return f"{table(self.head, rows)}\n\n{_provenance(used.values())}"
+        note = results[self.rows[0][0]].fill(self.note)
+        return "\n\n".join(filter(None, (table(self.head, rows), note, _provenance(used.values()))))
 
 
 class _FigureFormatter(Formatter):

@@ -32,5 +32,11 @@ def test_a_missing_figure_is_an_error(tmp_path: Path) -> None:
         Measurements(("Rate",), [("a", "{rate}")]).render(_stored(tmp_path, a={"ms": 1}))
 
 
+def test_a_table_without_a_result_names_the_command_that_measures_it(tmp_path: Path) -> None:
+    measurements = Measurements(("Rate",), [("a", "{rate}"), ("b", "{rate}"), ("b", "{ms}")])
+    text = measurements.render(_stored(tmp_path, a={"rate": 1}))
+    assert text == "Run `python -m scripts.report b` to measure these figures."
+
+
 def test_exactly_the_benchmarks_have_stored_results() -> None:
     assert sorted(Result.read_all(report.RESULTS)) == sorted(part.name for part in report.PARTS)
