@@ -31,7 +31,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar, cast
 
 from ostraka._calls.caller import Caller
 from ostraka._calls.direct import DirectCall
-from ostraka._sync.waiting import current_caller, new_signal, uses_gevent
+from ostraka._sync.waiting import current_caller, new_lock, new_signal, uses_gevent
 from ostraka.clock import BootClock
 from ostraka.errors import ClientClosed, OutcomeUnknown
 from ostraka.transport import process
@@ -114,25 +114,28 @@ class _Link:
     def run(self, coroutine: Coroutine[Any, Any, Result], *, is_short: bool = False) -> Result:
         """Run a coroutine, wait for it, and return its result or raise its exception."""
         call, thread = Call(coroutine, self._finish), None
-        try:
-            process.check_fork()  # This comes first, because a fork may have left the lock held.
-            if is_short and not uses_gevent():
-                call.is_alone = not self._in_flight
-                self._in_flight.add(call)
-                if call.is_alone and (calls := self._client._caller.direct).has_loans and self._may_block():
-                    call.direct = DirectCall(calls)
-                    try:
-                        calls.step(call.direct, coroutine)
-                    except StopIteration as done:
-                        self._in_flight.discard(call)
-                        return cast(Result, done.value)
-            with self._lock:  # Nothing may be submitted after the close.
-                thread = self._entered(call)
-                thread.submit(call)
-            call.wait()
-        except BaseException:
-            self._withdraw(call, is_submitted=thread is not None)
-            raise
+        with call.attended:
+            try:
+                process.check_fork()  # This comes first, because a fork may have left the lock held.
+                if self._in_flight:
+                    self._withdraw_unattended()
+                if is_short and not uses_gevent():
+                    call.is_alone = not self._in_flight
+                    self._in_flight.add(call)
+                    if call.is_alone and (calls := self._client._caller.direct).has_loans and self._may_block():
+                        call.direct = DirectCall(calls)
+                        try:
+                            calls.step(call.direct, coroutine)
+                        except StopIteration as done:
+                            self._in_flight.discard(call)
+                            return cast(Result, done.value)
+                with self._lock:  # Nothing may be submitted after the close.
+                    thread = self._entered(call)
+                    thread.submit(call)
+                call.wait()
+            except BaseException:
+                self._withdraw(call, is_submitted=thread is not None)
+                raise
         return call.result()
 
     def _may_block(self) -> bool:
@@ -146,6 +149,15 @@ class _Link:
             self._thread.withdraw(call)
         else:
             self._in_flight.discard(call)
+
+    def _withdraw_unattended(self) -> None:
+        """Withdraw the calls whose cleanup was itself interrupted."""
+        for call in tuple(self._in_flight):
+            if not call.attended.locked() and call in self._in_flight:
+                if self._thread is None:
+                    self._in_flight.discard(call)
+                else:
+                    self._thread.withdraw(call)
 
     def _finish(self, call: Call[Any]) -> None:
         """Record that a call has ended. This runs on the background event loop, possibly more than once."""
@@ -228,6 +240,9 @@ class Call(Generic[Result]):
         self.is_alone = False
         """Whether the call is short, and began while no other short call was in flight."""
         self.direct: DirectCall | None = None
+        self.attended = new_lock()
+        """Held while the caller is in `run`. Unlike cleanup code, a `with` block releases it despite any interrupt."""
+        self._is_cancelled = False
         self._on_end = on_end
         self._coroutine = coroutine
         self._caller = current_caller()
@@ -261,8 +276,11 @@ class Call(Generic[Result]):
         """Cancel the call's coroutine, even if it has not started. This method runs on the background event loop."""
         if self._task is None:
             self.discard()
-        if self._task is None or not self._task.cancel():
+        if self._task is None or self._task.done():
             self._on_end(self)
+        elif not self._is_cancelled:
+            self._is_cancelled = True
+            self._task.cancel()
 
     def discard(self) -> None:
         """Close the coroutine of a call that the event loop has not started."""

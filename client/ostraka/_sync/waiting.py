@@ -18,7 +18,8 @@ from typing import Any, Final
 
 from ostraka.transport import process
 
-_new_lock: Final[Callable[[], _thread.LockType]] = process.original(_thread, "allocate_lock")
+new_lock: Final[Callable[[], _thread.LockType]] = process.original(_thread, "allocate_lock")
+"""Creates a lock of the operating system, which gevent does not replace."""
 
 _main_hub: Any = None
 """The hub of the main thread, once one of its greenlets has made a call."""
@@ -54,7 +55,7 @@ def new_signal() -> tuple[Callable[[], object], Callable[[], object]]:
     if uses_gevent() and (hub := sys.modules["gevent"].get_hub()) is not sys.modules["gevent"].getcurrent():
         signal = _GreenletSignal(hub)  # The hub itself, which runs signal handlers, can wait only by blocking.
         return signal.wait, signal.send
-    lock = _new_lock()  # A Future would be much slower.
+    lock = new_lock()  # A Future would be much slower.
     lock.acquire()
     return lock.acquire, lock.release
 
