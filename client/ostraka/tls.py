@@ -3,8 +3,9 @@
 1. An object built from files is rebuilt when one of the files changes. The new object applies to new connections.
 2. If the files are unreadable or do not match, the previous object stays in use. This is necessary because a
    certificate and its key are two files, which cannot be replaced atomically.
-3. gRPC's TLS library accepts less than OpenSSL, and does not say why a handshake failed. Key types that it cannot use
-   are therefore rejected when the files are read, and it is never given an expired CA next to a valid one of that name.
+3. Clients use OpenSSL. A node's client port uses grpcio's TLS library, which accepts less and does not say why a
+   handshake failed. Key types that it cannot use are therefore rejected when the files are read, and it is never given
+   an expired CA next to a valid one of that name.
 """
 
 from __future__ import annotations
@@ -171,7 +172,7 @@ def client_contexts(tls: Tls) -> MadeOfFiles[ssl.SSLContext]:
         tls.load_into(context)
         for ca in certificates(default_cas(defaults)) if defaults else ():
             with suppress(ssl.SSLError):  # One malformed CA of the system must not disable the others.
-                context.load_verify_locations(cadata=ca.pem.decode())
+                context.load_verify_locations(cadata=ca.pem.decode("ascii", "ignore"))
         return context
 
     return MadeOfFiles([*tls.files, *defaults], make)

@@ -56,7 +56,7 @@ class Failures:
         cause = failed.error
         if cause.detail.reason != DEADLINE:
             kind = from_wire(cause, write=False, origin=address)
-            if isinstance(kind, DeadlineExceeded):  # gRPC ended a unary call.
+            if isinstance(kind, DeadlineExceeded):  # A unary call has timed out.
                 return
             self._last_was_connection_lost = isinstance(kind, ConnectionLost)
         elif isinstance(failed, TimeoutWithoutLeader):
@@ -113,7 +113,7 @@ def no_node(reasons: dict[str, str]) -> str:
 
 
 def root_cause(message: str) -> str:
-    """Extract the end of a gRPC message such as "failed to connect; last error: ...: Connection refused (111)"."""
+    """Extract the end of a transport's message such as "failed to connect: Connection refused"."""
     return message.rpartition(": ")[2] or "no reason given"
 
 

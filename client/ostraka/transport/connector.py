@@ -151,7 +151,10 @@ async def _look_up(address: str) -> list[_Target] | Exception:
         with suppress(RuntimeError):  # The loop has been closed.
             loop.call_soon_threadsafe(lambda: None if result.done() else result.set_result(found))
 
-    threading.Thread(target=look_up, name="ostraka-name-lookup", daemon=True).start()
+    try:
+        threading.Thread(target=look_up, name="ostraka-name-lookup", daemon=True).start()
+    except RuntimeError:  # The process has reached its limit of threads, or is exiting and still has to release locks.
+        look_up()
     return await result
 
 

@@ -77,6 +77,7 @@ class GrpcTransport:
         self._connector = Connector(self._clock, tls)
         self._current: dict[str, _Current] = {}
         self._open: set[Link] = set()
+        self._times_closed = 0
         process.restart_after_fork(self)
 
     def _restart_in_child(self) -> None:
@@ -96,6 +97,7 @@ class GrpcTransport:
     async def close(self) -> None:
         attempts, links = [each.link for each in self._current.values()], list(self._open)
         self._current.clear()
+        self._times_closed += 1
         for attempt in attempts:
             attempt.cancel()
         for link in links:
@@ -132,6 +134,7 @@ class GrpcTransport:
 
     async def _start(self, address: str, method: str, deadline: float | None) -> tuple[Link, Rpc]:
         """Start a call on the node's current connection, or on a new one. Raises TransportError."""
+        times_closed = self._times_closed
         for _ in range(CONNECTIONS_TRIED_MAX):
             current = self._connection_to(address)
             if not current.link.done():
@@ -141,10 +144,11 @@ class GrpcTransport:
             if isinstance(failure := current.link.exception(), TransportError):
                 raise TransportError(_copy(failure.error))
             link = current.link.result()
-            if (
-                rpc := await link.start(method, None if deadline is None else deadline - self._clock.now())
-            ) is not None:
+            rpc = await link.start(method, None if deadline is None else deadline - self._clock.now())
+            if rpc is not None:
                 return link, rpc
+            if self._times_closed != times_closed:
+                raise TransportError(to_wire(Status.UNAVAILABLE, _CLOSED))
             self._forget(address, current.link)
         raise TransportError(to_wire(Status.UNAVAILABLE, "the node accepts connections, but no calls"))
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import base64
 import math
+import os
 import ssl
 import struct
 from collections import deque
@@ -39,6 +40,8 @@ STREAM_ID_MAX: Final = 2**31 - 1
 
 _PREFIX: Final = struct.Struct(">BI")
 """The start of each gRPC message: whether it is compressed, and its length."""
+_SETTINGS: Final = b"\x04"
+"""The type of the frame with which every HTTP/2 server begins. It is the fourth byte of the frame."""
 _STATUS_OF_HTTP: Final = {b"400": 13, b"401": 16, b"403": 7, b"404": 12, b"429": 14, b"502": 14, b"503": 14, b"504": 14}
 """The gRPC status that stands for a proxy's HTTP status, as the gRPC specification defines it."""
 
@@ -46,7 +49,7 @@ _STATUS_OF_HTTP: Final = {b"400": 13, b"401": 16, b"403": 7, b"404": 12, b"429":
 class Rpc:
     """The state of one gRPC call."""
 
-    __slots__ = ("ends_after_unsent", "id", "inbox", "partial", "status", "unacknowledged", "unsent")
+    __slots__ = ("ends_after_unsent", "has_response", "id", "inbox", "partial", "status", "unacknowledged", "unsent")
 
     def __init__(self, stream: int) -> None:
         self.id = stream
@@ -57,6 +60,7 @@ class Rpc:
         self.unsent: bytes | memoryview = b""
         """The data that waits for the flow-control window."""
         self.ends_after_unsent = False
+        self.has_response = False
         self.partial = bytearray()
         self.unacknowledged = 0
 
@@ -113,6 +117,9 @@ class Http2:
         self.is_draining = False
         """Whether the server accepts no further calls on this connection."""
         self.failure: Exception | None = None
+        self.reads = 0
+        """The number of times that bytes have arrived."""
+        self._greeting = b""
         self._tls = tls
         self._headers = (
             (b":authority", authority.encode()),
@@ -121,7 +128,13 @@ class Http2:
             (b"user-agent", b"ostraka-python"),
         )
         self._unacknowledged = 0
-        self._h2 = _H2Connection(H2Configuration(validate_outbound_headers=False, normalize_outbound_headers=False))
+        configuration = H2Configuration(
+            validate_outbound_headers=False,
+            normalize_outbound_headers=False,
+            validate_inbound_headers=False,  # An error message that ends with a space would break the connection.
+            normalize_inbound_headers=False,
+        )
+        self._h2 = _H2Connection(configuration)
         settings = {
             SettingCodes.ENABLE_PUSH: 0,
             SettingCodes.INITIAL_WINDOW_SIZE: WINDOW_BYTES,
@@ -201,10 +214,14 @@ class Http2:
             self.fail(EOFError("the node closed the connection"))
         if self.failure is not None:
             return
+        self.reads += 1
         try:
             plain = bytes(data) if self._tls is None else self._tls.decrypt(data)
-            if not self.is_ready and plain.startswith(b"HTTP/"):
-                return self.fail(ConnectionError("the server speaks HTTP/1, so this is not a node's client address"))
+            if not self.is_ready:
+                self._greeting = (self._greeting + plain)[:4]
+                if self._greeting[3:] not in (b"", _SETTINGS):
+                    what = "speaks HTTP/1" if self._greeting == b"HTTP" else "does not speak HTTP/2"
+                    return self.fail(ConnectionError(f"the server {what}, so this is not a node's client address"))
             for event in self._h2.receive_data(plain):
                 self._handle(event)
         except ssl.SSLError as error:
@@ -223,17 +240,20 @@ class Http2:
         elif isinstance(event, events.ConnectionTerminated):
             self.is_draining = True
             for each in [each for each in self.rpcs.values() if each.id > (event.last_stream_id or 0)]:
-                self.end(each, _refused())
+                why = "the node is closing the connection"
+                self.end(each, to_wire(Status.UNAVAILABLE, why, surely_not_done=not each.has_response))
         elif rpc is None:
             return
         elif isinstance(event, events.ResponseReceived | events.TrailersReceived):
+            rpc.has_response = True
             if (status := status_of(event.headers)) is not None:
                 self.end(rpc, status)
         elif isinstance(event, events.StreamEnded):
             self.end(rpc, to_wire(Status.UNAVAILABLE, "the node ended the stream without a status"))
         elif isinstance(event, events.StreamReset):
-            reset = to_wire(Status.UNAVAILABLE, f"the node reset the stream (HTTP/2 error {int(event.error_code)})")
-            self.end(rpc, _refused() if event.error_code == ErrorCodes.REFUSED_STREAM else reset)
+            # REFUSED_STREAM does not prove that the call had no effect, because grpcio also uses it for UNAVAILABLE.
+            why = f"the node reset the stream (HTTP/2 error {int(event.error_code)})"
+            self.end(rpc, to_wire(Status.UNAVAILABLE, why))
 
     def _receive_data(self, rpc: Rpc | None, data: bytes, counted: int) -> None:
         """Divide the data of a call into messages. `counted` is its size for flow control, including any padding."""
@@ -273,6 +293,8 @@ class Http2:
 
 def describe(cause: Exception) -> str:
     """Describe why a connection has failed."""
+    if isinstance(cause, OSError) and cause.errno and str(cause.strerror).startswith("Connect call failed"):
+        return os.strerror(cause.errno)  # asyncio has replaced the system's description with the address.
     return getattr(cause, "strerror", None) or str(cause) or type(cause).__name__
 
 
@@ -296,10 +318,6 @@ def _detail_of(fields: Mapping[bytes, bytes]) -> ErrorDetail:
         return ErrorDetail.FromString(base64.b64decode(fields.get(DETAIL_KEY.encode(), b"") + b"=="))
     except (DecodeError, ValueError):  # The metadata did not come from a node, so only the status is used.
         return ErrorDetail()
-
-
-def _refused() -> Error:
-    return to_wire(Status.UNAVAILABLE, "the node is closing the connection", surely_not_done=True)
 
 
 def _encode_timeout(seconds: float) -> bytes:

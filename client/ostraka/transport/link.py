@@ -1,4 +1,8 @@
-"""Runs one HTTP/2 connection on the event loop, and checks with pings that its node is alive."""
+"""Runs one HTTP/2 connection on the event loop, and checks with pings that its node is alive.
+
+Only bytes from the node end a silence. It continues when a call times out and when the connection is lent, so a dead
+connection is dropped even if every call on it has a short timeout.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +41,11 @@ class Link(asyncio.BufferedProtocol):
         self._loan: Loan | None = None
         self._lent: Rpc | None = None
         self._failure: Exception | None = None
-        self._silent_ticks = 0
+        self._reads = 0
+        self._reads_at_start = 0
+        """The value of `Http2.reads` when the latest call started."""
+        self._silent_s = 0.0
+        self._has_pinged = False
         self._timer: Timer | None = None
         self.closed: Final[asyncio.Future[None]] = self._loop.create_future()
         """Completes when the event loop no longer uses the socket."""
@@ -57,7 +65,8 @@ class Link(asyncio.BufferedProtocol):
             self.drain()
             return None
         if self._timer is None:
-            self._silent_ticks, self._timer = 0, self._clock.call_at(self._clock.now() + TICK_S, self._tick)
+            self._silent_s, self._timer = 0.0, self._clock.call_at(self._clock.now() + TICK_S, self._tick)
+        self._reads_at_start = self._http2.reads
         rpc = self._http2.start(method, timeout)
         self._flush()
         return rpc
@@ -104,7 +113,8 @@ class Link(asyncio.BufferedProtocol):
         transport, http2 = self._transport, self._http2
         if self._loan is not None or self._failure is not None or transport is None or http2.rpcs != {rpc.id: rpc}:
             return None
-        if rpc.inbox or rpc.unsent or transport.get_write_buffer_size():
+        self._check_for_life()
+        if rpc.inbox or rpc.unsent or transport.get_write_buffer_size() or self._silent_s >= KEEPALIVE_INTERVAL_S:
             return None
         transport.pause_reading()
         self._loan, self._lent = Loan(self, self._socket, http2, rpc, self._clock), rpc
@@ -128,8 +138,8 @@ class Link(asyncio.BufferedProtocol):
 
     def resume(self, unsent: bytes) -> None:
         assert self._transport is not None
-        self._loan, self._lent, self._silent_ticks = None, None, 0
-        if self._http2.failure is None:
+        self._loan, self._lent = None, None
+        if self._http2.failure is None and not self._transport.is_closing():
             self._transport.write(unsent)
             self._transport.resume_reading()
         self._flush()
@@ -156,7 +166,6 @@ class Link(asyncio.BufferedProtocol):
         return self._buffer
 
     def buffer_updated(self, nbytes: int) -> None:
-        self._silent_ticks = 0
         self._http2.receive(self._buffer[:nbytes])
         self._flush()
         self._wake()
@@ -206,17 +215,23 @@ class Link(asyncio.BufferedProtocol):
         elif self._transport is not None:
             self._transport.abort()
 
+    def _check_for_life(self) -> None:
+        """End the silence if bytes have arrived, either on the event loop or on a thread."""
+        if (reads := self._http2.reads) != self._reads:
+            self._reads, self._silent_s, self._has_pinged = reads, 0.0, False
+
     def _tick(self) -> None:
-        if self._loan is None:  # Otherwise the loan's calls show that the node is alive, or the loan ends soon.
-            if not self._http2.rpcs:
-                self._timer = None
-                return
-            self._silent_ticks += 1
-            if self._silent_ticks * TICK_S > KEEPALIVE_INTERVAL_S + KEEPALIVE_TIMEOUT_S - TICK_S / 2:
-                return self.close(TimeoutError("the node has not responded to a keepalive ping"))
-            if self._silent_ticks * TICK_S == KEEPALIVE_INTERVAL_S:
-                self._http2.ping()
-                self._flush()
+        self._check_for_life()
+        if self._loan is None and not self._http2.rpcs and self._http2.reads != self._reads_at_start:
+            self._timer = None
+            return
+        self._silent_s += TICK_S
+        if self._silent_s >= KEEPALIVE_INTERVAL_S + KEEPALIVE_TIMEOUT_S:
+            return self.close(TimeoutError("the node has not responded to a keepalive ping"))
+        if self._silent_s >= KEEPALIVE_INTERVAL_S and not self._has_pinged and self._loan is None:  # A loan ends soon.
+            self._has_pinged = True
+            self._http2.ping()
+            self._flush()
         if self._failure is None:
             self._timer = self._clock.call_at(self._clock.now() + TICK_S, self._tick)
 
