@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import ssl
 from pathlib import Path
 
 import pytest
@@ -99,37 +100,39 @@ def test_urls_and_variables_name_the_files(certs: Path, monkeypatch: pytest.Monk
     assert aio.Client.from_env(ca=certs / "ca.crt")
 
 
-GRPC = "failed to connect to all addresses; last error: UNKNOWN: ipv4:127.0.0.1:7401: "
-HANDSHAKE = GRPC + "Ssl handshake failed (TSI_PROTOCOL_FAILURE): SSL_ERROR_SSL: error:1000007d:SSL routines:OPENSSL_"
-UNVERIFIED = HANDSHAKE + "internal:CERTIFICATE_VERIFY_FAILED: "
 OWN = Tls(Path("ca.crt"), Path("me.crt"), Path("me.key"))
 
 
+def unverified(message: str) -> ssl.SSLError:
+    error = ssl.SSLCertVerificationError()
+    error.verify_message = message
+    return error
+
+
 @pytest.mark.parametrize(
-    ("details", "tls", "says"),
+    ("cause", "tls", "says"),
     [
-        (
-            UNVERIFIED + "unable to get local issuer certificate",
-            OWN,
-            "not signed by a CA in ca.crt",
-        ),
-        (
-            UNVERIFIED + "self signed certificate",
-            Tls(),
-            "not signed by a CA trusted by this system",
-        ),
-        (UNVERIFIED + "certificate has expired", OWN, "rejected (certificate has expired)"),
-        (GRPC + "Peer name db9 is not in peer certificate", OWN, "the node's certificate is not valid for db9"),
-        (HANDSHAKE + "WRONG_VERSION_NUMBER: Invalid certificate verification context", OWN, "does not use TLS"),
-        (GRPC + "Socket closed", None, "it requires TLS"),
-        (GRPC + "Socket closed", Tls(), "requires a client certificate"),
-        (GRPC + "Socket closed", OWN, "it rejected the certificate in me.crt"),
-        ("Socket closed", None, "Socket closed"),
-        (GRPC + "Connection refused", OWN, "Connection refused"),
+        (unverified("unable to get local issuer certificate"), OWN, "not signed by a CA in ca.crt"),
+        (unverified("self-signed certificate"), Tls(), "not signed by a CA trusted by this system"),
+        (unverified("certificate has expired"), OWN, "rejected (certificate has expired)"),
+        (unverified("Hostname mismatch, certificate is not valid for 'db9'."), OWN, "certificate is not valid for db9"),
+        (ssl.SSLError(1, "WRONG_VERSION_NUMBER"), OWN, "does not use TLS"),
+        (ssl.SSLError(1, "TLSV1_ALERT_NO_APPLICATION_PROTOCOL"), OWN, "not a node's client port"),
+        (ssl.SSLError(1, "TLSV13_ALERT_CERTIFICATE_REQUIRED"), Tls(), "requires a client certificate"),
+        (EOFError(), None, "it requires TLS"),
+        (EOFError(), Tls(), "requires a client certificate"),
+        (ConnectionResetError(), Tls(), "requires a client certificate"),
+        (BrokenPipeError(), Tls(), "requires a client certificate"),
+        (EOFError(), OWN, "it rejected the certificate in me.crt"),
     ],
 )
-def test_what_grpc_says_is_put_into_words(details: str, tls: Tls | None, says: str) -> None:
-    assert says in why_not_connected(details, tls)
+def test_a_failed_handshake_is_explained(cause: Exception, tls: Tls | None, says: str) -> None:
+    assert says in (why_not_connected(cause, tls) or "")
+
+
+@pytest.mark.parametrize("cause", [ConnectionRefusedError(), TimeoutError()])
+def test_other_failures_are_not_attributed_to_tls(cause: Exception) -> None:
+    assert why_not_connected(cause, OWN) is None
 
 
 def test_files_are_taken_as_people_save_them(certs: Path) -> None:

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 from contextlib import suppress
 from random import Random
 
-import grpc
 from google.protobuf.message import DecodeError
+from hpack import Encoder
+from hyperframe import frame as h2
 
 from ostraka._routing.nodes import Nodes
 from ostraka._routing.policies import policy
 from ostraka._routing.router import Router
 from ostraka.aio import Client
 from ostraka.errors import OstrakaError, Status, from_wire, to_wire
-from ostraka.transport import DETAIL_KEY, TransportError
-from ostraka.transport.grpc import _error
+from ostraka.transport import DETAIL_KEY, EXCHANGE, TransportError
+from ostraka.transport.http2 import Http2, status_of
 from ostraka.v1.cluster_pb2 import MembersResponse, ShardsResponse, StatusResponse
 from ostraka.v1.common_pb2 import NOT_LEADER, ErrorDetail
 from ostraka.v1.exchange_pb2 import ExchangeResponse
@@ -41,9 +43,10 @@ def decoders(traffic: Traffic) -> list[Decoder]:
         Decoder("members to route by", routing, _look, answers, shape=MembersResponse, share=3),
         Decoder("status", unary, _status, answers, refusals, StatusResponse, share=3),
         Decoder(
-            "detail of an error", ("ostraka.transport.grpc:_error",), _detail, [detail.SerializeToString()],
+            "detail of an error", ("ostraka.transport.http2:_detail_of",), _detail, [detail.SerializeToString()],
             shape=ErrorDetail,
         ),
+        Decoder("HTTP/2 from a node", ("ostraka.transport.http2:Http2._receive_data",), _http2, _http2_samples()),
     ]  # fmt: skip
 
 
@@ -147,12 +150,57 @@ def _status(answer: bytes) -> None:
 
 def _detail(data: bytes) -> None:
     """In the trailing metadata of every status: mapped to what the caller is told, and what the router does next."""
-    metadata = grpc.aio.Metadata((DETAIL_KEY, data))
     rng = Random(1)
-    for code in grpc.StatusCode:
-        error = _error(grpc.aio.AioRpcError(code, grpc.aio.Metadata(), metadata, details="why"))
+    for code, value in (*((code, base64.b64encode(data)) for code in range(18)), (14, data)):
+        error = status_of([(b"grpc-status", b"%d" % code), (b"grpc-message", b"why"), (DETAIL_KEY.encode(), value)])
+        assert error is not None
         assert str(from_wire(error, write=True, origin=ENDPOINT))
         router = Router(Nodes([ENDPOINT], policy("round_robin", rng), rng, weights={}), rng)
         step = router.after_failure(error, ENDPOINT, b"k", write=False, attempt=1, now=0.0)
         assert isinstance(step, OstrakaError) or step >= 0
         assert router.pick(b"k", 0.0)
+
+
+def _http2_samples() -> list[bytes]:
+    """Return what a server may send to the calls of `_http2`."""
+
+    def headers(stream: int, fields: dict[str, str], *flags: str) -> h2.Frame:
+        return h2.HeadersFrame(stream, Encoder().encode(fields, huffman=False), flags=["END_HEADERS", *flags])
+
+    response = {":status": "200", "content-type": "application/grpc"}
+    failure = {"grpc-status": "14", "grpc-message": "a%20b", DETAIL_KEY: "CAE"}
+    message, settings = b"\0\0\0\0\3abc", h2.SettingsFrame(0, {3: 100, 4: 1 << 20, 5: 1 << 15})
+    conversations = [
+        [headers(1, response), h2.DataFrame(1, message * 2), headers(1, {"grpc-status": "0"}, "END_STREAM")],
+        [headers(3, response), h2.DataFrame(3, message[:6], pad_length=3, flags=["PADDED"]), h2.RstStreamFrame(3, 7)],
+        [headers(1, response | failure, "END_STREAM"), h2.WindowUpdateFrame(0, 9999), h2.WindowUpdateFrame(3, 9999)],
+        [headers(3, {":status": "502", "content-length": "2"}), h2.DataFrame(3, b"no", flags=["END_STREAM"])],
+        [h2.GoAwayFrame(0, 1), h2.PingFrame(0, bytes(8)), headers(1, response), h2.SettingsFrame(0, flags=["ACK"])],
+        [headers(1, {":status": "100"}, "PRIORITY"), headers(5, response), h2.AltSvcFrame(1, field=b"h2")],
+    ]
+    return [b"".join(each.serialize() for each in (settings, *frames)) for frames in conversations]
+
+
+def _http2(data: bytes) -> None:
+    """Receive the case in pieces during a unary call, a blocked upload and a cancelled call. Nothing may raise."""
+    http2 = Http2(ENDPOINT, None)
+    rpcs = [http2.start(EXCHANGE) for _ in range(3)]
+    http2.send(rpcs[0], b"request", is_last=True)
+    http2.send(rpcs[1], bytes(70_000))
+    http2.end(rpcs[2], to_wire(Status.CANCELLED, "cancelled"))
+    size = 1 + sum(data) % 200
+    for start in range(0, len(data), size):
+        http2.receive(data[start : start + size])
+        if http2.takes_rpcs and len(rpcs) < 5:
+            rpcs.append(http2.start(EXCHANGE, 1.0))
+        if rpcs[1].status is None:
+            http2.send(rpcs[1], b"more")
+        for rpc in rpcs:
+            while rpc.inbox:
+                http2.take(rpc)
+        http2.ping()
+        http2.data_to_send()
+    http2.receive(b"")
+    for rpc in rpcs:
+        assert rpc.status is not None
+        assert str(from_wire(rpc.status, write=True, origin=ENDPOINT))

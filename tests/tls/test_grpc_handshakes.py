@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from ostraka import aio
 from ostraka.errors import Status
 from ostraka.parsing.x509 import certificates
-from ostraka.tls import CertificateError, GrpcCredentials, MadeOfFiles, Tls
+from ostraka.tls import CertificateError, GrpcCredentials, MadeOfFiles, Tls, bundled_cas
 from ostraka.transport import TransportError
 from ostraka.transport import grpc as grpc_transport
 from ostraka_server import config
@@ -171,7 +171,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     shutil.copy(root / "ca.crt", root / "bundled.pem")
     paths = ssl.get_default_verify_paths()._replace(openssl_cafile=f"{root}/cert.pem", openssl_capath=f"{root}/certs")
     monkeypatch.setattr(ssl, "get_default_verify_paths", lambda: paths)
-    monkeypatch.setattr(grpc_transport, "BUNDLED_CAS", root / "bundled.pem")
+    monkeypatch.setattr("ostraka.tls.bundled_cas", lambda: root / "bundled.pem")
     return root
 
 
@@ -212,7 +212,7 @@ def test_an_explicit_ca_replaces_the_defaults(certs: Path, machine: Path) -> Non
 
 @pytest.mark.filterwarnings("ignore:Parsed a serial number")
 def test_the_cas_bundled_with_grpc_are_found_and_read_correctly() -> None:
-    pem = grpc_transport.BUNDLED_CAS.read_bytes()
+    pem = bundled_cas().read_bytes()
     expected = [
         (ca.not_valid_before_utc.timestamp(), ca.not_valid_after_utc.timestamp())
         for ca in x509.load_pem_x509_certificates(pem)

@@ -1,85 +1,135 @@
 """Tests how the transport describes failed connections, and how often it repeats a failed TLS handshake."""
 
 import asyncio
+import socket
+import struct
+from contextlib import asynccontextmanager
 
 import pytest
 
-from ostraka.tls import Tls, why_not_connected
-from ostraka.transport import TransportError
-from ostraka.transport import grpc as grpc_transport
-from ostraka.transport.connect_failures import HANDSHAKE_PAUSE_MAX_S, REMEMBERED_S, ConnectFailures
+from ostraka.tls import Tls
+from ostraka.transport.connector import HANDSHAKE_PAUSE_MAX_S
+from ostraka.transport.grpc import GrpcTransport
+from ostraka_server import config
+from ostraka_server.api.grpc.server import listen, new_server
+from ostraka_server.tls.certificates import Certificates
+from tests.certificates import made
+from tests.client.transport.name_server import NAME, NameServer
+from tests.client.transport.test_grpc import error_of
 from tests.client.transport.test_reaching_nodes import SetClock, started
 
-FAILED = "failed to connect to all addresses; last error: "
-REFUSED = "Failed to connect to remote host: connect: Connection refused (111)"
-CLOSED_V4 = f"{FAILED}UNAVAILABLE: ipv4:127.0.0.1:7401: Socket closed"
-REFUSED_V4 = f"{FAILED}UNKNOWN: ipv4:127.0.0.1:7401: {REFUSED}"
-REFUSED_V6 = f"{FAILED}UNKNOWN: ipv6:%5B::1%5D:7401: {REFUSED}"
-HANDSHAKE_V4 = (
-    f"{FAILED}UNKNOWN: ipv4:127.0.0.1:7401: Ssl handshake failed (TSI_PROTOCOL_FAILURE): WRONG_VERSION_NUMBER"
+NODE, NOBODY = "127.0.0.41", "127.0.0.42"
+HTTP_1 = b"HTTP/1.1 400 Bad Request\r\n\r\n"
+
+
+@pytest.fixture
+def certs(tmp_path):
+    return made(tmp_path / "certs", "n1")
+
+
+@asynccontextmanager
+async def responding(response, *, resets=False):
+    """Run a server that sends `response` and closes each connection. Yield its port and the list of connections."""
+    accepted = []
+
+    async def serve(reader, writer):
+        accepted.append(writer)
+        await reader.read(65536)
+        if resets:
+            writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        writer.write(response)
+        writer.close()
+
+    async with await asyncio.start_server(serve, NODE, 0) as server:
+        yield server.sockets[0].getsockname()[1], accepted
+
+
+async def message_of(transport, address):
+    return (await error_of(transport.open(address))).message
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize(
+    ("node_has_tls", "client_has_tls", "expected"),
+    [(True, False, "it requires TLS"), (False, True, "does not use TLS"), (True, True, f"is not valid for {NAME}")],
 )
-OTHER_NAME_V4 = f"{FAILED}UNKNOWN: ipv4:127.0.0.1:7401: Peer name db9 is not in peer certificate"
-
-
-@pytest.mark.parametrize("reached", [CLOSED_V4, HANDSHAKE_V4, OTHER_NAME_V4])
-def test_an_ip_address_without_a_listener_does_not_hide_the_error_of_the_node(reached):
-    failures = ConnectFailures()
-    assert failures.record(REFUSED_V6, 0) == REFUSED_V6
-    assert failures.record(reached, 1) == reached
-    assert failures.record(REFUSED_V6, 2) == reached
-    assert failures.record("Deadline Exceeded", 2) == "Deadline Exceeded"
-
-
-def test_the_error_of_a_node_is_forgotten_when_it_stops_or_moves():
-    stopped, moved = ConnectFailures(), ConnectFailures()
-    for failures in (stopped, moved):
-        failures.record(CLOSED_V4, 0)
-    assert stopped.record(REFUSED_V4, 1) == REFUSED_V4
-    assert stopped.record(REFUSED_V6, 1) == REFUSED_V6
-    assert moved.record(REFUSED_V6, REMEMBERED_S) == REFUSED_V6
-
-
-@pytest.mark.parametrize("ending", ["recvmsg:Connection reset by peer", "sendmsg: Broken pipe (32)"])
-def test_a_reset_during_the_handshake_suggests_a_client_certificate(ending):
-    assert "requires a client certificate" in why_not_connected(CLOSED_V4.replace("Socket closed", ending), Tls())
-
-
-def test_only_failed_handshakes_back_off_and_the_pause_is_bounded():
-    failures, now, pauses = ConnectFailures(), 0.0, []
-    for details in (REFUSED_V6, CLOSED_V4):
-        failures.record(details, now)
-        assert failures.paused_by(now) is None
-    for _ in range(5):
-        for _ in range(3):  # Calls that fail together count once.
-            failures.record(HANDSHAKE_V4, now)
-        began = now
-        while failures.paused_by(now) == HANDSHAKE_V4:
-            now += 0.25
-        pauses.append(now - began)
-    assert pauses == [1, 2, 4, HANDSHAKE_PAUSE_MAX_S, HANDSHAKE_PAUSE_MAX_S]
-
-
-def test_calls_to_a_plain_text_node_share_one_handshake_per_pause(monkeypatch):
-    channels, secure_channel = [], grpc_transport.grpc.aio.secure_channel
-
-    def counted(address, *arguments, **options):
-        channels.append(address)
-        return secure_channel(address, *arguments, **options)
-
+def test_an_ip_address_without_a_listener_does_not_hide_the_error_of_the_node(
+    node_has_tls, client_has_tls, expected, order, certs, monkeypatch
+):
     async def main():
-        clock = SetClock()
-        transport = grpc_transport.GrpcTransport(clock, Tls())
-        server, port = await started("127.0.0.1")
-        try:
-            for step in range(40):
-                clock.seconds = step / 10
-                with pytest.raises(TransportError, match="does not use TLS"):
-                    await transport.open(f"127.0.0.1:{port}")
-                assert not transport._channels  # A channel would keep reconnecting in the background.
-        finally:
-            await transport.close()
+        NameServer(monkeypatch, *[NODE, NOBODY][::order])
+        files = config.Tls(ca=certs / "ca.crt", cert=certs / "n1.crt", key=certs / "n1.key")
+        clock, server = SetClock(), new_server(config.Limits(), lambda _: None)
+        port = listen(server, config.Address(NODE, 0), certificates=Certificates(files) if node_has_tls else None).port
+        await server.start()
+        transport = GrpcTransport(clock, Tls(certs / "ca.crt") if client_has_tls else None)
+        with socket.socket() as nobody:
+            nobody.bind((NOBODY, port))
+            assert expected in await message_of(transport, f"{NAME}:{port}")
             await server.stop(None)
+            clock.seconds += HANDSHAKE_PAUSE_MAX_S  # The error is forgotten once the node has stopped.
+            assert await message_of(transport, f"{NAME}:{port}") == "failed to connect: Connection refused"
+        await transport.close()
 
-    monkeypatch.setattr(grpc_transport.grpc.aio, "secure_channel", counted)
     asyncio.run(main())
-    assert len(channels) == 3
+
+
+@pytest.mark.parametrize("resets", [False, True])
+def test_a_close_during_the_handshake_suggests_a_client_certificate_and_has_no_backoff(resets, certs):
+    async def main():
+        transport = GrpcTransport(SetClock(), Tls(certs / "ca.crt"))
+        async with responding(b"", resets=resets) as (port, accepted):
+            for _ in range(3):
+                assert "requires a client certificate" in await message_of(transport, f"{NODE}:{port}")
+            assert len(accepted) == 3
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("response", "expected"), [(HTTP_1, "speaks HTTP/1"), (b"SSH-2.0-OpenSSH_9.2\r\n", "does not speak HTTP/2")]
+)
+def test_another_protocol_is_recognized_by_its_first_bytes(response, expected):
+    async def main():
+        async with responding(response) as (port, _):
+            assert expected in await message_of(GrpcTransport(), f"{NODE}:{port}")
+
+    asyncio.run(main())
+
+
+def test_failed_handshakes_back_off_and_the_pause_is_bounded(certs):
+    async def main():
+        clock, times = SetClock(), []
+        transport = GrpcTransport(clock, Tls(certs / "ca.crt"))
+        async with responding(HTTP_1) as (port, accepted):
+            for step in range(72):
+                clock.seconds, before = step / 4, len(accepted)
+                for message in await asyncio.gather(*(message_of(transport, f"{NODE}:{port}") for _ in range(3))):
+                    assert "does not use TLS" in message
+                times += [clock.seconds] * (len(accepted) - before)
+        assert times == [0, 1, 3, 7, 7 + HANDSHAKE_PAUSE_MAX_S, 7 + 2 * HANDSHAKE_PAUSE_MAX_S]
+
+    asyncio.run(main())
+
+
+def test_new_certificates_end_the_backoff(certs, tmp_path):
+    async def main():
+        transport = GrpcTransport(SetClock(), Tls(certs / "ca.crt"))
+        async with responding(HTTP_1) as (port, accepted):
+            await message_of(transport, f"{NODE}:{port}")
+            (made(tmp_path / "new", "n1") / "ca.crt").replace(certs / "ca.crt")
+            await message_of(transport, f"{NODE}:{port}")
+            assert len(accepted) == 2
+
+    asyncio.run(main())
+
+
+def test_nothing_keeps_connecting_to_a_plain_text_node(certs):
+    async def main():
+        transport, (server, port) = GrpcTransport(SetClock(), Tls(certs / "ca.crt")), await started(NODE)
+        assert "does not use TLS" in await message_of(transport, f"{NODE}:{port}")
+        assert not transport._current
+        assert not transport._open
+        await server.stop(None)
+
+    asyncio.run(main())

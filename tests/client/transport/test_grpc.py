@@ -1,20 +1,23 @@
-"""The transport over real grpc.aio: sockets, status codes and metadata as they are."""
+"""Tests the transport against a real grpcio server: sockets, statuses and metadata."""
 
 from __future__ import annotations
 
 import asyncio
+import gc
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import suppress
 from typing import Any
-from unittest.mock import Mock
 
 import grpc
 import pytest
+import uvloop
+from hyperframe.frame import SettingsFrame
 
 from ostraka import errors
 from ostraka.aio import Client
 from ostraka.errors import Status
-from ostraka.transport import CONNECT_ATTEMPT_S, DETAIL_KEY, STATUS, TransportError
+from ostraka.transport import DETAIL_KEY, STATUS, TransportError, process
 from ostraka.transport.grpc import GrpcTransport
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Error, ExchangeRequest, ExchangeResponse
@@ -184,7 +187,8 @@ def test_a_refused_connection_is_known_before_anything_is_sent() -> None:
             nobody.bind(("127.0.0.1", 0))
             address = f"127.0.0.1:{nobody.getsockname()[1]}"
             transport = GrpcTransport()
-            assert (await error_of(transport.open(address))).code == Status.UNAVAILABLE
+            error = await error_of(transport.open(address))
+            assert (error.code, error.message) == (Status.UNAVAILABLE, "failed to connect: Connection refused")
             await transport.close()
             async with Client(address) as client:
                 with pytest.raises(errors.ConnectionLost, match=r"tried \d+ times in 0\.[45]\d* s"):
@@ -213,8 +217,6 @@ def test_closing_the_client_ends_its_calls() -> None:
 
 
 def test_closing_ends_unary_calls_with_an_error_and_cancelling_with_cancellation() -> None:
-    """gRPC cancels the calls of a channel that is closed, which is not for their callers to notice."""
-
     async def main() -> None:
         with socket.create_server(("127.0.0.1", 0)) as silent:
             address, transport = f"127.0.0.1:{silent.getsockname()[1]}", GrpcTransport()
@@ -244,20 +246,66 @@ def test_a_message_over_the_limit_fails_alone() -> None:
     with_server(answer, test)
 
 
-def test_the_channel_to_a_removed_node_is_dropped_and_a_connected_one_is_kept() -> None:
+def test_nothing_is_kept_for_a_removed_node_and_a_working_connection_is_reused() -> None:
     async def test(address: str, server: grpc.aio.Server) -> None:
-        clock = Mock(now=Mock(return_value=0.0))
-        transport = GrpcTransport(clock)
+        transport = GrpcTransport()
         with socket.socket() as closed:
             closed.bind(("127.0.0.1", 0))
             removed = f"127.0.0.1:{closed.getsockname()[1]}"
+            await error_of(transport.unary(address, STATUS.path, b"", 5.0))
+            before = set(transport._open)
             for each in (removed, address):
                 await error_of(transport.unary(each, STATUS.path, b"", 5.0))
-            before = dict(transport._channels)
-            clock.now.return_value = CONNECT_ATTEMPT_S + 1
-            await error_of(transport.unary(address, STATUS.path, b"", 5.0))
-            assert before.keys() == {removed, address}
-            assert transport._channels == {address: before[address]}
+            assert transport._current.keys() == {address}
+            assert len(before) == 1
+            assert transport._open == before
         await transport.close()
 
     with_server(answer, test)
+
+
+@pytest.mark.parametrize("message", [" padded ", "100% \u00e4\n\tb"])
+def test_any_error_message_arrives_unchanged(message: str) -> None:
+    async def fail(frames: Frames, context: Context) -> AsyncIterator[ExchangeResponse]:
+        await context.abort(grpc.StatusCode.INVALID_ARGUMENT, message)
+        yield ExchangeResponse()
+
+    async def test(address: str, server: grpc.aio.Server) -> None:
+        transport = GrpcTransport()
+        error = await error_of((await transport.open(address)).receive())
+        assert (error.code, error.message) == (Status.INVALID_ARGUMENT, message)
+        await transport.close()
+
+    with_server(fail, test)
+
+
+@pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
+def test_closing_at_any_point_of_a_call_leaves_no_socket_task_or_log_line(new_loop: Any, caplog: Any) -> None:
+    def sockets() -> int:
+        return sum(each.fileno() >= 0 for each in process._sockets)
+
+    async def main() -> None:
+        before = sockets()
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            listener.setblocking(False)
+            for steps in range(25):
+                transport, peer = GrpcTransport(), None
+                call = asyncio.create_task(transport.unary(f"127.0.0.1:{listener.getsockname()[1]}", "/a/b", b"", 30))
+                for _ in range(steps + 1):
+                    await turns(1)
+                    with suppress(BlockingIOError):
+                        peer = listener.accept()[0]
+                        peer.send(SettingsFrame().serialize())
+                was_connected = bool(transport._open)
+                await transport.close()
+                assert sockets() == before, steps
+                assert (await error_of(call)).message == "the connection was closed on this side"
+                assert len(asyncio.all_tasks()) == 1, steps
+                with suppress(BlockingIOError):
+                    (peer or listener.accept()[0]).close()
+        assert was_connected
+
+    gc.collect()
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        runner.run(main())
+    assert not caplog.records

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import threading
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -12,8 +13,9 @@ import pytest
 
 from ostraka.clock import BootClock
 from ostraka.transport import TransportError
-from ostraka.transport.grpc import CHANNEL_SECONDS_MIN, GrpcTransport
-from tests.client.transport.name_server import name_server
+from ostraka.transport.connector import LOOKUP_REUSED_S
+from ostraka.transport.grpc import GrpcTransport
+from tests.client.transport.name_server import NAME, NameServer
 
 
 async def echo(frames: AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:
@@ -72,28 +74,62 @@ def test_no_proxy_is_asked(variable: str, monkeypatch: pytest.MonkeyPatch) -> No
             proxy.accept()
 
 
-def test_a_node_with_a_new_address_is_found_by_its_name() -> None:
-    """Also where the name was unknown meanwhile: gRPC alone would wait ever longer before it asks again."""
+def test_a_node_with_a_new_address_is_found_by_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The name is unknown in between, and repeated calls share one lookup."""
 
     async def main() -> None:
-        clock = SetClock()
+        clock, names = SetClock(), NameServer(monkeypatch, "127.0.0.31")
         transport = GrpcTransport(clock)
-        async with name_server() as names:
-            names.address = "127.0.0.31"
-            server, port = await started(names.address)
-            address = names.target(f"db.test:{port}")
-            assert await answered(transport, address)
-            await server.stop(None)
-            names.address = None
-            for _ in range(5):
-                clock.seconds += CHANNEL_SECONDS_MIN
+        server, port = await started("127.0.0.31")
+        address = f"{NAME}:{port}"
+        assert await answered(transport, address)
+        await server.stop(None)
+        names.addresses = []
+        for _ in range(5):
+            clock.seconds += LOOKUP_REUSED_S
+            for _ in range(3):
                 assert not await answered(transport, address)
-            names.address = "127.0.0.32"
-            server, _ = await started(names.address, port)
-            clock.seconds += CHANNEL_SECONDS_MIN
-            assert await answered(transport, address) or await answered(transport, address)
-            await transport.close()
-            await server.stop(None)
+        assert names.lookups == 6
+        names.addresses = ["127.0.0.32"]
+        server, _ = await started("127.0.0.32", port)
+        clock.seconds += LOOKUP_REUSED_S
+        assert await answered(transport, address)
+        await transport.close()
+        await server.stop(None)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("first", ["refuses", "hangs"])
+def test_a_dead_ip_address_of_a_name_is_skipped(first: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main() -> None:
+        NameServer(monkeypatch, "127.0.0.33", "127.0.0.34")
+        transport, (server, port) = GrpcTransport(), await started("127.0.0.34")
+        with socket.socket() as dead:
+            dead.bind(("127.0.0.33", port))
+            if first == "hangs":
+                dead.listen()
+            assert await answered(transport, f"{NAME}:{port}")
+            assert len(transport._open) == 1
+        await transport.close()
+        await server.stop(None)
+
+    monkeypatch.setattr("ostraka.transport.connector.HANDSHAKE_TIMEOUT_S", 3600)
+    asyncio.run(main())
+
+
+def test_a_name_is_resolved_if_no_thread_can_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(thread: threading.Thread) -> None:
+        raise RuntimeError("can't create new thread at interpreter shutdown")
+
+    async def main() -> None:
+        NameServer(monkeypatch, "127.0.0.1")
+        transport, (server, port) = GrpcTransport(), await started("127.0.0.1")
+        with monkeypatch.context() as patch:
+            patch.setattr(threading.Thread, "start", fail)
+            assert await answered(transport, f"{NAME}:{port}")
+        await transport.close()
+        await server.stop(None)
 
     asyncio.run(main())
 
@@ -111,8 +147,8 @@ def test_a_stream_goes_on_while_its_node_takes_no_new_ones() -> None:
         assert await stream.receive() == b"before"
         stopping = asyncio.create_task(server.stop(30))
         while await answered(transport, address):
-            clock.seconds += CHANNEL_SECONDS_MIN
-        clock.seconds += CHANNEL_SECONDS_MIN
+            clock.seconds += LOOKUP_REUSED_S
+        clock.seconds += LOOKUP_REUSED_S
         assert not await answered(transport, address)
         await stream.send(b"after")
         assert await stream.receive() == b"after"

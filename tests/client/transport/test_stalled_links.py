@@ -12,12 +12,12 @@ import pytest
 
 from ostraka.clock import BootClock
 from ostraka.errors import Status
-from ostraka.transport import TransportError
-from ostraka.transport import grpc as transport_module
+from ostraka.transport import TransportError, connector
+from ostraka.transport import link as link_module
 from ostraka.transport.grpc import GrpcTransport
 from ostraka_server.api.grpc import server as server_module
 from ostraka_server.config import Limits
-from tests.client.transport.test_reaching_nodes import SetClock, answered, started
+from tests.client.transport.test_reaching_nodes import answered, started
 
 BELOW_GRPC_DEFAULT_S = 45
 """Without the right option, gRPC waits 60 s for the acknowledgement of a ping."""
@@ -75,31 +75,28 @@ async def before_grpc_default(waiting: Awaitable[object]) -> object:
         timer.cancel()
 
 
-def set_options(monkeypatch: pytest.MonkeyPatch, values: dict[str, int]) -> None:
-    """Change the values of those options that the transport sets, without adding any."""
-    options = tuple((name, values.get(name, value)) for name, value in transport_module.OPTIONS)
-    monkeypatch.setattr(transport_module, "OPTIONS", options)
+def shorten_keepalive(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, seconds in (("TICK_S", 0.125), ("KEEPALIVE_INTERVAL_S", 0.25), ("KEEPALIVE_TIMEOUT_S", 0.5)):
+        monkeypatch.setattr(link_module, name, seconds)
 
 
 def test_a_handshake_continues_after_the_calls_that_waited_for_it_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         server, port = await started("127.0.0.1")
-        clock = SetClock()
-        transport = GrpcTransport(clock)
+        transport = GrpcTransport()
         async with link_to(port) as link:
             for _ in range(3):
                 with pytest.raises(TransportError):
                     await transport.unary(link.address, "/ostraka.v1.Cluster/Members", b"", 0.05)
                 await link.accepted.wait()
-                clock.seconds += 2.0
             link.is_open.set()
             assert await answered(transport, link.address)
             assert len(link.relays) == 1
             await transport.close()
         await server.stop(None)
 
-    assert dict(transport_module.OPTIONS)["grpc.min_reconnect_backoff_ms"] >= server_module.HANDSHAKE_TIMEOUT_MS
-    set_options(monkeypatch, {"grpc.min_reconnect_backoff_ms": 60_000})
+    assert connector.HANDSHAKE_TIMEOUT_S * 1000 >= server_module.HANDSHAKE_TIMEOUT_MS
+    monkeypatch.setattr(connector, "HANDSHAKE_TIMEOUT_S", 60)
     asyncio.run(main())
 
 
@@ -117,7 +114,7 @@ def test_a_client_ends_the_stream_to_a_hung_node(monkeypatch: pytest.MonkeyPatch
             await transport.close()
         await server.stop(None)
 
-    set_options(monkeypatch, {"grpc.keepalive_time_ms": 100, "grpc.http2.ping_timeout_ms": 1000})
+    shorten_keepalive(monkeypatch)
     asyncio.run(main())
 
 
