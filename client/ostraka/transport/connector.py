@@ -13,7 +13,6 @@ import asyncio
 import itertools
 import socket
 import ssl
-import threading
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
@@ -117,7 +116,7 @@ class Connector:
         loop, sock, link, was_accepted = asyncio.get_running_loop(), None, None, False
         try:
             async with time_limit(self._clock, HANDSHAKE_TIMEOUT_S):
-                sock = socket.socket(target[0], socket.SOCK_STREAM)
+                sock = process.original(socket, "socket")(target[0], socket.SOCK_STREAM)
                 process.keep_from_children(sock)
                 sock.setblocking(False)
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -152,7 +151,7 @@ async def _look_up(address: str) -> list[_Target] | Exception:
             loop.call_soon_threadsafe(lambda: None if result.done() else result.set_result(found))
 
     try:
-        threading.Thread(target=look_up, name="ostraka-name-lookup", daemon=True).start()
+        process.start_thread(look_up, "ostraka-name-lookup")
     except RuntimeError:  # The process has reached its limit of threads, or is exiting and still has to release locks.
         look_up()
     return await result
@@ -161,7 +160,7 @@ async def _look_up(address: str) -> list[_Target] | Exception:
 def _targets_of(address: str, flags: int) -> list[_Target] | Exception:
     """Return the IP addresses of a node, with alternating families, or the error of the lookup."""
     try:
-        found = socket.getaddrinfo(*host_and_port(address), type=socket.SOCK_STREAM, flags=flags)
+        found = process.original(socket, "getaddrinfo")(*host_and_port(address), type=socket.SOCK_STREAM, flags=flags)
     except (OSError, ValueError) as error:
         return error.with_traceback(None)
     families: dict[socket.AddressFamily, list[_Target]] = {}

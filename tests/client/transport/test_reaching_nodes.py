@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import threading
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -119,14 +118,14 @@ def test_a_dead_ip_address_of_a_name_is_skipped(first: str, monkeypatch: pytest.
 
 
 def test_a_name_is_resolved_if_no_thread_can_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(thread: threading.Thread) -> None:
+    def fail(*arguments: object) -> None:
         raise RuntimeError("can't create new thread at interpreter shutdown")
 
     async def main() -> None:
         NameServer(monkeypatch, "127.0.0.1")
         transport, (server, port) = GrpcTransport(), await started("127.0.0.1")
         with monkeypatch.context() as patch:
-            patch.setattr(threading.Thread, "start", fail)
+            patch.setattr("ostraka.transport.process.start_thread", fail)
             assert await answered(transport, f"{NAME}:{port}")
         await transport.close()
         await server.stop(None)
