@@ -57,6 +57,7 @@ def called_here() -> Iterator[None]:
 
     If a calling thread is already recorded, it is kept.
     """
+    process.check_fork()
     before = caller.set(current_caller() if caller.get() is None else caller.get())
     try:
         yield

@@ -26,13 +26,15 @@ class Restartable(Protocol):
     """An object that has state which a forked process must not use."""
 
     def _restart_in_child(self) -> None:
-        """Replace that state. This is called in the child, which has only one thread, and must not raise."""
+        """Replace that state. This is called in the child before it makes a call, and must not raise."""
 
 
 _restartable: Final = weakref.WeakSet[Restartable]()
 _sockets: Final = weakref.WeakSet[socket.socket]()
 _inherited: Final[list[object]] = []
-_pid = os.getpid()
+_pid = _restarting_pid = os.getpid()
+"""The processes in which the last restart has ended and begun."""
+_restart_locks: Final[dict[int, _thread.RLock]] = {}
 
 
 def restart_after_fork(owner: Restartable) -> None:
@@ -51,9 +53,17 @@ def retain(*state: object) -> None:
 
 
 def check_fork() -> None:
-    """Restart the SDK's objects if this process was forked by C code that did not inform Python, as uWSGI does."""
-    if os.getpid() != _pid:
-        _after_fork_in_child()
+    """Restart the SDK's objects, unless they already belong to this process.
+
+    Python calls this after a fork. Blocking calls do so too, because C code such as uWSGI forks without telling Python.
+    """
+    global _pid, _restarting_pid
+    if (pid := os.getpid()) != _pid:
+        with _restart_locks.setdefault(pid, _thread.RLock()):  # A lock of the parent may have been held at the fork.
+            if pid != _restarting_pid:  # Another thread may have been first, or a finalizer may have re-entered.
+                _restarting_pid = pid
+                _restart()
+                _pid = pid
 
 
 def check_threads() -> None:
@@ -104,9 +114,7 @@ def _leak_inherited() -> None:
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(_inherited))
 
 
-def _after_fork_in_child() -> None:
-    global _pid
-    _pid = os.getpid()
+def _restart() -> None:
     if descriptors := [each.fileno() for each in _sockets if each.fileno() >= 0]:
         with open(os.devnull, "rb", buffering=0) as nothing:
             for descriptor in descriptors:  # A closed descriptor could be reused while its old owner still names it.
@@ -117,4 +125,4 @@ def _after_fork_in_child() -> None:
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_after_fork_in_child)
+    os.register_at_fork(after_in_child=check_fork)
