@@ -1,0 +1,135 @@
+"""The SDK in processes that fork or use gevent: plain programs, multiprocessing, gunicorn and Celery."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ostraka import Client
+from tests.certificates import made
+from tests.e2e.harness import Cluster, configured
+from tests.e2e.member import DIES_WITH_US, environment
+from tests.repo.sources import ROOT
+
+pytestmark = pytest.mark.e2e
+
+HANG_S = 60
+"""A wait that takes this long has hung."""
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """One node with TLS, because a child must not inherit the state of a TLS session either."""
+
+    async def until_ready() -> None:
+        async with cluster.client() as client:
+            await cluster.until_ready(client)
+
+    directory = tmp_path_factory.mktemp("forks")
+    with configured(directory / "cluster", size=1, certs=made(directory / "certs", "n1")) as cluster:
+        cluster.start()
+        asyncio.run(until_ready())
+        yield cluster
+
+
+@contextmanager
+def python(cluster: Cluster, *arguments: str, prefix: str = "", **options: Any) -> Iterator[subprocess.Popen[str]]:
+    """Start Python as a client of the cluster, and kill it and its descendants afterwards."""
+    settings = {"OSTRAKA_ENDPOINTS": cluster.endpoints[0], "OSTRAKA_CA": str(cluster.ca), "PREFIX": prefix}
+    with subprocess.Popen(
+        [*DIES_WITH_US, sys.executable, *arguments],
+        env=environment() | settings | {"PYTHONPATH": str(ROOT)},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        start_new_session=True,
+        **options,
+    ) as process:
+        try:
+            yield process
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+def output_of(process: subprocess.Popen[str]) -> str:
+    """Wait until a process has ended successfully, and return what it has printed."""
+    printed = process.communicate(timeout=HANG_S)[0]
+    assert process.returncode == 0, printed
+    return printed
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        "held_locks_and_leases",
+        "module_level_objects",
+        "busy_threads",
+        "watches_and_scans",
+        "running_event_loop",
+        "connections",
+        "process_pool fork",
+        "process_pool forkserver",
+        "process_pool spawn",
+    ],
+)
+def test_a_child_works_and_its_parent_is_unaffected(cluster: Cluster, program: str) -> None:
+    with python(cluster, "-W", "error", "-m", "tests.e2e.forking.forks", *program.split()) as process:
+        assert output_of(process) == ""
+
+
+@pytest.mark.parametrize("patched", ["first", "later", "forked"])
+def test_greenlets_behave_like_threads(cluster: Cluster, patched: str) -> None:
+    with python(cluster, "-m", "tests.e2e.forking.greenlets", patched) as process:
+        assert output_of(process) == "done\n"
+
+
+@pytest.mark.parametrize("preload", [False, True])
+@pytest.mark.parametrize("worker", ["sync", "gthread", "gevent"])
+def test_gunicorn(cluster: Cluster, worker: str, preload: bool, tmp_path: Path) -> None:
+    def request(_: int) -> int:
+        with closing(HTTPConnection(*listener.getsockname(), timeout=HANG_S)) as connection:
+            connection.request("GET", "/")
+            return int(connection.getresponse().read())
+
+    (tmp_path / "gunicorn.conf.py").write_text("import os\ndef post_worker_init(worker): os.write(1, b'ready\\n')")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        command = [
+            *("-m", "gunicorn", "tests.e2e.forking.app", "--no-control-socket", "--log-level=warning"),
+            *(f"--bind=fd://{listener.fileno()}", "--workers=2", f"--worker-class={worker}"),
+            *(["--threads=4"] if worker == "gthread" else []),
+            *(["--preload"] if preload else []),
+        ]
+        prefix = f"{worker}/{preload}/"
+        with python(cluster, *command, prefix=prefix, cwd=tmp_path, pass_fds=[listener.fileno()]) as server:
+            assert [server.stdout.readline(), server.stdout.readline()] == ["ready\n"] * 2
+            with ThreadPoolExecutor(6) as pool:
+                assert sorted(pool.map(request, range(24))) == list(range(1, 25))
+            server.terminate()
+            assert output_of(server) == ""
+
+
+def test_celery_prefork(cluster: Cluster, tmp_path: Path) -> None:
+    command = "-m celery --quiet -A tests.e2e.forking.tasks worker --concurrency=2"
+    with (
+        Client(cluster.endpoints, ca=cluster.ca) as client,
+        client.watch(prefix="celery/done/") as done,
+        python(cluster, *command.split(), prefix="celery/", cwd=tmp_path) as worker,
+    ):
+        keys = {event.key for _, event in zip(range(6), done.events(HANG_S), strict=False)}
+        os.killpg(worker.pid, signal.SIGKILL)  # An orderly shutdown takes several seconds.
+        printed = worker.communicate()[0]
+    assert keys == {b"celery/done/%d" % number for number in range(1, 7)}, printed
+    assert "Traceback" not in printed
