@@ -55,7 +55,7 @@ def retain(*state: object) -> None:
 def check_fork() -> None:
     """Restart the SDK's objects, unless they already belong to this process.
 
-    Python calls this after a fork. Blocking calls do so too, because C code such as uWSGI forks without telling Python.
+    Python calls this after a fork. Blocking calls also do, because a fork in C code (uWSGI) runs no Python hooks.
     """
     global _pid, _restarting_pid
     if (pid := os.getpid()) != _pid:
