@@ -7,6 +7,7 @@ after a split. The next write to the same key therefore checks these records fir
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from typing import Final, Generic, NamedTuple, TypeVar
 
@@ -31,13 +32,14 @@ class AbandonedWrites(Generic[S]):
     """Tracks one client's writes that were cancelled or have an unknown outcome, indexed by key."""
 
     def __init__(self) -> None:
-        self._by_key: dict[bytes, dict[S, int]] = {}
+        self._by_key: OrderedDict[bytes, dict[S, int]] = OrderedDict()
         """For each key and client session, the highest sequence number of an abandoned write."""
 
     def add(self, keys: Iterable[bytes], session: S, sequence: int) -> None:
         """Record that the client has stopped waiting for a write to `keys`, which may still be applied."""
         for key in filter(None, keys):
-            sequences = self._by_key[key] = self._by_key.pop(key, {})
+            sequences = self._by_key.setdefault(key, {})
+            self._by_key.move_to_end(key)  # The key is never absent, because other threads call `mentions`.
             sequences[session] = max(sequence, sequences.get(session, 0))
         while len(self._by_key) > KEYS_MAX:
             del self._by_key[next(iter(self._by_key))]

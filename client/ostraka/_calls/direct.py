@@ -75,7 +75,7 @@ class DirectCall:
         self._attempt: tuple[Connection, int, bytes, float, float] | None = None
         self.is_on_loop = False
         self.undo: Callable[[], None] | None = None
-        """Abandons the write that the call has begun, unless its outcome is known."""
+        """Abandons the write that the call has begun, unless it has returned its session."""
 
     @property
     def may_have_written(self) -> bool:

@@ -20,8 +20,8 @@ Rules for writes:
 7. A write that was cancelled or stayed in doubt is never applied after a later write to the same key. The later write
    reports that the abandoned sequence number has ended, or first sends a no-op that does (`abandoned.py`). If a
    cancelled write is part of a batch that continues, later writes that may touch its shard wait for that batch.
-8. A write on the caller's own thread (`direct.py`) borrows an idle session, and has it to itself. If the write is
-   abandoned, that session is never lent again, because the event loop needs it for rule 7.
+8. A session has one holder at a time: the event loop, or a write that began on its caller's thread (`direct.py`). The
+   loop lends its idle sessions, and takes one back when it needs it. If that one is borrowed, it uses a spare session.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ import contextlib
 import random
 from collections.abc import Sequence
 from functools import partial
+from itertools import chain
 from typing import Final, NamedTuple
 
 from ostraka._calls.abandoned import AbandonedWrite, AbandonedWrites
@@ -64,8 +65,7 @@ Without that list, the client registers its session in every shard, so the write
 REGISTER_PAUSE_S: Final = 0.05
 """The pause before a client tries again, with a new client id, to register the session that deduplicates its writes."""
 REGISTER_RETRY_MIN_S: Final = 0.2
-"""The time that a write must have left before its deadline to retry a failed session registration. It exceeds the time
-that a failed call can leave unused.
+"""The time that a write must have left before its deadline to retry a failed session registration.
 
 It exceeds the time that a failed call can leave unused.
 """
@@ -76,6 +76,8 @@ ABANDONED_POLL_S: Final = 0.01
 CLOSE_TIMEOUT_S: Final = 0.5
 """The time limit for closing a session. Closing is optional, because the nodes eventually evict idle sessions."""
 
+_HOLDER: Final = "holder"
+_LOOP: Final = "the event loop"
 _BLOCKED: Final = "this write had to wait for an earlier write that was cancelled or timed out and is still in flight"
 
 
@@ -122,7 +124,7 @@ class Writer:
                     await self._caller.refresh(deadline)
                 was_evicted = True
             except (asyncio.CancelledError, OutcomeUnknown):
-                self._abandon_write(keys, session, sequence)
+                self._abandoned.add(keys, session, sequence)
                 raise
             else:
                 self._abandoned.forget(earlier)
@@ -151,11 +153,11 @@ class Writer:
         self, direct: DirectCall, command: Command, key: bytes, keys: Sequence[bytes], deadline: float
     ) -> Reply | None:
         """Execute a write in a borrowed session. Return None, on the event loop, if it has to start again there."""
-        session = None if self._orphaned or self._abandoned.mentions(keys) else self._sessions.borrow(key)
-        if session is None:
+        if (session := self._sessions.latest(key)) is not None:
+            direct.undo = partial(self._abandon_borrowed, direct, keys, session)
+        if session is None or self._orphaned or self._abandoned.mentions(keys) or not session.take(direct):
             await direct.hand_over()
             return None
-        direct.undo = partial(self._abandon_borrowed, keys, session)
         sequence = session.number(command)
         try:
             reply = await self._send(command.SerializeToString(), key, deadline)
@@ -165,21 +167,21 @@ class Writer:
             if not isinstance(error, OstrakaError) or isinstance(error, OutcomeUnknown):
                 direct.finish()
                 raise
-            direct.undo = None
-            if isinstance(error, SessionExpired):
-                return None
-            self._sessions.give_back(session, sequence)
-            raise
-        direct.undo = None
-        self._sessions.give_back(session, sequence)
+            session.end(sequence)
+            session.release()
+            if not isinstance(error, SessionExpired):
+                raise
+            self._sessions.discard(session)
+            return None
+        session.end(sequence)
+        session.release()
         return reply
 
-    def _abandon_borrowed(self, keys: Sequence[bytes], session: Session) -> None:
-        self._abandon_write(keys, session, session.end_all())
-
-    def _abandon_write(self, keys: Sequence[bytes], session: Session, sequence: int) -> None:
-        session.has_abandoned = True
-        self._abandoned.add(keys, session, sequence)
+    def _abandon_borrowed(self, direct: DirectCall, keys: Sequence[bytes], session: Session) -> None:
+        """Abandon the write of `direct`, unless it has returned its session or has never taken it."""
+        if session.holder is direct:
+            self._abandoned.add(keys, session, session.end_all())
+            session.release()
 
     async def _wait_for_orphaned(self, command: Command, keys: Sequence[bytes], deadline: float) -> None:
         shard_of = self._caller.router.shard_of
@@ -192,7 +194,7 @@ class Writer:
 
     async def _fence_off(self, writes: Sequence[AbandonedWrite[Session]], current: Session, deadline: float) -> None:
         """Wait until the abandoned `writes` can no longer be applied after the next write of the session `current`."""
-        while not all(session.has_passed(sequence) for _, session, sequence in writes):
+        while not all(session.take(_LOOP) and session.has_passed(sequence) for _, session, sequence in writes):
             if self._clock.now() + ABANDONED_POLL_S >= deadline:
                 raise DeadlineExceeded(_BLOCKED)
             await self._clock.sleep(ABANDONED_POLL_S)
@@ -244,13 +246,13 @@ class Session:
     `key` is any key in that shard.
     """
 
-    __slots__ = ("_ended", "_lowest", "_next", "client", "has_abandoned", "key", "shard")
+    __slots__ = ("_ended", "_lowest", "_next", "_slot", "client", "key", "shard")
 
     def __init__(self, client: int, shard: int, key: bytes) -> None:
         self.client = client
         self.shard = shard
         self.key = key
-        self.has_abandoned = False
+        self._slot: dict[str, object] = {_HOLDER: _LOOP}  # Each operation on a dict is atomic.
         self._next = self._lowest = 1
         self._ended: set[int] = set()  # The ended numbers above `_lowest`, which is still in use.
 
@@ -263,6 +265,19 @@ class Session:
     def is_idle(self) -> bool:
         """Whether the session has no write in flight."""
         return self._next == self._lowest
+
+    @property
+    def holder(self) -> object:
+        """The event loop or the direct call that may use the session, or None if it is free."""
+        return self._slot.get(_HOLDER)
+
+    def take(self, taker: object) -> bool:
+        """Take the session if it is free, and return whether `taker` holds it. This is thread-safe."""
+        return self._slot.setdefault(_HOLDER, taker) is taker
+
+    def release(self) -> None:
+        """Let the next write take the session. Only its holder may call this."""
+        del self._slot[_HOLDER]
 
     def has_passed(self, sequence: int) -> bool:
         """Return whether all writes of the session up to `sequence` have completed or been abandoned.
@@ -331,34 +346,33 @@ class Sessions:
         self._clock = clock
         self._rng = rng
         self._current: dict[int, Session] = {}  # The keys are shard numbers.
-        self._lent: dict[int, Session] = {}
-        """Idle sessions that any thread may take. Removing one from the dict is atomic, and makes it the taker's."""
+        self._spares: dict[int, list[Session]] = {}
+        """For each shard, the other usable sessions. A shard needs a second one while its first is borrowed."""
         self._registrations: dict[int, _Registration] = {}  # The latest registration in each shard.
         self._closed = False
 
     def current(self, key: bytes) -> Session | None:
-        """Return the session of the key's shard, or None if there is none that can take another write."""
+        """Take the session of the key's shard for the event loop. Return None if none can accept another write."""
         session = self._current.get(shard := self._caller.router.shard_of(key))
-        if session is None and (session := self._lent.pop(shard, None)) is not None:
-            self._current[shard] = session
+        if session is not None and not session.take(_LOOP):
+            self._spares.setdefault(shard, []).append(self._current.pop(shard))
+            session = None
+        if session is None:
+            session = next((each for each in self._spares.get(shard, ()) if each.take(_LOOP)), None)
+            if session is not None:
+                self._spares[shard].remove(session)
+                self._current[shard] = session
         return None if session is None or session.is_full else session
 
+    def latest(self, key: bytes) -> Session | None:
+        """Return the session that the key's shard used last, without taking it. This is thread-safe."""
+        return self._current.get(self._caller.router.shard_of(key))
+
     def lend(self) -> None:
-        """Move the idle sessions to where threads can borrow them, or replace those that must not be lent."""
-        for shard, session in list(self._current.items()):
-            if session.is_idle and shard == session.shard and shard not in self._lent:
-                self.discard(session)
-                if not session.has_abandoned:
-                    self._lent.setdefault(shard, session)
-
-    def borrow(self, key: bytes) -> Session | None:
-        """Take the session that is lent for the key's shard, if there is one. This is thread-safe."""
-        return self._lent.pop(self._caller.router.shard_of(key), None)
-
-    def give_back(self, session: Session, sequence: int) -> None:
-        """End the one write of a borrowed session, and let the next write borrow it. This is thread-safe."""
-        session.end(sequence)
-        self._lent[session.shard] = session
+        """Release the idle sessions that the event loop holds, so that threads can take them."""
+        for session in self._current.values():
+            if session.holder is _LOOP and session.is_idle:
+                session.release()
 
     async def registered(self, key: bytes, timeout: float) -> Session:
         """Return a usable session of the key's shard, registering one if necessary.
@@ -393,19 +407,16 @@ class Sessions:
     def discard(self, session: Session) -> None:
         """Forget a client session that the nodes have evicted, so that the next write registers a new one."""
         self._current = {shard: each for shard, each in self._current.items() if each is not session}
+        self._spares = {shard: [each for each in old if each is not session] for shard, old in self._spares.items()}
 
     async def close(self) -> None:
         """Try to close every session that has no write in flight. This never fails."""
         self._closed = True
         for registration in self._registrations.values():
             registration.task.cancel()
-        idle = {id(session): session for session in self._current.values() if session.is_idle}
-        self._current.clear()
-        with contextlib.suppress(KeyError):
-            while True:
-                session = self._lent.popitem()[1]
-                idle[id(session)] = session
-        await asyncio.gather(*map(self._close, idle.values()))
+        sessions = dict.fromkeys(chain(self._current.values(), *self._spares.values()))
+        self._current, self._spares = {}, {}
+        await asyncio.gather(*(self._close(each) for each in sessions if each.take(_LOOP) and each.is_idle))
 
     async def _register(self, shard: int, key: bytes, deadline: float) -> OstrakaError | None:
         """Register a session, with a new id for each attempt. Return the error if this does not succeed."""
@@ -429,7 +440,10 @@ class Sessions:
                 return error.with_traceback(None)
             else:
                 session = Session(client, shard, key)
-                self._current[shard] = self._current[reply.register.header.shard] = session
+                for number in dict.fromkeys((shard, reply.register.header.shard)):
+                    if (other := self._current.get(number)) is not None and not other.is_full:
+                        self._spares.setdefault(number, []).append(other)
+                    self._current[number] = session
                 return None
         return DeadlineExceeded(f"the client's write session could not be registered: {why or 'no time was left'}")
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import select
 import socket
+import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, Protocol
@@ -37,7 +38,10 @@ class Lender(Protocol):
         """Take over the connection, and write `unsent` before anything else."""
 
     def break_off(self, cause: Exception) -> None:
-        """End the connection and its calls, without touching its protocol state or closing its socket."""
+        """End the connection and its calls without touching its protocol state, and close it unless it is borrowed.
+
+        This is called again when the borrower has left.
+        """
 
 
 class Loan:
@@ -53,6 +57,7 @@ class Loan:
         self._loop = asyncio.get_running_loop()
         self._slot: dict[str, object] = {}
         self._has_ended = False
+        self._is_broken = False
         self._was_used = True
         self._unsent = b""
         self._is_readable = _readiness_of(sock)
@@ -82,7 +87,7 @@ class Loan:
         while not rpc.inbox and rpc.status is None and not self._unsent:
             if self._is_readable(SLICE_S):
                 self._read()
-            elif self.is_recalled or self._clock.now() >= until:
+            if self.is_recalled or self._clock.now() >= until:  # A response can also arrive slowly.
                 break
         return rpc.inbox[0] if rpc.inbox else None
 
@@ -112,7 +117,7 @@ class Loan:
                 self._fail(error)
 
     def _fail(self, error: OSError) -> None:
-        if error.errno is None:  # A signal handler has raised it. TimeoutError, for example, is an OSError.
+        if not _is_from_socket(error):
             raise error
         if not isinstance(error, BlockingIOError):
             self._http2.fail(error)
@@ -123,7 +128,9 @@ class Loan:
         """End the loan now if nothing has borrowed the connection, and otherwise as soon as it is returned."""
         was_recalled, self.is_recalled = self.is_recalled, True
         if self._slot.setdefault(_HOLDER, self) is self:
-            if self._end():
+            if self._is_broken:
+                self._break_off()
+            elif self._end():
                 if self._is_readable(0.0):  # A write must not be sent to a node that has closed the connection.
                     self._read()
                 self._lender.resume(self._unsent)
@@ -134,9 +141,8 @@ class Loan:
     def settle(self, borrower: object, *, was_interrupted: bool) -> None:
         """End the loan on behalf of a borrower that has stopped using the connection, and may not have returned it."""
         if self._slot.get(_HOLDER) is borrower:
-            if was_interrupted:
-                self.revoke()
-            del self._slot[_HOLDER]
+            self._is_broken |= was_interrupted
+            self._slot[_HOLDER] = self  # No other thread may borrow a connection on which a response is due.
         self.recall()
 
     def revoke(self) -> None:
@@ -144,13 +150,18 @@ class Loan:
         self.is_recalled = True
         if self._slot.setdefault(_HOLDER, self) is self:
             self.recall()
-        elif self._end():
-            self._lender.break_off(ConnectionError("the connection was dropped because a call on it was interrupted"))
+        else:
+            self._break_off()
 
     @property
     def is_borrowed(self) -> bool:
         """Whether a thread may be using the socket."""
         return self._slot.get(_HOLDER, self) is not self
+
+    def _break_off(self) -> None:
+        self._is_broken = True
+        self._end()
+        self._lender.break_off(ConnectionError("the connection was dropped because a call on it was interrupted"))
 
     def _end(self) -> bool:
         had_ended, self._has_ended = self._has_ended, True
@@ -165,11 +176,14 @@ class Loan:
             self.recall()
 
 
-def _readiness_of(sock: socket.socket) -> Callable[[float], object]:
-    """Return a function that waits for some seconds until the socket is readable, and returns a true value if it is.
+def _is_from_socket(error: OSError) -> bool:
+    """Return whether a socket raised an error. A signal handler can also raise an OSError, such as TimeoutError."""
+    *_, (frame, _) = traceback.walk_tb(error.__traceback__)
+    return frame.f_globals is globals()  # A socket's methods are written in C, so they add no frame.
 
-    The `select` module is consulted late, because gevent may have replaced its functions.
-    """
+
+def _readiness_of(sock: socket.socket) -> Callable[[float], object]:
+    """Return a function that waits up to N seconds for the socket to be readable, and returns whether it is."""
     if not hasattr(select, "poll"):
         return lambda seconds: select.select([sock], [], [], seconds)[0]
     poller = select.poll()  # On POSIX, `select.select` fails for file descriptors above 1023.
