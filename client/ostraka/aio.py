@@ -495,9 +495,11 @@ class Client(WatchClient, ClientFactories):
         """
         transaction = Txn(compares, then=then, otherwise=otherwise)
         command = Command()
-        command.txn.SetInParent()
-        transaction.fill(command.txn)
-        key, seconds = routing_key(command.txn) or SMALLEST_KEY, self._seconds(timeout)
+        transaction.put_into(command)
+        seconds = self._seconds(timeout)
+        if transaction.writes and fence is None and (keys := transaction.single_keys()):
+            return transaction.read(await self._batcher.txn(command, keys, seconds))
+        key = routing_key(command.txn) or SMALLEST_KEY
         if transaction.writes or fence is not None:
             write = fenced(fence, txn=command.txn)
             send = partial(self._writer.write, write, lowest(key, write))

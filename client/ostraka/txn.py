@@ -40,6 +40,7 @@ from ostraka.errors import TooLarge
 from ostraka.parsing.numbers import UINT64_LIMIT
 from ostraka.position import Position
 from ostraka.v1 import kv_pb2
+from ostraka.v1.exchange_pb2 import Command
 from ostraka.values import DeleteResult, KeyValue, PutResult, RangeResult, TxnResult
 
 __all__ = [
@@ -109,7 +110,8 @@ class _Field(ABC, Generic[T]):
         self._keys = keys
 
     def _compared(self, operator: kv_pb2.Compare.Operator.ValueType, other: object) -> Compare:
-        wire = kv_pb2.Compare(operator=operator)
+        wire = kv_pb2.Compare()
+        wire.operator = operator
         wire.key, wire.range_end = self._keys
         setattr(wire, self._target, self._operand(other))
         return Compare(wire)
@@ -227,6 +229,10 @@ class Operation(ABC, Generic[Done]):
     def result(self, response: kv_pb2.OperationResponse) -> Done:
         """Decode the operation's result from a response."""
 
+    def _single_key(self) -> Bytes | None:
+        """Return the operation's only key, or None if it is unsuitable for a batch of transactions."""
+        return None
+
 
 @dataclass(frozen=True, eq=False)
 class Put(Operation[PutResult]):
@@ -250,6 +256,9 @@ class Put(Operation[PutResult]):
     def result(self, response: kv_pb2.OperationResponse) -> PutResult:
         return put_result(response.put)
 
+    def _single_key(self) -> Bytes | None:
+        return self.key if self.lease is None else None  # The lease may first have to be copied to the key's shard.
+
 
 @dataclass(frozen=True, eq=False)
 class Get(Operation[KeyValue | None]):
@@ -268,6 +277,9 @@ class Get(Operation[KeyValue | None]):
 
     def result(self, response: kv_pb2.OperationResponse) -> KeyValue | None:
         return get_result(response.get)
+
+    def _single_key(self) -> Bytes | None:
+        return self.key if self.revision is None else None
 
 
 @dataclass(frozen=True, eq=False)
@@ -363,6 +375,9 @@ class Delete(Operation[DeleteResult]):
     def result(self, response: kv_pb2.OperationResponse) -> DeleteResult:
         return delete_result(response.delete)
 
+    def _single_key(self) -> Bytes | None:
+        return self.key if self.end is None and self.prefix is None else None
+
 
 class Txn(Operation[TxnResult]):
     """A nested transaction, with the arguments of `Client.txn`. The result is a `TxnResult`.
@@ -382,13 +397,16 @@ class Txn(Operation[TxnResult]):
         for compare in self.compares:
             if not isinstance(compare, Compare):
                 raise TypeError(f"expected a compare such as value(key) == ..., not {_kind(compare)}")
-        for operation in (*self.then, *self.otherwise):
-            if not isinstance(operation, Operation):
-                raise TypeError(f"expected a Put, Get, Range, Count, Delete or Txn, not {_kind(operation)}")
-        self.writes = any(operation.writes for operation in (*self.then, *self.otherwise))
-        nested = [operation for operation in (*self.then, *self.otherwise) if isinstance(operation, Txn)]
-        self._depth: int = 1 + max((each._depth for each in nested), default=0)
-        self._size: int = len(self.then) + len(self.otherwise) + sum(each._size for each in nested)
+        operations = self.then + self.otherwise
+        self._depth: int = 1
+        self._size: int = len(operations)
+        for operation in operations:
+            if type(operation) is not Put:  # The common case needs no isinstance, which is slow for abstract classes.
+                if not isinstance(operation, Operation):
+                    raise TypeError(f"expected a Put, Get, Range, Count, Delete or Txn, not {_kind(operation)}")
+                if isinstance(operation, Txn):
+                    self._depth, self._size = max(self._depth, 1 + operation._depth), self._size + operation._size
+            self.writes |= operation.writes
 
     def __repr__(self) -> str:
         return f"Txn({list(self.compares)!r}, then={list(self.then)!r}, otherwise={list(self.otherwise)!r})"
@@ -401,9 +419,26 @@ class Txn(Operation[TxnResult]):
             elif isinstance(operation, Put) and operation.lease is not None:
                 yield as_bytes(operation.key), operation.lease
 
-    def put_into(self, operation: kv_pb2.Operation) -> None:
-        operation.txn.SetInParent()  # The transaction may be empty.
-        self.fill(operation.txn)
+    def single_keys(self) -> list[bytes] | None:
+        """Return the transaction's keys and lock names, or None if it may be unsuitable for a batch.
+
+        That is the case if it has a range, a nested transaction, a read at a revision or a put with a lease.
+        """
+        keys = []
+        for compare in self.compares:
+            if compare.wire.range_end or compare.wire.HasField("unchanged_since"):
+                return None
+            keys.append(compare.wire.key)
+        for operation in self.then + self.otherwise:
+            if (key := operation._single_key()) is None:
+                return None
+            keys.append(as_bytes(key))
+        return keys
+
+    def put_into(self, operation: kv_pb2.Operation | Command) -> None:
+        request = operation.txn
+        request.SetInParent()  # The transaction may be empty.
+        self.fill(request)
 
     def fill(self, request: kv_pb2.TxnRequest) -> None:
         """Encode the transaction into a request. Raises TooLarge if it is far beyond what a cluster accepts."""
@@ -414,19 +449,22 @@ class Txn(Operation[TxnResult]):
                 f"the transaction has {self._size:,} operations, including those of nested transactions, "
                 "which is more than a cluster accepts"
             )
-        request.compares.extend(compare.wire for compare in self.compares)
-        for listed, to in ((self.then, request.then), (self.otherwise, request.otherwise)):
-            for operation in listed:
-                operation.put_into(to.add())
+        for compare in self.compares:
+            request.compares.append(compare.wire)
+        for operation in self.then:
+            operation.put_into(request.then.add())
+        for operation in self.otherwise:
+            operation.put_into(request.otherwise.add())
 
     def result(self, response: kv_pb2.OperationResponse) -> TxnResult:
         return self.read(response.txn)
 
     def read(self, response: kv_pb2.TxnResponse) -> TxnResult:
         """Decode the transaction's result from a response."""
-        done = self.then if response.succeeded else self.otherwise
-        results = tuple(operation.result(each) for operation, each in zip(done, response.responses, strict=True))
-        return TxnResult(response.header.revision, response.succeeded, results, done)
+        succeeded = response.succeeded
+        done = self.then if succeeded else self.otherwise
+        results = [operation.result(each) for operation, each in zip(done, response.responses[:], strict=True)]
+        return TxnResult(response.header.revision, succeeded, tuple(results), done)
 
 
 def _kind(thing: object) -> str:

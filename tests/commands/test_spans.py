@@ -74,6 +74,7 @@ ONE_KEY = {
     "range": scan(b"k"),
     "changes": Command(changes={"key": b"k"}),
     "puts": puts((b"k", b"")),
+    "txns": Command(txns={"txns": [{"then": [{"put": {"key": b"k"}}]}]}),
     "gets": gets(b"k"),
     "txn": txn(then=[put(b"k")]),
     "leased_put": leased(b"k"),
@@ -254,4 +255,13 @@ def test_the_shortcuts_agree_with_the_spans():
         assert list(spec.written_keys(request)) == written, request
         assert not (spec.read_only(request) and any(each.writes for each in spans)), request
         checked.add(spec)
-    assert checked >= {table.GET, table.GETS, table.PUT, table.PUTS, table.LEASED_PUT, table.BATCH}
+    assert checked >= {
+        table.GET,
+        table.GETS,
+        table.PUT,
+        table.PUTS,
+        table.LEASED_PUT,
+        table.BATCH,
+        table.TXN,
+        table.TXNS,
+    }

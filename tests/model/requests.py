@@ -11,7 +11,7 @@ from tests.model.transaction_draws import transaction
 
 KINDS = {
     "put": 50, "puts": 30, "delete": 45, "txn": 45, "compact": 8, "register": 12, "close": 2, "nothing": 1, "read": 1,
-    "leased_put": 45, "grant": 10, "revoke": 3,
+    "leased_put": 45, "grant": 10, "revoke": 3, "txns": 20,
 }  # fmt: skip
 """Of what is sent to be decided, and how often."""
 NOT_EVEN_A_MESSAGE = b"\xff"
@@ -40,6 +40,9 @@ def _write(draws: Draws) -> Command:
             return Command(delete=draws.delete())
         case "txn":
             return Command(txn=transaction(draws))
+        case "txns":
+            count = draws.chance.choice((0, 2, 3, 5, 5))
+            return Command(txns={"txns": [transaction(draws, simple=not draws.one_in(4)) for _ in range(count)]})
         case "compact":
             return Command(compact=draws.compact())
         case "register":

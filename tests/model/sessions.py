@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ostraka.v1.common_pb2 import Reason
-from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.exchange_pb2 import Command, Reply
 from tests.model.outcome import INVALID, Outcome, Refusal
 
 CLIENTS_MAX = 3
@@ -53,7 +53,10 @@ class Sessions:
         if command.sequence < client.answered_below:
             return [EXPIRED]
         if command.sequence in client.answers:
-            return again(client.answers[command.sequence])
+            answer = client.answers[command.sequence]
+            if isinstance(answer, Reply) and len(answer.txns.responses) not in (0, len(command.txns.txns)):
+                return [INVALID, ANSWER_LOST]  # The sequence number of a batch was reused for another request.
+            return again(answer)
         if command.sequence >= client.answered_below + WINDOW:
             return [INVALID]
         client.answers[command.sequence] = execute()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from ostraka.v1.exchange_pb2 import TxnsRequest
 from ostraka.v1.kv_pb2 import (
     CompactRequest,
     DeleteRequest,
@@ -41,11 +42,29 @@ def malformed(request: Any) -> bool:
             return not request.keys or b"" in request.keys
         case TxnRequest():
             return _malformed_transaction(request)
+        case TxnsRequest():
+            return not request.txns
         case RegisterRequest() | CloseRequest():
             return not request.client
         case CompactRequest() | GrantRequest() | RevokeRequest():
             return False
     return True
+
+
+def is_simple(request: TxnRequest) -> bool:
+    """Return whether a batch may execute the transaction."""
+    if any(compare.range_end or compare.HasField("unchanged_since") for compare in request.compares):
+        return False
+    for branch in (request.then, request.otherwise):
+        if any(
+            each.HasField("txn") or each.HasField("range") or each.delete.range_end or each.get.revision
+            for each in branch
+        ):
+            return False
+        deleted = [each.delete.key for each in branch if each.HasField("delete")]
+        if len(set(deleted)) < len(deleted):
+            return False
+    return not malformed(request)
 
 
 def _malformed_transaction(request: TxnRequest) -> bool:

@@ -15,10 +15,10 @@ from ostraka.v1.kv_pb2 import PutRequest
 from tests.model.draft import Draft, State
 from tests.model.outcome import INVALID, Outcome, Refusal, Refused
 from tests.model.sessions import Sessions
-from tests.model.shape import malformed
+from tests.model.shape import is_simple, malformed
 
 OF_THE_SESSIONS = ("register", "close")
-WRITES = ("put", "puts", "delete", "txn", "compact", "leased_put", "grant", "revoke", *OF_THE_SESSIONS)
+WRITES = ("put", "puts", "delete", "txn", "txns", "compact", "leased_put", "grant", "revoke", *OF_THE_SESSIONS)
 READS = ("get", "gets", "range", "txn")
 
 
@@ -54,7 +54,7 @@ class Shard:
         if kind not in WRITES or malformed(requested(command)) or (command.client and kind in OF_THE_SESSIONS):
             return INVALID
         own = {"puts": self._put_each, "compact": self._compact, "register": self._register, "close": self._close}
-        own |= {"grant": self._grant, "revoke": self._revoke}
+        own |= {"grant": self._grant, "revoke": self._revoke, "txns": self._transact_each}
         return own[kind](getattr(command, kind)) if kind in own else self._perform(command)
 
     def read(self, command: Command) -> list[Outcome]:
@@ -113,6 +113,18 @@ class Shard:
     def _put_each(self, request: Any) -> Outcome:
         puts = [PutRequest(key=key, value=value) for key, value in zip(request.keys, request.values, strict=True)]
         return [self._perform(Command(put=put)) for put in puts][-1]
+
+    def _transact_each(self, request: Any) -> Outcome:
+        reply = Reply()
+        for index, each in enumerate(request.txns):
+            outcome = self._perform(Command(txn=each)) if is_simple(each) else INVALID
+            if isinstance(outcome, Refusal):
+                reply.txns.responses.add()
+                reply.txns.skipped.append(index)
+            else:
+                reply.txns.responses.append(outcome.txn)
+        reply.txns.header.revision = self.revision
+        return reply
 
     def _get_each(self, request: Any) -> Outcome:
         reply, state = Reply(), self.states[-1]

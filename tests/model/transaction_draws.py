@@ -18,17 +18,18 @@ NOT_IN_A_TRANSACTION: tuple[Options, ...] = (
 )
 
 
-def transaction(draws: Draws, *, reading: bool = False, depth: int = 1) -> TxnRequest:
-    """`reading`: one that never writes."""
+def transaction(draws: Draws, *, reading: bool = False, simple: bool = False, depth: int = 1) -> TxnRequest:
+    """Draw a transaction. With `reading` it never writes, and with `simple` it is likely to suit a batch."""
     then, otherwise = (
-        [_operation(draws, reading, depth) for _ in range(draws.chance.choice((0, 1, 1, 2, 3)))] for _ in range(2)
+        [_operation(draws, reading, simple, depth) for _ in range(draws.chance.choice((0, 1, 1, 2, 3)))]
+        for _ in range(2)
     )
-    compares = [_compare(draws) for _ in range(draws.chance.choice((0, 1, 1, 2)))]
+    compares = [_compare(draws, simple) for _ in range(draws.chance.choice((0, 1, 1, 2)))]
     return TxnRequest(compares=compares, then=then, otherwise=otherwise)
 
 
-def _compare(draws: Draws) -> Compare:
-    options: Options = draws.span() if draws.one_in(3) else {"key": draws.key()}
+def _compare(draws: Draws, simple: bool) -> Compare:
+    options: Options = draws.span() if not simple and draws.one_in(3) else {"key": draws.key()}
     options["operator"] = UNHEARD_OF if draws.one_in(100) else draws.chance.randrange(4)
     targets: Options = {
         "value": draws.value(),
@@ -43,8 +44,8 @@ def _compare(draws: Draws) -> Compare:
     return Compare(**options)
 
 
-def _operation(draws: Draws, reading: bool, depth: int) -> Operation:
-    kinds = READS if reading else READS | WRITES
+def _operation(draws: Draws, reading: bool, simple: bool, depth: int) -> Operation:
+    kinds = READS if reading else ({"get": 10} if simple else READS) | WRITES
     if depth == DEPTH_MAX:
         kinds = {kind: weight for kind, weight in kinds.items() if kind != "txn"}
     match draws.chance.choices(tuple(kinds), tuple(kinds.values()))[0]:

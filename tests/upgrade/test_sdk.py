@@ -124,7 +124,13 @@ async def concurrently(client):
     await asyncio.gather(*(client.put(f"many/{number}", "1") for number in range(5)))
     found = await asyncio.gather(*(client.get(f"many/{number}") for number in range(6)))
     deleted = await asyncio.gather(*(client.delete(f"many/{number}") for number in range(6)))
-    return [kv and kv.value for kv in found], [each.deleted for each in deleted]
+    created = await asyncio.gather(
+        *(
+            client.txn([txn.absent(f"many/{number % 3}")], then=[txn.Put(f"many/{number % 3}", "2")])
+            for number in range(6)
+        )
+    )
+    return [kv and kv.value for kv in found], [each.deleted for each in deleted], sum(map(bool, created))
 
 
 async def with_watch(client):

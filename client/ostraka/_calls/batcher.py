@@ -1,11 +1,12 @@
-"""Combines concurrent puts, gets and other small writes into batches, each of which is sent as one command.
+"""Combines concurrent puts, gets, transactions and other small writes into batches, each sent as one command.
 
 A command needs a sequence number, a log entry and a response regardless of its size, so it costs the client and the
 nodes about the same whether it contains one call or a hundred.
 
 Rules:
-1. Calls share a batch if they have the same kind, shard and timeout. Each such lane is independent of all others, so a
-   slow or leaderless shard never delays the calls to another shard.
+1. Calls share a batch if they have the same kind and shard, and nearly the same timeout. Each such lane is
+   independent of all others, so a slow or leaderless shard never delays the calls to another shard. A batch has the
+   earliest deadline of its calls.
 2. If a lane is idle, its batch is sent in the next iteration of the event loop. Otherwise the batch accumulates calls
    until the previous batch has its response, or has been in flight for `HOLD_S`. Without this, the responses of several
    shards would resume the callers in ever smaller groups. A batch does not wait if it would gain nothing: if the
@@ -17,6 +18,9 @@ Rules:
    calls of a batch are cancelled, the batch is cancelled too.
 6. A batch of writes is routed by its lowest key, as it is on the nodes. Its shard may have been split, and the session
    must belong to the resulting shard that responds.
+7. Transactions are batched only after the nodes have reported that every shard accepts such batches. A rejection by an
+   older node would cost a round trip, and would leave the batch in doubt if an earlier attempt had no response.
+8. A transaction that its batch has skipped had no effect. It is sent separately, which yields its result or its error.
 """
 
 from __future__ import annotations
@@ -30,11 +34,13 @@ from typing import Any, Final, Generic, TypeVar
 
 from ostraka._calls.caller import Caller
 from ostraka._calls.writer import Writer
-from ostraka._codec import by_key, get_result, put_result
+from ostraka._codec import SMALLEST_KEY, by_key, get_result, put_result
 from ostraka.background import Background
 from ostraka.clock import Clock
 from ostraka.errors import (
+    AnswerLost,
     ConnectionLost,
+    DeadlineExceeded,
     InvalidRequest,
     NotUpgraded,
     OstrakaError,
@@ -45,6 +51,7 @@ from ostraka.errors import (
 from ostraka.transport.connection import HALF_MIN, resolve_in_halves
 from ostraka.v1.common_pb2 import CLAIMED
 from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.kv_pb2 import TxnResponse
 from ostraka.values import KeyValue, PutResult
 
 CALLS_MAX: Final = 256
@@ -59,16 +66,23 @@ HOLD_SHARE: Final = 0.05
 It also bounds how much earlier than its own deadline a call can fail, because a batch has the deadline of its first
 call.
 """
+LANES_PER_DOUBLING: Final = 32
+"""Timeouts share a lane if their base-2 logarithms agree to this precision, so they differ by at most 2.2 %.
+
+Many calls pass the time that remains until a deadline, so their timeouts are never equal.
+"""
+TXN_BATCHES_LEVEL: Final = 10
+"""The feature level from which shards accept batches of transactions."""
 
 Request = TypeVar("Request")
 Result = TypeVar("Result")
 Task = asyncio.Task[None]
-Lane = tuple[int, float]
-"""The shard and the timeout that all calls of a batch share."""
+Lane = tuple[int, float | None]
+"""The shard and the class of timeouts that all calls of a batch share."""
 
 
 class Batcher:
-    """Batches the puts and gets that have no options, and other small writes to one key, lease or lock.
+    """Batches the puts and gets that have no options, simple transactions, and other small writes.
 
     Each call ends within its `timeout`, and raises OstrakaError if it fails.
     """
@@ -80,6 +94,7 @@ class Batcher:
         self._puts = _Queue(self._send_puts, caller, clock, writer)
         self._gets = _Queue(self._send_gets, caller, clock, None)
         self._writes = _Queue(self._send_writes, caller, clock, writer)
+        self._txns = _Queue(self._send_txns, caller, clock, writer)
 
     def put(self, key: bytes, value: bytes, timeout: float) -> Coroutine[Any, Any, PutResult]:
         """Return a coroutine that sets a key."""
@@ -104,9 +119,27 @@ class Batcher:
             return await self._writer.write(command, key, remaining)
         raise from_wire(reply.error, write=True, origin="in a batch")
 
+    async def txn(self, command: Command, keys: Sequence[bytes], timeout: float) -> TxnResponse:
+        """Execute a transaction that writes, and that accesses only the single keys and locks `keys`."""
+        router, key = self._caller.router, min(keys)
+        if (
+            router.feature_level >= TXN_BATCHES_LEVEL
+            and (not router.is_sharded or router.shard_of(key) == router.shard_of(max(keys)))
+            and key
+            and command.ByteSize() <= CALL_BYTES_MAX
+        ):
+            deadline = self._clock.now() + timeout
+            if (response := await self._txns.call((key, command), key, timeout)) is not None:
+                return response
+            if (timeout := deadline - self._clock.now()) <= 0:
+                raise DeadlineExceeded(
+                    "the transaction could not run in a batch, and no time was left to send it again"
+                )
+        return (await self._writer.write(command, key or SMALLEST_KEY, timeout)).txn
+
     async def close(self) -> None:
         """Wait until every batch has ended. Close the caller first, which ends them."""
-        for queue in (self._puts, self._gets, self._writes):
+        for queue in (self._puts, self._gets, self._writes, self._txns):
             await queue.close()
 
     async def _put_alone(self, key: bytes, value: bytes, timeout: float) -> PutResult:
@@ -125,16 +158,35 @@ class Batcher:
         return [PutResult(revision) for revision in range(last - len(rows) + 1, last + 1)]
 
     async def _send_writes(self, writes: Sequence[tuple[bytes, Command]], timeout: float) -> Sequence[Reply]:
-        key, command = min(writes, key=lambda each: each[0])
         if len(writes) == 1:
+            key, command = writes[0]
             return [await self._writer.write(command, key, timeout)]
         batch = Command()
         batch.batch.commands.extend([command for _, command in writes])
-        response = (await self._writer.write(batch, key, timeout, [key for key, _ in writes])).batch
+        response = (await self._write_batch(batch, [key for key, _ in writes], timeout)).batch
         for reply in response.replies:
             if (result := reply.WhichOneof("result")) not in (None, "error"):
                 getattr(reply, result).header.shard = response.header.shard
         return response.replies
+
+    async def _send_txns(self, txns: Sequence[tuple[bytes, Command]], timeout: float) -> Sequence[TxnResponse | None]:
+        if len(txns) == 1:
+            key, command = txns[0]
+            return [(await self._writer.write(command, key, timeout)).txn]
+        batch = Command()
+        batch.txns.txns.extend([command.txn for _, command in txns])
+        done = (await self._write_batch(batch, [key for key, _ in txns], timeout)).txns
+        responses: list[TxnResponse | None] = [*done.responses[:]]
+        for index in done.skipped:
+            responses[index] = None
+        return responses
+
+    async def _write_batch(self, batch: Command, keys: Sequence[bytes], timeout: float) -> Reply:
+        """Execute a batch whose members succeed or fail individually."""
+        try:
+            return await self._writer.write(batch, min(keys), timeout, keys)
+        except AnswerLost as lost:  # The batch was applied, but that says nothing about any one member.
+            raise OutcomeUnknown(f"the response to the batch that contained this write was lost: {lost.why}") from None
 
     async def _send_gets(self, keys: Sequence[bytes], timeout: float) -> Sequence[KeyValue | None]:
         command = Command()
@@ -173,8 +225,12 @@ class _Call(Generic[Request, Result]):
 class _Batch(Generic[Request, Result]):
     """Calls that are sent together by one task, with a common deadline."""
 
-    def __init__(self, lane: Lane, deadline: float, start: Callable[[_Batch[Request, Result]], Task]) -> None:
+    def __init__(
+        self, lane: Lane, timeout: float, deadline: float, start: Callable[[_Batch[Request, Result]], Task]
+    ) -> None:
         self.lane = lane
+        self.timeout = timeout
+        """The shortest timeout of the batch's calls."""
         self.deadline = deadline
         self.calls: list[_Call[Request, Result]] = []
         self.sent_at = math.inf
@@ -220,11 +276,14 @@ class _Queue(Generic[Request, Result]):
         """Add a request to the batch for its shard and timeout, and return its result."""
         if self._caller.direct.current() is not None:  # The call is alone, and runs on its own thread.
             return (await self._send((request,), timeout))[0]
-        loop, lane = self._caller.check_loop(), (self._caller.router.shard_of(key), timeout)
+        timeout_class = math.log2(timeout) * LANES_PER_DOUBLING // 1 if 0 < timeout < math.inf else None
+        loop, lane = self._caller.check_loop(), (self._caller.router.shard_of(key), timeout_class)
         batch = self._filling.get(lane)
         if batch is None or len(batch.calls) == CALLS_MAX:
             start = partial(self._start, after=self._in_flight.get(lane) if self._caller.router.is_sharded else None)
-            batch = self._filling[lane] = _Batch(lane, self._clock.now() + timeout, start)
+            batch = self._filling[lane] = _Batch(lane, timeout, self._clock.now() + timeout, start)
+        elif timeout < batch.timeout:
+            batch.timeout, batch.deadline = timeout, min(batch.deadline, self._clock.now() + timeout)
         call: _Call[Request, Result] = _Call(request, loop.create_future(), batch)
         batch.calls.append(call)
         self._pending_calls += 1
@@ -255,7 +314,7 @@ class _Queue(Generic[Request, Result]):
         return task
 
     def _resend(self, calls: Sequence[_Call[Request, Result]], old: _Batch[Request, Result]) -> None:
-        batch = _Batch(old.lane, old.deadline, self._start)
+        batch = _Batch(old.lane, old.timeout, old.deadline, self._start)
         batch.calls.extend(calls)
         for call in calls:
             call.batch = batch
@@ -263,7 +322,7 @@ class _Queue(Generic[Request, Result]):
     async def _run(self, batch: _Batch[Request, Result], after: _Batch[Request, Result] | None) -> None:
         """Send a batch once the previous batch, `after`, no longer delays it, and complete its calls."""
         if after is not None and len(batch.calls) < HALF_MIN:
-            until = after.sent_at + min(HOLD_S, HOLD_SHARE * batch.lane[1])
+            until = after.sent_at + min(HOLD_S, HOLD_SHARE * batch.timeout)
             if until > self._clock.now():
                 await self._caller.pause(until, after.task)
         _remove(self._filling, batch)

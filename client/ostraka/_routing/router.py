@@ -56,6 +56,8 @@ class Router:
         self._rng = rng
         self._members: list[Member] = []
         self._addresses: dict[str, str] = {}  # The client address of each node, by name.
+        self.feature_level = 0
+        """A feature level that every shard has reached, or 0 if the nodes have not reported one."""
         self._layout = 0  # The layout's number, or 0 until it is known.
         self._starts: list[bytes] = [b""]  # Until the layout is known, one shard has all keys.
         self._shards: list[int] = [SYSTEM_SHARD]  # The number of the shard at each of `_starts`.
@@ -151,6 +153,7 @@ class Router:
         self.nodes.learn(members, frozenset[str]().union(*voters.values()))
         if present and layout >= self._layout:
             self._layout = layout
+            self.feature_level = min(shard.feature_level for shard in present)
             self.layout_changes += self._shards != [shard.shard for shard in present]
             self._starts = [shard.start for shard in present]
             self._shards = [shard.shard for shard in present]
@@ -164,7 +167,7 @@ class Router:
 
         The next shard layout is accepted regardless of its version.
         """
-        self._layout, self.stale = 0, True
+        self._layout, self.feature_level, self.stale = 0, 0, True
         self._addresses, self._leaders, self._last_leaders, self._avoided = {}, {}, {}, {}
         self._members, self._voters = [], {}
         self.nodes.learn(())

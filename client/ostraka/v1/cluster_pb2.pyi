@@ -469,6 +469,7 @@ class Shard(_message.Message):
     LEADER_NODE_FIELD_NUMBER: _builtins.int
     LEADER_ADDRESS_FIELD_NUMBER: _builtins.int
     REPLICA_NODES_FIELD_NUMBER: _builtins.int
+    FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     group: _builtins.int
     start: _builtins.bytes
@@ -479,6 +480,10 @@ class Shard(_message.Message):
     """The node that leads the shard, or empty if none is known."""
     leader_address: _builtins.str
     """The leader's advertised client address."""
+    feature_level: _builtins.int
+    """A feature level that the shard has reached. It is 0 if the responding node has no replica of the shard, or runs a
+    release of feature level 9 or lower.
+    """
     @_builtins.property
     def replica_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The nodes that vote in the shard's group and serve its reads."""
@@ -493,10 +498,11 @@ class Shard(_message.Message):
         leader_node: _builtins.str = ...,
         leader_address: _builtins.str = ...,
         replica_nodes: _abc.Iterable[_builtins.str] | None = ...,
+        feature_level: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "group", b"group", "leader_address", b"leader_address", "leader_node", b"leader_node", "replica_nodes", b"replica_nodes", "shard", b"shard", "start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "feature_level", b"feature_level", "group", b"group", "leader_address", b"leader_address", "leader_node", b"leader_node", "replica_nodes", b"replica_nodes", "shard", b"shard", "start", b"start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

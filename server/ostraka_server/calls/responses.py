@@ -10,17 +10,17 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from ostraka.v1.common_pb2 import WRONG_SHARD, Reason, ResponseHeader
-from ostraka.v1.exchange_pb2 import BatchResponse, Reply
+from ostraka.v1.exchange_pb2 import BatchResponse, Reply, TxnsResponse
 from ostraka.v1.kv_pb2 import Columns, GetRequest, GetsRequest, RangeRequest, TxnRequest
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.change_responses import fill_changes
 from ostraka_server.calls.lease_responses import LEASE_READERS, fill_numbers
 from ostraka_server.commands import results
-from ostraka_server.commands.result_codec import fill_range, fill_response, fill_row, fill_rows
+from ostraka_server.commands.result_codec import fill_range, fill_response, fill_row, fill_rows, fill_transaction
 from ostraka_server.commands.results import Rejected, Result
 from ostraka_server.commands.spec import CommandSpec, CrossShard
-from ostraka_server.commands.table import COMMIT, GET, GETS, RANGE, TOKEN_FLOOR, TXN, WAIT
+from ostraka_server.commands.table import COMMIT, GET, GETS, RANGE, TOKEN_FLOOR, TXN, TXNS, WAIT
 from ostraka_server.machine import ChangePage, ChangeQuery, ChangeScan, KeyChange, Machine, RangeScan, page_of, read
 from ostraka_server.machine.mvcc.range_scan import MESSAGE_BYTES
 from ostraka_server.machine.mvcc.rows import Rows
@@ -180,6 +180,9 @@ def _fill_by_request(
         return reply.token_floor.header
     if isinstance(result, results.NumbersResult):
         return fill_numbers(reply, call.spec, call.request, result.numbers)
+    if call.spec is TXNS:
+        _fill_transactions(reply.txns, call, result)
+        return reply.txns.header
     _fill_batch(reply.batch, call, result)
     return reply.batch.header
 
@@ -191,8 +194,22 @@ def _fill_batch(response: BatchResponse, call: Call, batch: results.BatchResult)
             fill_numbers(add(), spec, request, result.numbers).revision = result.revision
         elif isinstance(result, Rejected):
             add().CopyFrom(errors.rejected(result))
+        elif isinstance(result, results.TxnResult):
+            raise ValueError("the result belongs to a batch of transactions")
         else:
             fill_response(add(), result)
+
+
+def _fill_transactions(response: TxnsResponse, call: Call, batch: results.BatchResult) -> None:
+    add = response.responses.add
+    for index, result in zip(range(call.size), batch.results, strict=True):
+        if type(result) is results.TxnResult:
+            fill_transaction(add(), result)
+        elif type(result) is Rejected:
+            add()
+            response.skipped.append(index)
+        else:
+            raise ValueError("the result belongs to a batch of other commands")
 
 
 def _read_key(reply: Reply, request: GetRequest, machine: Machine, bytes_max: int) -> ResponseHeader | Rejected:

@@ -11,7 +11,7 @@ from typing import Protocol, cast
 
 from ostraka.v1.common_pb2 import KeyValue, ResponseHeader
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka.v1.kv_pb2 import OperationResponse, RangeResponse
+from ostraka.v1.kv_pb2 import OperationResponse, RangeResponse, TxnResponse
 from ostraka_server.commands.results import (
     AnswerLost,
     BatchResult,
@@ -82,9 +82,7 @@ def fill_response(to: Reply | OperationResponse, result: OperationResult) -> Res
         header, to.delete.deleted = to.delete.header, result.deleted
         fill_rows(to.delete.prev_kvs, result.prev)
     elif isinstance(result, TxnResult):
-        header, to.txn.succeeded = to.txn.header, result.succeeded
-        for each in result.results:
-            fill_response(to.txn.responses.add(), each)
+        return fill_transaction(to.txn, result)
     elif isinstance(result.found, RangeResult):
         header, to.range.read_revision = to.range.header, result.read_revision
         fill_range(to.range, result.found)
@@ -93,6 +91,15 @@ def fill_response(to: Reply | OperationResponse, result: OperationResult) -> Res
         if result.found is not None:
             fill_row(to.get.kv, result.found)
     header.revision = result.revision
+    return header
+
+
+def fill_transaction(response: TxnResponse, result: TxnResult) -> ResponseHeader:
+    """Fill in the response to a transaction, and return its header. See `fill_response`."""
+    header = response.header
+    header.revision, response.succeeded, results = result
+    for each in results:
+        fill_response(response.responses.add(), each)
     return header
 
 
@@ -169,7 +176,7 @@ def decode_result(answer: Answer) -> Result | OperationResult:
             return NumbersResult(answer.numbers.revision, tuple(answer.numbers.numbers))
         case "batch":
             parts = [
-                cast("PutResult | DeleteResult | NumbersResult | Rejected", decode_result(each))
+                cast("PutResult | DeleteResult | NumbersResult | TxnResult | Rejected", decode_result(each))
                 for each in answer.batch.results
             ]
             return BatchResult(answer.batch.revision, parts)

@@ -46,10 +46,10 @@ class NumbersResult(NamedTuple):
 
 
 class BatchResult(NamedTuple):
-    """The result of each command in a batch."""
+    """The result of each command or transaction in a batch."""
 
     revision: int
-    results: Sequence[PutResult | DeleteResult | NumbersResult | Rejected]
+    results: Sequence[PutResult | DeleteResult | NumbersResult | TxnResult | Rejected]
 
 
 class StagedResult(NamedTuple):
@@ -164,12 +164,12 @@ def content_bytes(result: Result | OperationResult) -> int:
     """Estimate the memory of the rows and nested results in a result."""
     if type(result) is PutResult and result.prev is None:
         return 0  # This is the common case.
-    if type(result) is BatchResult:
-        return _NESTED_BYTES * len(result.results)  # They contain no rows.
+    if type(result) is TxnResult:
+        return _NESTED_BYTES * len(result.results) + sum(map(content_bytes, result.results))
+    if type(result) is BatchResult:  # Only its transactions can contain rows.
+        return sum([(type(each) is TxnResult and content_bytes(each)) or _NESTED_BYTES for each in result.results])
     if isinstance(result, CommitResult):
         return result.others.ByteSize() + sum(_NESTED_BYTES + content_bytes(each) for each in result.results)
-    if isinstance(result, TxnResult):
-        return sum(_NESTED_BYTES + content_bytes(each) for each in result.results)
     return sum(_ROW_BYTES + len(row.key) + len(row.value) for row in _rows_in(result))
 
 

@@ -6,16 +6,18 @@ before the shape.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
 from typing import Any, NamedTuple
 
 from ostraka.v1 import kv_pb2 as kv
 from ostraka.v1 import lock_pb2 as lock
+from ostraka.v1.exchange_pb2 import TxnsRequest
 from ostraka.v1.lease_pb2 import GrantRequest, LeasesRequest, RenewRequest, RevokeRequest
 from ostraka.v1.transaction_pb2 import CommitRequest, ForgetRequest, OutcomeRequest, Part, ResolveRequest, StageRequest
 from ostraka.v1.watch_pb2 import ChangesRequest
 from ostraka_server.commands.bounds import Bounds, after_prefix, enclosing, key_bounds
+from ostraka_server.commands.txn_validation import keys_if_simple
 
 
 class Namespace(Enum):
@@ -62,6 +64,11 @@ def bounds_of(spans: Iterable[Span]) -> Bounds | None:
     Return None if there are none.
     """
     return enclosing((span.start, span.end) for span in spans if span.namespace is not LEASES)
+
+
+def written_keys_of(spans: Iterable[Span]) -> list[bytes]:
+    """Return the individual keys that a request with these spans may put or delete, not counting ranges."""
+    return [span.start for span in spans if span.writes and span.namespace is KEYS and span.is_single]
 
 
 def _single(namespace: Namespace, name: bytes, **access: bool) -> Span:
@@ -116,6 +123,10 @@ def of_transaction(request: kv.TxnRequest) -> Iterator[Span]:
     yield from map(_of_compare, request.compares)
     for operation in (*request.then, *request.otherwise):
         yield from _of_operation(operation)
+
+
+def of_transactions(request: TxnsRequest) -> Iterator[Span]:
+    return (span for each in request.txns for span in of_transaction(each))
 
 
 def of_fenced(request: lock.FencedRequest) -> Iterator[Span]:
@@ -222,7 +233,7 @@ def declared_bounds(request: StageRequest | CommitRequest | ResolveRequest | loc
     return Bounds(request.start, request.end or None)
 
 
-# Shortcuts for the most frequent requests, which equal `bounds_of` their spans.
+# Shortcuts for the most frequent requests, which equal `bounds_of` or `written_keys_of` their spans.
 
 
 def key_only_bounds(request: kv.GetRequest | kv.PutRequest | ChangesRequest) -> Bounds | None:
@@ -233,6 +244,26 @@ def key_only_bounds(request: kv.GetRequest | kv.PutRequest | ChangesRequest) -> 
 def many_keys_bounds(request: kv.GetsRequest | kv.PutsRequest) -> Bounds | None:
     keys = request.keys[:]  # Copy once, because protobuf creates a new object on every access.
     return Bounds(min(keys), max(keys) + b"\0") if keys else None
+
+
+def transactions_bounds(transactions: Sequence[kv.TxnRequest]) -> Bounds | None:
+    keys = []
+    for each in transactions:
+        if (own := keys_if_simple(each)) is None:
+            return bounds_of(span for other in transactions for span in of_transaction(other))
+        keys += own
+    return Bounds(min(keys), max(keys) + b"\0") if keys else None
+
+
+def transactions_written_keys(transactions: Sequence[kv.TxnRequest]) -> list[bytes]:
+    keys = []
+    for each in transactions:
+        for operation in each.then[:] + each.otherwise[:]:
+            if key := operation.put.key:
+                keys.append(key)
+            else:
+                keys += written_keys_of(_of_operation(operation))
+    return keys
 
 
 _OPERATIONS: Mapping[str, Callable[[Any], Iterable[Span]]] = {

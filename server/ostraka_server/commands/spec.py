@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 
 from ostraka_server.commands.bounds import Bounds
 from ostraka_server.commands.results import Rejected
-from ostraka_server.commands.spans import KEYS, Span, bounds_of
+from ostraka_server.commands.spans import Span, bounds_of, written_keys_of
 from ostraka_server.commands.validation import INTERNAL, Limits
 from ostraka_server.levels import Level
 
@@ -150,4 +150,4 @@ class CommandSpec(Generic[R]):
         """Return the individual keys that the request may put or delete, not counting ranges."""
         if self.custom_written_keys is not None:
             return self.custom_written_keys(request)
-        return [span.start for span in self.spans(request) if span.writes and span.namespace is KEYS and span.is_single]
+        return written_keys_of(self.spans(request))

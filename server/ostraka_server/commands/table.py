@@ -13,7 +13,7 @@ from ostraka.v1 import lock_pb2 as lock
 from ostraka.v1 import session_pb2 as session
 from ostraka.v1 import transaction_pb2 as transaction
 from ostraka.v1 import watch_pb2 as watch
-from ostraka.v1.exchange_pb2 import BatchRequest, Command
+from ostraka.v1.exchange_pb2 import BatchRequest, Command, TxnsRequest
 from ostraka_server.commands import spans, txn_validation, validation
 from ostraka_server.commands.bounds import Bounds, enclosing
 from ostraka_server.commands.results import Rejected
@@ -116,12 +116,27 @@ TXN = CommandSpec(
     "txn",
     kv.TxnRequest,
     spans=spans.of_transaction,
+    custom_bounds=lambda request: spans.transactions_bounds((request,)),
+    custom_written_keys=lambda request: spans.transactions_written_keys((request,)),
     deletes_ranges=txn_validation.deletes_ranges,
     check=validation.check_transaction,
     check_limits=validation.limit_transaction,
     limits_first=True,
     cross_shard=CrossShard.TRANSACTION,
     read_only=txn_validation.is_read_only,
+)
+TXNS = CommandSpec(
+    "txns",
+    TxnsRequest,
+    spans=spans.of_transactions,
+    custom_bounds=lambda request: spans.transactions_bounds(request.txns[:]),
+    custom_written_keys=lambda request: spans.transactions_written_keys(request.txns[:]),
+    check=validation.check_transactions,
+    check_limits=validation.limit_transactions,
+    level=Level.TXN_BATCHES,
+    feature="a batch of transactions",
+    size=lambda request: len(request.txns),
+    counted_as="txn",
 )
 CHANGES = CommandSpec(
     "changes",

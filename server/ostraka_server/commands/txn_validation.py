@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
-from operator import eq, gt, lt, ne
+from operator import attrgetter, eq, gt, lt, ne
 from typing import Any, NamedTuple
 
 from ostraka.v1.kv_pb2 import Compare, DeleteRequest, GetRequest, Operation, PutRequest, RangeRequest, TxnRequest
@@ -35,6 +35,9 @@ Piece = Compare | GetRequest | RangeRequest | PutRequest | DeleteRequest
 _READ_OPTIONS = ("strength", "max_staleness_ms", "min_revision", "at_unix_ms")
 """The fields that set the consistency or time of a read. They are not allowed inside a transaction."""
 
+_state_read_by = attrgetter("revision", *_READ_OPTIONS)
+_SIMPLE_TARGETS = frozenset(("value", "version", "create_revision", "mod_revision", "lease", "held"))
+
 
 def pieces(request: TxnRequest) -> Iterator[Piece]:
     """Yield every compare and operation at any depth, except the nested transactions themselves."""
@@ -49,6 +52,42 @@ def pieces(request: TxnRequest) -> Iterator[Piece]:
             yield getattr(operation, kind)
 
 
+def keys_if_simple(request: TxnRequest) -> list[bytes] | None:
+    """Return the keys and lock names of a simple transaction, or None for any other transaction.
+
+    A simple transaction is well-formed, is not nested, and accesses only the current state of single keys and locks.
+    Most transactions are simple, and recognizing one takes a single pass. Only they are executed in a batch, so the
+    definition is part of the entry format.
+    """
+    keys = []
+    for compare in request.compares[:]:  # Slicing a repeated field is faster than iterating over it.
+        if (
+            compare.range_end
+            or compare.WhichOneof("target") not in _SIMPLE_TARGETS
+            or compare.operator not in OPERATORS
+        ):
+            return None
+        keys.append(compare.key)
+    for branch in (request.then[:], request.otherwise[:]):
+        written = []
+        for operation in branch:
+            kind = operation.WhichOneof("request")
+            if kind == "put":
+                written.append(operation.put.key)
+            elif kind == "get" and not any(_state_read_by(operation.get)):
+                keys.append(operation.get.key)
+            elif kind == "delete" and not operation.delete.range_end:
+                written.append(operation.delete.key)
+            elif kind == "leased_put" and operation.leased_put.lease and not operation.leased_put.ttl_ms:
+                written.append(operation.leased_put.put.key)
+            else:
+                return None
+        if len(written) > 1 and len(set(written)) < len(written):
+            return None
+        keys += written
+    return keys if all(keys) else None
+
+
 def needs_leases(request: TxnRequest) -> bool:
     """Return whether the transaction uses a leased put or a lock compare at any depth."""
     if any(compare.HasField("held") for compare in request.compares):
@@ -58,12 +97,20 @@ def needs_leases(request: TxnRequest) -> bool:
 
 def is_read_only(request: TxnRequest) -> bool:
     """Return whether neither branch contains a write."""
-    return not any(isinstance(piece, PutRequest | DeleteRequest) for piece in pieces(request))
+    for operation in request.then[:] + request.otherwise[:]:
+        kind = operation.WhichOneof("request")
+        if kind in ("put", "delete", "leased_put") or (kind == "txn" and not is_read_only(operation.txn)):
+            return False
+    return True
 
 
 def deletes_ranges(request: TxnRequest) -> bool:
     """Return whether the transaction may delete an unbounded number of keys."""
-    return any(isinstance(piece, DeleteRequest) and piece.range_end for piece in pieces(request))
+    for operation in request.then[:] + request.otherwise[:]:
+        kind = operation.WhichOneof("request")
+        if (kind == "delete" and operation.delete.range_end) or (kind == "txn" and deletes_ranges(operation.txn)):
+            return True
+    return False
 
 
 def operations(request: TxnRequest) -> int:

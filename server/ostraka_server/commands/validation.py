@@ -13,6 +13,7 @@ from typing import Any, Protocol
 from ostraka.v1 import common_pb2
 from ostraka.v1 import kv_pb2 as kv
 from ostraka.v1.common_pb2 import Strength
+from ostraka.v1.exchange_pb2 import TxnsRequest
 from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, FencedRequest, ProclaimRequest, ReleaseRequest, TokenFloorRequest
 from ostraka.v1.session_pb2 import CloseRequest, RegisterRequest
@@ -20,7 +21,7 @@ from ostraka.v1.transaction_pb2 import Part
 from ostraka.v1.watch_pb2 import ChangesRequest
 from ostraka_server.commands.bounds import FROM_KEY_ON
 from ostraka_server.commands.results import Rejected
-from ostraka_server.commands.txn_validation import OPERATORS, Piece, operations, pieces, problem_of
+from ostraka_server.commands.txn_validation import OPERATORS, Piece, keys_if_simple, operations, pieces, problem_of
 
 KEYS_TOGETHER_MAX = 4096
 """The maximum number of items in a batched request. A larger batch would delay the node's heartbeats."""
@@ -133,10 +134,19 @@ def check_puts(request: kv.PutsRequest) -> Rejected | None:
 
 
 def check_transaction(request: kv.TxnRequest) -> Rejected | None:
+    if keys_if_simple(request) is not None:
+        return None
     rejected = next(filter(None, map(_check_piece, pieces(request))), None)
     if rejected is None and (problem := problem_of(request)):
         rejected = invalid(problem)
     return _in_transaction(rejected)
+
+
+def check_transactions(request: TxnsRequest) -> Rejected | None:
+    """Check the size of a batch of transactions. A malformed transaction is skipped when the batch is executed."""
+    if 0 < len(request.txns) <= KEYS_TOGETHER_MAX:
+        return None
+    return invalid(f"a batch must have 1 to {KEYS_TOGETHER_MAX} transactions; got {len(request.txns)}")
 
 
 def check_part(part: Part) -> Rejected | None:
@@ -322,6 +332,16 @@ def limit_transaction(request: kv.TxnRequest, limits: Limits) -> Rejected | None
         )
     return _in_transaction(rejected)
 
+
+def limit_transactions(request: TxnsRequest, limits: Limits) -> Rejected | None:
+    """Check the sizes in a batch of transactions. One that is too short to exceed any limit is not inspected."""
+    harmless_bytes = min(limits.key_bytes_max, limits.value_bytes_max, _PIECE_BYTES_MIN * limits.txn_operations_max)
+    longer = (each for each in request.txns[:] if each.ByteSize() > harmless_bytes)
+    return next(filter(None, (limit_transaction(each, limits) for each in longer)), None)
+
+
+_PIECE_BYTES_MIN = 7
+"""The smallest encoded size of a compare or an operation in a simple transaction. Other transactions are skipped."""
 
 _PIECE_LIMITS: Mapping[type, Callable[[Any, Limits], Rejected | None]] = {
     kv.Compare: lambda compare, limits: limit_range(compare, limits) or _limit_bytes(0, len(compare.value), limits),

@@ -100,6 +100,7 @@ class Machine:
             table.LEASED_PUT: self._put_leased,
             table.DELETE: self._delete,
             table.TXN: revising(participant.transact),
+            table.TXNS: revising(participant.transact_each),
             table.FENCED: self._perform_fenced,
             table.BATCH: self._perform_batch,
             table.COMPACT: self._compact,
@@ -248,8 +249,9 @@ class Machine:
         if not self.key_range.has_all_keys and (rejected := self.key_range.check(spec, request)) is not None:
             return _PARTLY_ELSEWHERE if spec.cross_shard in _PLANNED_AGAIN else rejected
         claims = self.staging.claims
-        # The participant checks the claims of transactions itself, because an attempt never conflicts with its own.
-        if claims and not (spec.internal or spec is table.TXN) and claims.conflict_with(self.claims_of(spec, request)):
+        # The participant checks the claims of transactions itself, because an attempt never conflicts with its own,
+        # and a batch skips only the transactions that conflict.
+        if claims and not (spec.internal or spec in _TXNS) and claims.conflict_with(self.claims_of(spec, request)):
             return CLAIMED
         handler = self.handlers.get(spec)
         result = _UNKNOWN if handler is None else spec.check(request) or handler(request, digest)
@@ -454,6 +456,7 @@ class Machine:
 
 
 _UNKNOWN = Rejected(common_pb2.INVALID, "the command carries no write that is known here")
+_TXNS = (table.TXN, table.TXNS)
 _PLANNED_AGAIN = (CrossShard.TRANSACTION, CrossShard.REPLAN)
 _PARTLY_ELSEWHERE = Rejected(
     common_pb2.WRONG_SHARD, "some of the requested keys or locks are not in this shard: try again"

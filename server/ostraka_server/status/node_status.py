@@ -199,6 +199,8 @@ class NodeStatus:
                 shard.leader_node = descriptor.leader or ""
                 shard.leader_address = addresses.get(shard.leader_node, "")
                 shard.replica_nodes.extend(descriptor.replicas)
+            if (group := serving.replicas.local.groups.get(each.group)) is not None:
+                shard.feature_level = group.machine.level
         return response
 
     def report(self, *, with_samples: bool = False) -> pb.StatusResponse:

@@ -381,3 +381,14 @@ def test_another_event_loop_is_refused_though_a_call_waits_for_its_turn() -> Non
     loop.run_until_complete(asyncio.wait([left]))
     loop.run_until_complete(client.close())
     loop.close()
+
+
+@virtual_time
+async def test_calls_with_nearly_equal_timeouts_share_a_batch_that_has_the_earliest_deadline(clock):
+    cluster = FakeCluster(1)
+    async with client_of(cluster, clock) as client:
+        await asyncio.gather(*(client.get(f"k{at}", timeout=each) for at, each in enumerate((4.05, 4.01, 4.03, 8.0))))
+        await client.get("alone", timeout=4.01)
+        assert batch_sizes(cluster) == [3, 1, 1]
+        batch, _, alone = cluster.nodes[0].calls
+        assert batch.timeout_ms == pytest.approx(alone.timeout_ms, abs=1)

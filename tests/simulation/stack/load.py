@@ -179,6 +179,7 @@ class Load:
                 command = Command.FromString(data)
                 if once.takes_effect(command):
                     self._cluster.trace.count("put with others", len(command.puts.keys))
+                    self._cluster.trace.count("transaction with others", len(command.txns.txns))
                     yield from requested(command)
 
 

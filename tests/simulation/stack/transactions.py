@@ -34,6 +34,10 @@ class Transactions:
             return Txn(compares, (*reads, Range(OTHERS[0], OTHERS_END)), (Count(OTHERS[0], OTHERS_END),))
         written = enumerate(random.sample(REGISTERS, random.randint(1, 2)))
         writes: list[Part] = [Put(key, b"%d.%d" % (number, part), random.random() < 0.2) for part, key in written]
+        if random.random() < 0.5:  # The SDK batches transactions that access only single keys.
+            return Txn(
+                compares, (*reads, *writes), (Get(random.choice(REGISTERS)), Put(random.choice(OTHERS), b"%d" % number))
+            )
         then = [*reads, *writes, self._other(random, number)]
         random.shuffle(then)
         otherwise = (Get(random.choice(REGISTERS)), self._other(random, number))

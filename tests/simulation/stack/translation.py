@@ -95,6 +95,8 @@ def requested(command: Command) -> Sequence[Request]:
     match command.WhichOneof("request"):
         case "txn":
             return (_txn(command.txn),)
+        case "txns":
+            return tuple(map(_txn, command.txns.txns))
         case "puts":
             return tuple(map(Put, command.puts.keys, command.puts.values))
         case "put" | "delete":

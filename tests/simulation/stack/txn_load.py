@@ -21,9 +21,20 @@ from tests.simulation.stack.promptness import prompt
 from tests.simulation.violation import Violation
 
 TIMEOUTS_S = 1.0, 5.0
-KINDS = {"append": 30, "read": 8, "read_all": 8, "move": 20, "sum": 10, "take": 15, "hold": 5, "leave": 12, "look": 4}
+KINDS = {
+    "append": 30,
+    "read": 8,
+    "read_all": 8,
+    "move": 20,
+    "sum": 10,
+    "take": 15,
+    "hold": 5,
+    "leave": 12,
+    "look": 4,
+    "append_together": 8,
+}
 """Of calls, with their weights. Each has a method."""
-SEVERAL_CALLS = "append", "take", "hold", "read", "read_all"
+SEVERAL_CALLS = "append", "append_together", "take", "hold", "read", "read_all"
 HOLD_S = 2.0
 UNDER_WAY = 8
 """After healing, nobody begins anything while so many calls wait. A node that is slowed down may lead these keys, and
@@ -94,9 +105,19 @@ class TxnLoad:
 
     # -- lists
 
-    async def _append(self, client, random, number, timeout):
-        """To one or more, as they were read."""
-        keys, begun = random.sample(self._lists, min(random.choice((1, 2, 3, 4)), len(self._lists))), self._stamp()
+    async def _append_together(self, client, random, number, timeout):
+        """Append concurrently to the two lists that share a shard, so that the SDK batches the transactions."""
+        numbers = number, self._number + 1, self._number + 2
+        self._number += 2
+        appends = (self._append(client, random, each, timeout, self._lists[2:]) for each in numbers)
+        for outcome in await asyncio.gather(*appends, return_exceptions=True):
+            if outcome is not None:
+                raise outcome
+
+    async def _append(self, client, random, number, timeout, lists=None):
+        """Append to one or more lists, provided that they have not changed since they were read."""
+        lists = lists or self._lists
+        keys, begun = random.sample(lists, min(random.choice((1, 2, 3, 4)), len(lists))), self._stamp()
         steps = []
         try:
             with prompt(client.process, timeout):

@@ -6,7 +6,7 @@ the transaction. Then the operations of the selected branches run, and each sees
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from ostraka.v1 import common_pb2
@@ -68,15 +68,18 @@ _RowsAt = Callable[[int], Rows | Rejected]
 """A function that returns the rows at a revision."""
 
 
-def execute(request: TxnRequest, workspace: Workspace, rows_at: _RowsAt, lessor: Lessor) -> TxnResult | Rejected:
+def execute(
+    request: TxnRequest, workspace: Workspace, rows_at: _RowsAt, lessor: Lessor, bytes_max: int = TXN_RESPONSE_BYTES_MAX
+) -> TxnResult | Rejected:
     """Execute a well-formed transaction in a new `Workspace`, which buffers its writes.
 
-    `rows_at` provides historical rows. After an error the workspace may hold partial writes, and must not be committed.
+    `rows_at` provides historical rows, and `bytes_max` limits the response. After an error the workspace may hold
+    partial writes, and must not be committed.
     """
     try:
-        budget = ScanBudget(TXN_ROWS_MAX)
-        outcomes = list(_outcomes(request, workspace, budget, lessor, rows_at))
-        return _Execution(workspace, rows_at, lessor, budget, outcomes).run(request)
+        execution = _Execution(workspace, rows_at, lessor, ScanBudget(TXN_ROWS_MAX), bytes_max)
+        execution.choose(request)
+        return execution.run()
     except _Abort as error:
         return error.rejected
     except BudgetExceeded:
@@ -150,23 +153,34 @@ class _Execution:
         rows_at: _RowsAt,
         lessor: Lessor,
         budget: ScanBudget,
-        outcomes: Iterable[bool] = (),
+        bytes_max: int = TXN_RESPONSE_BYTES_MAX,
     ) -> None:
-        """Set up the execution of a transaction's operations.
-
-        `outcomes` are the results of the compares, in the order in which `_outcomes` yields them.
-        """
         self._budget = budget
         self._lessor = lessor
-        self._outcomes = iter(outcomes)
+        self._chosen: list[tuple[bool, Sequence[Operation]]] = []
+        """The outcome of the compares and the selected branch of each transaction that has yet to run, in order."""
         self._workspace = workspace
         self._rows_at = rows_at
-        self._bytes_left = TXN_RESPONSE_BYTES_MAX
+        self._bytes_left = bytes_max
         self._deletes_left = DELETE_BYTES_MAX
 
-    def run(self, request: TxnRequest) -> TxnResult:
-        succeeded = next(self._outcomes)
-        results = self.do_all(_chosen(request, succeeded))
+    def choose(self, request: TxnRequest) -> None:
+        """Evaluate the compares of a transaction, and those of each nested one that will run."""
+        succeeded = True
+        for compare in request.compares[:]:  # Slicing a repeated field is faster than iterating over it.
+            if not _holds(compare, self._workspace, self._budget, self._lessor, self._rows_at):
+                succeeded = False
+                break
+        operations = (request.then if succeeded else request.otherwise)[:]
+        self._chosen.append((succeeded, operations))
+        for operation in operations:
+            if operation.HasField("txn"):
+                self.choose(operation.txn)
+
+    def run(self) -> TxnResult:
+        """Execute the next branch that `choose` has selected."""
+        succeeded, operations = self._chosen.pop(0)
+        results = self.do_all(operations)
         return TxnResult(self._workspace.revision, succeeded, results)
 
     def do_all(self, operations: Iterable[Operation]) -> Sequence[OperationResult]:
@@ -187,7 +201,7 @@ class _Execution:
         if kind == "leased_put":
             return self._put_leased(operation.leased_put)
         assert kind == "txn", "validation must have rejected this malformed transaction"
-        return self.run(operation.txn)
+        return self.run()
 
     def _get(self, request: GetRequest) -> ReadResult:
         row = self._rows(request.revision).get(request.key)
@@ -261,19 +275,6 @@ _TOO_MUCH = Rejected(
 def _too_large() -> _Abort:
     message = f"the transaction's response would exceed {TXN_RESPONSE_BYTES_MAX} bytes: read less in one transaction"
     return _Abort(Rejected(common_pb2.TOO_LARGE, message))
-
-
-def _outcomes(request: TxnRequest, rows: Rows, budget: ScanBudget, lessor: Lessor, rows_at: _RowsAt) -> Iterator[bool]:
-    """Yield whether all compares are true, for a transaction and each nested one that will run, in execution order."""
-    succeeded = all(_holds(compare, rows, budget, lessor, rows_at) for compare in request.compares)
-    yield succeeded
-    for operation in _chosen(request, succeeded):
-        if operation.HasField("txn"):
-            yield from _outcomes(operation.txn, rows, budget, lessor, rows_at)
-
-
-def _chosen(request: TxnRequest, succeeded: bool) -> Sequence[Operation]:
-    return request.then if succeeded else request.otherwise
 
 
 def _holds(

@@ -8,9 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ostraka.v1 import common_pb2
+from ostraka.v1.exchange_pb2 import TxnsRequest
 from ostraka.v1.kv_pb2 import TxnRequest
 from ostraka.v1.transaction_pb2 import CommitRequest, ForgetRequest, OutcomeRequest, ResolveRequest, StageRequest
 from ostraka_server.commands.results import (
+    BatchResult,
     CommitResult,
     Done,
     OutcomeResult,
@@ -18,20 +20,30 @@ from ostraka_server.commands.results import (
     Result,
     StagedResult,
     TxnResult,
+    content_bytes,
 )
 from ostraka_server.commands.spans import of_part, of_transaction
+from ostraka_server.commands.txn_validation import keys_if_simple
 from ostraka_server.commands.validation import check_part
 from ostraka_server.machine.claims import claims_in
 from ostraka_server.machine.lease.lessor import Lessor
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.machine.state_digest import StateDigest
-from ostraka_server.machine.txn.evaluation import apply_staged, execute, execute_part
+from ostraka_server.machine.txn.evaluation import TXN_RESPONSE_BYTES_MAX, apply_staged, execute, execute_part
 from ostraka_server.machine.txn.staging import Stage, Staging, name_of
 from ostraka_server.machine.txn.workspace import Workspace
 
 Applied = tuple[Result, int]
 """The result of a transaction command, and the shard's revision after that command."""
+
+BATCH_RESPONSE_BYTES_MAX = 256 << 10
+"""The approximate size that the responses to a batch of transactions share. It is part of the entry format.
+
+It is well below `SESSION_ANSWER_BYTES_MAX`, so that one large response does not cost the others their saved results.
+"""
+
+_NOT_SIMPLE = Rejected(common_pb2.INVALID, "the transaction cannot be part of a batch: send it separately")
 
 _WRITES = frozenset(("put", "delete", "leased_put"))
 
@@ -54,19 +66,39 @@ class Participant:
         """Execute a read-only transaction."""
         return execute(request, Workspace(self._layers, revision), self._rows_at, self._lessor)
 
-    def transact(self, request: TxnRequest, revision: int, digest: StateDigest) -> Applied:
+    def transact(
+        self, request: TxnRequest, revision: int, digest: StateDigest, bytes_max: int = TXN_RESPONSE_BYTES_MAX
+    ) -> tuple[TxnResult | Rejected, int]:
+        """Execute a well-formed transaction. It fails without any effect if its response exceeds `bytes_max`."""
         if (claims := self._staging.claims) and claims.conflict_with(claims_in(of_transaction(request))):
             return CLAIMED, revision
         workspace = Workspace(self._layers, revision)
-        result = execute(request, workspace, self._rows_at, self._lessor)
+        result = execute(request, workspace, self._rows_at, self._lessor, bytes_max)
         if isinstance(result, Rejected):
             return result, revision
         return result, self._write(workspace, digest, succeeded=result.succeeded)
+
+    def transact_each(self, request: TxnsRequest, revision: int, digest: StateDigest) -> Applied:
+        """Execute the transactions of a batch in order. One that fails has no effect, and the others continue."""
+        results: list[TxnResult | Rejected] = []
+        bytes_left = BATCH_RESPONSE_BYTES_MAX
+        for each in request.txns[:]:
+            result: TxnResult | Rejected = _NOT_SIMPLE
+            if keys_if_simple(each) is not None:
+                result, revision = self.transact(each, revision, digest, bytes_left)
+            if type(result) is Rejected:
+                digest.reject(result.reason)
+            else:
+                bytes_left -= content_bytes(result)
+            results.append(result)
+        return BatchResult(revision, results), revision
 
     def _write(self, workspace: Workspace, digest: StateDigest, *, succeeded: bool = True) -> int:
         """Apply a transaction's buffered writes to the shard, and return the new revision."""
         digest.transact(succeeded, len(workspace.writes))
         workspace.commit(self._layers, digest)
+        if not (workspace.leased or self._lessor.leases.attached):  # This is the common case.
+            return workspace.revision
         named = {lease.id for _, lease in workspace.leased}
         for put, lease in workspace.leased:
             self._lessor.attach(put, lease, digest, spared=named)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from itertools import chain
 
 from sortedcontainers import SortedDict
@@ -17,17 +16,8 @@ from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.overlay_merge import merge_overlay
 from ostraka_server.values import Row
 
-
-@dataclass(frozen=True, slots=True)
-class Put:
-    """A put that a transaction has buffered: the new row, and the key's previous row if it existed."""
-
-    row: Row
-    prev: Row | None
-
-
-Write = Put | Sequence[Row]
-"""One buffered write of a transaction: a put, or the rows that one delete removes."""
+Write = tuple[Row, Row | None] | list[Row]
+"""One buffered write of a transaction: a put's new and previous row, or the list of rows that one delete removes."""
 
 
 class Workspace(Rows):
@@ -36,7 +26,10 @@ class Workspace(Rows):
     def __init__(self, rows: Rows, revision: int) -> None:
         self._below = rows
         self._begun = revision
-        self._changes: SortedDict[bytes, Row | None] = SortedDict()
+        self.revision = revision
+        """The revision that the shard would have if the transaction ended now."""
+        self._changes: dict[bytes, Row | None] = {}
+        """The changed rows. The first range read replaces this with a SortedDict, which is expensive to create."""
         self._new: set[bytes] = set()
         self.writes: list[Write] = []
         """The transaction's buffered puts and deletes, in execution order."""
@@ -44,15 +37,9 @@ class Workspace(Rows):
         """The transaction's puts that name a lease, each with the lease to which its key is attached on commit."""
 
     @property
-    def revision(self) -> int:
-        """The revision that the shard would have if the transaction ended now."""
-        return self._begun + bool(self.writes)
-
-    @property
     def changed(self) -> Iterable[bytes]:
-        """The keys that the transaction has put or deleted so far."""
-        keys: Iterable[bytes] = self._changes.keys()
-        return keys
+        """The keys that the transaction has put or deleted so far, in ascending order."""
+        return sorted(self._changes)
 
     def get(self, key: bytes) -> Row | None:
         row: Row | Unknown | None = self._changes.get(key, UNKNOWN)
@@ -79,26 +66,30 @@ class Workspace(Rows):
         prev = self.get(key)
         if prev is None:
             self._new.add(key)
-        self._changes[key] = row = row_put(key, value, prev, self._begun + 1, lease)
-        self.writes.append(Put(row, prev))
+        self.revision = self._begun + 1
+        self._changes[key] = row = row_put(key, value, prev, self.revision, lease)
+        self.writes.append((row, prev))
         return prev
 
     def delete(self, rows: Sequence[Row]) -> None:
         """Delete one or more existing rows."""
         self._changes.update((row.key, None) for row in rows)
-        self.writes.append(rows)
+        self.revision = self._begun + 1
+        self.writes.append(list(rows))
 
     def commit(self, layers: Layers, digest: StateDigest) -> None:
         """Apply the transaction's buffered writes to the shard's rows (`layers`), and add them to the state hash."""
         for write in self.writes:
-            if isinstance(write, Put):
-                layers.put(write.row, write.prev)
-                digest.put(write.row)
+            if isinstance(write, tuple):
+                layers.put(*write)
+                digest.put(write[0])
             else:
                 for row in write:
                     layers.delete(row, self.revision)
                 digest.delete(self.revision, write)
 
     def _changed(self, start: bytes, end: bytes | None, *, descending: bool = False) -> Iterator[bytes]:
+        if not isinstance(self._changes, SortedDict):
+            self._changes = SortedDict(self._changes)
         keys: Iterator[bytes] = self._changes.irange(start, end, inclusive=(True, False), reverse=descending)
         return keys
