@@ -246,16 +246,24 @@ def _limit_fenced(request: lock.FencedRequest, limits: Limits) -> Rejected | Non
     return validation.limit_name(longest, limits) or _validate_each((request,), limits)
 
 
+def _members(request: BatchRequest) -> Iterator[Request]:
+    """Yield the requests in a batch, except those that the release of level 9 does not know.
+
+    Such a request makes the batch invalid, but its keys must not change which error the replicas report.
+    """
+    return (each for each in map(request_in, request.commands) if each[0].level <= Level.LEASES)
+
+
 def _batch_spans(request: BatchRequest) -> Iterator[spans.Span]:
-    return (span for spec, inner in map(request_in, request.commands) for span in spec.spans(inner))
+    return (span for spec, inner in _members(request) for span in spec.spans(inner))
 
 
 def _batch_bounds(request: BatchRequest) -> Bounds | None:
-    return enclosing(filter(None, (spec.bounds(inner) for spec, inner in map(request_in, request.commands))))
+    return enclosing(filter(None, (spec.bounds(inner) for spec, inner in _members(request))))
 
 
 def _batch_written_keys(request: BatchRequest) -> list[bytes]:
-    return [key for spec, inner in map(request_in, request.commands) for key in spec.written_keys(inner)]
+    return [key for spec, inner in _members(request) for key in spec.written_keys(inner)]
 
 
 def _check_batch(request: BatchRequest) -> Rejected | None:

@@ -89,7 +89,6 @@ class Workspace(Rows):
                 digest.delete(self.revision, write)
 
     def _changed(self, start: bytes, end: bytes | None, *, descending: bool = False) -> Iterator[bytes]:
-        if not isinstance(self._changes, SortedDict):
-            self._changes = SortedDict(self._changes)
-        keys: Iterator[bytes] = self._changes.irange(start, end, inclusive=(True, False), reverse=descending)
+        self._changes = changes = self._changes if isinstance(self._changes, SortedDict) else SortedDict(self._changes)
+        keys: Iterator[bytes] = changes.irange(start, end, inclusive=(True, False), reverse=descending)
         return keys
