@@ -132,23 +132,21 @@ class Client(WatchClient, ClientFactories):
         Raises:
             ValueError: An argument is invalid, or two arguments contradict each other.
         """
-        if endpoints is not None and not isinstance(endpoints, str):
-            endpoints = tuple(endpoints)
+        endpoints = endpoints if endpoints is None or isinstance(endpoints, str) else tuple(endpoints)
         seeds = endpoints_of(endpoints, host, port)
         self._name = ", ".join(seeds)
         named, by_address = with_weights(balancer, weights)
         clock = BootClock() if _clock is None else _clock
         transport = GrpcTransport(tls=tls_of(endpoints, ca, cert, key)) if _transport is None else _transport
-        self._rng = rng = random.Random() if _random is None else _random
         # `rng` would generate the same ids in every process that is forked before the first call.
-        self._ids = random.SystemRandom() if _random is None else _random
+        rng, self._ids = (random.Random(), random.SystemRandom()) if _random is None else (_random, _random)
 
         def new_caller() -> Caller:
             chosen = policy(named, rng, zone)
             nodes = Nodes(seeds, chosen, rng, weights=by_address, zone=zone, stay_in_zone=stay_in_zone)
             return Caller(Router(nodes, rng), transport, clock, hedge=hedge, reads_directly=isinstance(named, str))
 
-        self._new_caller = new_caller
+        self._rng, self._new_caller = rng, new_caller
         self._start(clock, timeout)
         self._leasing = Leasing(self._caller, self._batcher, clock, self._ids, timeout)
         process.restart_after_fork(self)

@@ -318,6 +318,8 @@ def limit_transaction(request: kv.TxnRequest, limits: Limits) -> Rejected | None
 
     Existing log entries may contain such ranges, and replicas ignore the field when they apply them.
     """
+    if request.ByteSize() <= _harmless_bytes(limits) and keys_if_simple(request) is not None:
+        return None
     if (count := operations(request)) > limits.txn_operations_max:
         return _too_large(
             f"{count} compares or operations in one list exceed txn_operations_max "
@@ -334,14 +336,19 @@ def limit_transaction(request: kv.TxnRequest, limits: Limits) -> Rejected | None
 
 
 def limit_transactions(request: TxnsRequest, limits: Limits) -> Rejected | None:
-    """Check the sizes in a batch of transactions. One that is too short to exceed any limit is not inspected."""
-    harmless_bytes = min(limits.key_bytes_max, limits.value_bytes_max, _PIECE_BYTES_MIN * limits.txn_operations_max)
+    """Check the sizes in a batch of transactions. Short ones are either harmless or skipped at apply."""
+    harmless_bytes = _harmless_bytes(limits)
     longer = (each for each in request.txns[:] if each.ByteSize() > harmless_bytes)
     return next(filter(None, (limit_transaction(each, limits) for each in longer)), None)
 
 
+def _harmless_bytes(limits: Limits) -> int:
+    """Return the encoded size up to which a simple transaction cannot exceed any limit."""
+    return min(limits.key_bytes_max, limits.value_bytes_max, _PIECE_BYTES_MIN * limits.txn_operations_max)
+
+
 _PIECE_BYTES_MIN = 7
-"""The smallest encoded size of a compare or an operation in a simple transaction. Other transactions are skipped."""
+"""The smallest encoded size of a compare or an operation in a simple transaction."""
 
 _PIECE_LIMITS: Mapping[type, Callable[[Any, Limits], Rejected | None]] = {
     kv.Compare: lambda compare, limits: limit_range(compare, limits) or _limit_bytes(0, len(compare.value), limits),

@@ -7,6 +7,7 @@ the transaction. Then the operations of the selected branches run, and each sees
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from operator import attrgetter
 from typing import NamedTuple
 
 from ostraka.v1 import common_pb2
@@ -57,10 +58,7 @@ _OPERATION_BYTES = 64
 """An upper bound on the size of an operation's response, apart from its rows."""
 
 _FIELDS: dict[str, Callable[[Row], bytes | int]] = {
-    "value": lambda row: row.value,
-    "version": lambda row: row.version,
-    "create_revision": lambda row: row.create_revision,
-    "mod_revision": lambda row: row.mod_revision,
+    name: attrgetter(name) for name in ("value", "version", "create_revision", "mod_revision")
 }
 """The row fields that a compare can test. Leases and lock tokens are handled separately."""
 
@@ -190,12 +188,12 @@ class _Execution:
     def _do(self, operation: Operation) -> OperationResult:
         self._spend(_OPERATION_BYTES)
         kind = operation.WhichOneof("request")
+        if kind == "put":
+            return self._put(operation.put)
         if kind == "get":
             return self._get(operation.get)
         if kind == "range":
             return self._range(operation.range)
-        if kind == "put":
-            return self._put(operation.put)
         if kind == "delete":
             return self._delete(operation.delete)
         if kind == "leased_put":
