@@ -19,6 +19,7 @@ from ostraka._calls import direct, discovery
 from ostraka._leases import validity
 from ostraka._sync import loop_thread
 from ostraka.transport import loan
+from ostraka.transport.http2 import Http2
 from ostraka.txn import Put, mod_revision
 from ostraka.v1.exchange_pb2 import Command
 from tests.client.lock_cluster import LockCluster
@@ -385,6 +386,10 @@ def at_start_of(function):
     return lambda frame: frame.f_code is function.__code__
 
 
+def once_held(cluster):
+    return lambda frame: frame.f_code is loan.Loan.exchange.__code__ and not cluster.held.empty()
+
+
 def time_out():
     raise TimeoutError(errno.ETIMEDOUT, "raised by a signal handler")
 
@@ -454,12 +459,32 @@ def test_a_handler_can_call_the_client_during_a_direct_call(client, cluster, cal
     warm_up(client)
 
 
-def test_a_handler_can_close_the_client_during_a_write(client, cluster, node):
-    def is_sent(frame):
-        return frame.f_code is loan.Loan.exchange.__code__ and not cluster.held.empty()
+def test_a_connection_is_dropped_if_an_interruption_has_lost_some_of_its_bytes(client, node):
+    client.put("key", value := bytes(range(256)) * 4096)
+    warm_up(client)
+    assert handled_at(at_start_of(Http2.receive), time_out, partial(CALLS["get"], client))
+    client.put("other", "")
+    assert len(node.streams) == 2
+    assert client.get("key").value == value
 
+
+def test_an_interrupted_write_cannot_overtake_a_later_write_in_another_session(client, cluster, node, monkeypatch):
+    def write_and_time_out():
+        client.put("other", "")  # The first session is borrowed, so this registers a second one.
+        time_out()
+
+    monkeypatch.setattr(loan, "RECALL_S", 0.0)
+    cluster.hold(node, b"delayed")
+    assert handled_at(once_held(cluster), write_and_time_out, partial(CALLS["put"], client))
+    warm_up(client)
+    client.put("key", "later")
+    cluster.do(partial(node.serve, cluster.held.get()))
+    assert (client.get("key").value, len(cluster.sessions)) == (b"later", 2)
+
+
+def test_a_handler_can_close_the_client_during_a_write(client, cluster, node):
     with Client(node.address) as other:  # It keeps the event loop running.
         other.get("other")
         cluster.hold(node, b"delayed")
         with pytest.raises(errors.OutcomeUnknown):
-            handled_at(is_sent, client.close, partial(CALLS["put"], client))
+            handled_at(once_held(cluster), client.close, partial(CALLS["put"], client))
