@@ -65,7 +65,7 @@ class DirectCalls:
 
 
 class DirectCall:
-    """What one call has borrowed and sent on its own thread."""
+    """Tracks the connection, session and attempt of one call on its own thread."""
 
     __slots__ = ("_attempt", "_calls", "_loan", "is_on_loop", "undo")
 
