@@ -55,7 +55,7 @@ def test_an_object_keeps_its_client_open_until_it_is_collected(cluster, make, us
     link = made._portal.run.__self__
     del made
     gc.collect()
-    link._thread._thread.join(WAIT_SECONDS_MAX)
+    link._thread._join()
     assert cluster.closed
 
 

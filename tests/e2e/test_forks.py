@@ -79,6 +79,7 @@ def output_of(process: subprocess.Popen[str]) -> str:
         "busy_threads",
         "watches_and_scans",
         "running_event_loop",
+        "paused_event_loop",
         "connections",
         "process_pool fork",
         "process_pool forkserver",

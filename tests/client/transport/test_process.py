@@ -36,3 +36,15 @@ def test_eventlet_is_rejected_with_a_remedy(monkeypatch: pytest.MonkeyPatch) -> 
     patched.is_monkey_patched = lambda name: False
     with ostraka.Client("a1:1", _transport=FakeCluster()) as client:
         assert client.get("k") is None
+
+
+def test_retained_objects_are_not_finalized_at_exit() -> None:
+    program = """
+import functools, os
+import ostraka.sync
+from ostraka.transport import process
+class Inherited:
+    __del__ = staticmethod(functools.partial(os.write, 1, b"finalized"))
+process.retain(Inherited())
+"""
+    assert printed(program) == []

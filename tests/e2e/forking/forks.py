@@ -12,6 +12,7 @@ import threading
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
 
 from prometheus_client import CollectorRegistry
 
@@ -189,6 +190,20 @@ def running_event_loop() -> None:
             assert process.exitcode == 0 and await lock.owned() and cache[PREFIX + "k"] == b"child"
 
     asyncio.run(parent())
+
+
+def paused_event_loop() -> None:
+    """A child that exits does not finalize the parent's event loop, with which it shares an epoll instance."""
+    shared, loop = aio.Client.from_env(timeout=30), asyncio.new_event_loop()
+    lock = shared.lock(PREFIX + "lock")
+    loop.run_until_complete(lock.acquire())
+    epoll = Path(f"/proc/self/fdinfo/{loop._selector.fileno()}")
+    registered = epoll.read_text()
+    in_child(lambda: None)
+    assert epoll.read_text() == registered
+    assert loop.run_until_complete(lock.owned())
+    loop.run_until_complete(shared.close())
+    loop.close()
 
 
 def connections() -> None:
