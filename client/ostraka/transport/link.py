@@ -202,18 +202,16 @@ class Link(asyncio.BufferedProtocol):
             self._fail(http2.failure)
 
     def _fail(self, cause: Exception) -> None:
-        self._failure = cause
-        self._abort()
-        self._wake()
+        """Close the socket, unless a thread may be using it, because its descriptor could be reused meanwhile.
 
-    def _abort(self) -> None:
-        """Close the socket. If a thread may be using it, wait, because its descriptor could be reused meanwhile."""
+        In that case, the loan calls `break_off` again when the thread has left.
+        """
+        self._failure = cause
         if self._timer is not None:
             self._timer.cancel()
-        if self._loan is not None and self._loan.is_borrowed:
-            self._timer = self._clock.call_at(self._clock.now() + TICK_S / 100, self._abort)
-        elif self._transport is not None:
+        if self._transport is not None and not (self._loan is not None and self._loan.is_borrowed):
             self._transport.abort()
+        self._wake()
 
     def _check_for_life(self) -> None:
         """End the silence if bytes have arrived, either on the event loop or on a thread."""
