@@ -22,7 +22,7 @@ pytestmark = pytest.mark.e2e
 
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
 
-SDK = {"ostraka", "grpcio", "protobuf", "typing-extensions"}
+SDK = {"ostraka", "grpcio", "h2", "hpack", "hyperframe", "protobuf", "typing-extensions"}
 CLI = SDK | {"click", "rich", "markdown-it-py", "mdurl", "pygments"}
 GRPC_SERVICES = {"grpcio-channelz", "grpcio-health-checking", "grpcio-reflection"}
 NODE = CLI | GRPC_SERVICES | {"cffi", "cryptography", "prometheus-client", "pycparser", "sortedcontainers", "uvloop"}

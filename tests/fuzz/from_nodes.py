@@ -6,11 +6,13 @@ import asyncio
 import base64
 from contextlib import suppress
 from random import Random
+from unittest.mock import Mock
 
 from google.protobuf.message import DecodeError
 from hpack import Encoder
 from hyperframe import frame as h2
 
+from ostraka._calls.direct import DirectCall, DirectCalls
 from ostraka._routing.nodes import Nodes
 from ostraka._routing.policies import policy
 from ostraka._routing.router import Router
@@ -38,6 +40,10 @@ def decoders(traffic: Traffic) -> list[Decoder]:
         Decoder(
             "frame of replies", ("ostraka.transport.connection:Connection._read",), _replies,
             traffic.samples("replies"), shape=ExchangeResponse,
+        ),
+        Decoder(
+            "reply to a lone call", ("ostraka._calls.direct:DirectCall.exchange",), _direct_reply,
+            traffic.samples("replies"), shape=ExchangeResponse, share=3,
         ),
         Decoder("layout to route by", routing, _look, answers, shape=ShardsResponse, share=3),
         Decoder("members to route by", routing, _look, answers, shape=MembersResponse, share=3),
@@ -118,6 +124,22 @@ def _replies(frame: bytes) -> None:
         await client.close()
 
     use()
+
+
+def _direct_reply(frame: bytes) -> None:
+    """A thread either accepts the frame as the successful reply to its call, or leaves it for the event loop."""
+    call_id, rng = 1, Random(1)
+    with suppress(DecodeError, IndexError):
+        call_id = ExchangeResponse.FromString(frame).replies[0].id
+    loan = Mock(exchange=Mock(return_value=frame))
+    connection = Mock(loan=loan, encode=Mock(return_value=(call_id, b"")))
+    router = Router(Nodes([ENDPOINT], policy("round_robin", rng), rng, weights={}), rng)
+    routes = Mock(wraps=router, is_up_to_date=True)
+    for to_leader in (False, True):
+        call = DirectCall(DirectCalls(routes, Mock(existing=Mock(return_value=connection))))
+        reply = call.exchange(ENDPOINT, b"", b"k", 0.0, TIMEOUT_S, to_leader=to_leader)
+        assert loan.exchange.called
+        assert reply is None or reply.WhichOneof("result") not in (None, "error")
 
 
 def _look(answer: bytes) -> None:
