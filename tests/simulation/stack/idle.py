@@ -42,7 +42,7 @@ KEPT: Mapping[str, Set[str]] = {
     "batcher._Queue": set(),
     "writer.Sessions": {"_current", "_registrations"},
     "writer.Writer": set(),
-    "writer.Session": {"client", "shard", "key", "_next", "_lowest"},
+    "writer.Session": {"client", "shard", "key", "_next", "_lowest", "_slot"},
     "connection.Connection": {"address", "_expiry_at", "_retiring"},
     "lease.Leasing": {"timeout", "holds"},
 }
