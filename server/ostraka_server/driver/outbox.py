@@ -47,9 +47,11 @@ class Outbox:
     def send(self) -> None:
         """Send all queued messages."""
         self._is_send_scheduled = False
-        for (node, sender, to, _), heartbeats in self._heartbeats.items():
-            self._messages[node].append(codec.encode_beats(sender, to, heartbeats))
-        self._heartbeats.clear()
-        for node, messages in self._messages.items():
-            self._transport.send(node, messages)
-        self._messages.clear()
+        if self._heartbeats:
+            for (node, sender, to, _), heartbeats in self._heartbeats.items():
+                self._messages[node].append(codec.encode_beats(sender, to, heartbeats))
+            self._heartbeats.clear()
+        if self._messages:
+            for node, messages in self._messages.items():
+                self._transport.send(node, messages)
+            self._messages.clear()

@@ -125,7 +125,7 @@ class Peers:
     def send(self, node: str, messages: Sequence[bytes]) -> None:
         """Send replica messages. They are dropped if there is no connection or the peer does not read."""
         link = self._link(node) if self.handler.takes_part(node) else None
-        for batch in _batches(messages):
+        for batch in _batches(messages) if len(messages) > 1 else (messages,):
             frame = encode(Frame(messages=batch, sequence=self.handler.sequence(node)))
             if link is None or not link.write(frame):
                 self.frames_dropped += 1

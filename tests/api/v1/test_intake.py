@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import patch
 
 from ostraka.clock import next_turn
 from ostraka_server.api.v1.exchange_service import Intake
@@ -64,5 +65,15 @@ def test_a_stream_that_ends_while_it_waits_holds_up_nobody() -> None:
         await next_turn()
         first.cancel()
         await second
+
+    asyncio.run(check())
+
+
+def test_a_call_within_the_allowance_schedules_no_callback() -> None:
+    async def check() -> None:
+        intake = Intake(2)
+        with patch.object(asyncio.get_running_loop(), "call_soon") as call_soon:
+            await intake.enter(1)
+        call_soon.assert_not_called()
 
     asyncio.run(check())

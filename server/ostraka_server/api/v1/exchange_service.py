@@ -158,12 +158,12 @@ class Intake:
     """Limits how many calls from client streams are admitted per event loop iteration. Excess batches wait in order.
 
     Hundreds of busy streams could otherwise delay the node's heartbeats until the other nodes start an election.
-    Batches are not divided, so the last batch of an iteration may exceed the limit.
+    Batches are not divided, so the last batch of an iteration may exceed the limit. The allowance is renewed only once
+    it is used up, so a lone call schedules no callback.
     """
 
     def __init__(self, calls_max: int) -> None:
         self._calls_max = self._calls_left = calls_max
-        self._is_reset_scheduled = False
         self._waiting: deque[tuple[int, asyncio.Future[None]]] = deque()
 
     async def enter(self, calls: int) -> None:
@@ -171,28 +171,25 @@ class Intake:
 
         Submit it without awaiting anything.
         """
-        self._schedule_reset()
-        if self._calls_left > 0 and not self._waiting:
-            self._calls_left -= calls
+        if self._calls_left > 0:  # Batches wait only while the allowance is used up.
+            self._charge(calls)
         else:
             entered: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._waiting.append((calls, entered))
             await entered
 
-    def _schedule_reset(self) -> None:
-        if not self._is_reset_scheduled:
-            self._is_reset_scheduled = True
-            asyncio.get_running_loop().call_soon(self._reset)
+    def _charge(self, calls: int) -> None:
+        self._calls_left -= calls
+        if self._calls_left <= 0:
+            asyncio.get_running_loop().call_soon(self._renew)
 
-    def _reset(self) -> None:
-        self._calls_left, self._is_reset_scheduled = self._calls_max, False
+    def _renew(self) -> None:
+        self._calls_left = self._calls_max
         while self._waiting and self._calls_left > 0:
             calls, entered = self._waiting.popleft()
             if not entered.done():  # Otherwise its stream has ended.
-                self._calls_left -= calls
+                self._charge(calls)
                 entered.set_result(None)
-        if self._waiting:
-            self._schedule_reset()
 
 
 class _Stream:
