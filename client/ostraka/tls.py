@@ -169,6 +169,7 @@ def client_contexts(tls: Tls) -> MadeOfFiles[ssl.SSLContext]:
     def make() -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.set_alpn_protocols(["h2"])
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # As in other gRPC clients, `ca` need not be a root.
         tls.load_into(context)
         for ca in certificates(default_cas(defaults)) if defaults else ():
             with suppress(ssl.SSLError):  # One malformed CA of the system must not disable the others.

@@ -146,6 +146,20 @@ def test_an_invalid_copy_of_a_ca_does_not_hide_the_valid_one(certs: Path, days: 
     assert connects(node(certs, client_ca=certs / "ca.crt"), mutual(certs))
 
 
+@pytest.mark.parametrize(
+    ("anchor", "trusted"), [("root.crt", True), ("ca.crt", True), ("n1.crt", True), ("n2.crt", False)]
+)
+def test_a_client_may_trust_any_certificate_of_the_chain(tmp_path: Path, anchor: str, trusted: bool) -> None:
+    command = f"openssl req -x509 -newkey {EC}P-256 -nodes -subj /CN={{0}} -keyout {{0}}.key -out {{0}}.crt"
+    for each in (command.format("root"), command.format("ca") + " -CA root.crt -CAkey root.key"):
+        subprocess.run(each.split(), cwd=tmp_path, check=True, capture_output=True)
+    for name in ("n1", "n2"):
+        issue(tmp_path, name, NEW_KEY["ECDSA P-256"])
+    (tmp_path / "chain.crt").write_bytes((tmp_path / "n1.crt").read_bytes() + (tmp_path / "ca.crt").read_bytes())
+    files = config.Tls(ca=tmp_path / "root.crt", cert=tmp_path / "chain.crt", key=tmp_path / "n1.key")
+    assert connects(Certificates(files), Tls(tmp_path / anchor)) is trusted
+
+
 def test_an_expired_ca_alone_is_not_trusted(certs: Path) -> None:
     (certs / "old.crt").write_bytes(reissued_ca(certs, -9, -1))
     assert not connects(node(certs), Tls(certs / "old.crt"))
