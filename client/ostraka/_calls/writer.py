@@ -441,7 +441,7 @@ class Sessions:
             else:
                 session = Session(client, shard, key)
                 for number in dict.fromkeys((shard, reply.register.header.shard)):
-                    if (other := self._current.get(number)) is not None and not other.is_full:
+                    if (other := self._current.get(number)) is not None and other.holder is not _LOOP:
                         self._spares.setdefault(number, []).append(other)
                     self._current[number] = session
                 return None
