@@ -1,8 +1,13 @@
 """The client side of gRPC over one HTTP/2 connection, optionally with TLS. This module does no I/O.
 
 Pass the bytes from the socket to `Http2.receive`, and write the result of `Http2.data_to_send` to it. The event loop
-and a blocked thread can therefore drive the same connection, one at a time. The `h2` library implements HTTP/2, and
-this module adds gRPC's message framing, deadlines and statuses.
+and a blocked thread can therefore drive the same connection, one at a time.
+
+The `h2` library implements the settings, the headers and the states of streams. This module handles three kinds of
+frame itself, and adds gRPC's message framing, deadlines and statuses:
+
+- DATA and WINDOW_UPDATE, and thus flow control. Every call has them, and in `h2` they would cost half of its CPU time.
+- GOAWAY, after which `h2` would end the open streams, although RFC 9113 lets them finish (python-hyper/h2#1181).
 """
 
 from __future__ import annotations
@@ -14,7 +19,7 @@ import ssl
 import struct
 from collections import deque
 from collections.abc import Iterable, Mapping
-from typing import Any, Final
+from typing import Final
 from urllib.parse import unquote
 
 from google.protobuf.message import DecodeError
@@ -22,7 +27,7 @@ from h2 import events
 from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.errors import ErrorCodes
-from h2.exceptions import H2Error
+from h2.exceptions import H2Error, ProtocolError
 from h2.settings import SettingCodes, Settings
 
 from ostraka.errors import Status, to_wire
@@ -40,8 +45,11 @@ STREAM_ID_MAX: Final = 2**31 - 1
 
 _PREFIX: Final = struct.Struct(">BI")
 """The start of each gRPC message: whether it is compressed, and its length."""
-_SETTINGS: Final = b"\x04"
-"""The type of the frame with which every HTTP/2 server begins. It is the fourth byte of the frame."""
+_FRAME: Final = struct.Struct(">IBI")
+"""The start of each HTTP/2 frame: its length in three bytes and its type in one, its flags, and its stream."""
+_DATA, _SETTINGS, _GOAWAY, _WINDOW_UPDATE = 0, 4, 7, 8
+_END_STREAM, _PADDED = 1, 8
+_FIRST_WINDOW_BYTES: Final = 65_535
 _STATUS_OF_HTTP: Final = {b"400": 13, b"401": 16, b"403": 7, b"404": 12, b"429": 14, b"502": 14, b"503": 14, b"504": 14}
 """The gRPC status that stands for a proxy's HTTP status, as the gRPC specification defines it."""
 
@@ -49,7 +57,17 @@ _STATUS_OF_HTTP: Final = {b"400": 13, b"401": 16, b"403": 7, b"404": 12, b"429":
 class Rpc:
     """The state of one gRPC call."""
 
-    __slots__ = ("ends_after_unsent", "has_response", "id", "inbox", "partial", "status", "unacknowledged", "unsent")
+    __slots__ = (
+        "credit",
+        "ends_after_unsent",
+        "has_response",
+        "id",
+        "inbox",
+        "partial",
+        "status",
+        "unacknowledged",
+        "unsent",
+    )
 
     def __init__(self, stream: int) -> None:
         self.id = stream
@@ -60,18 +78,11 @@ class Rpc:
         self.unsent: bytes | memoryview = b""
         """The data that waits for the flow-control window."""
         self.ends_after_unsent = False
+        self.credit = 0
+        """The flow-control window for sending, relative to the server's initial window."""
         self.has_response = False
         self.partial = bytearray()
         self.unacknowledged = 0
-
-
-class _H2Connection(H2Connection):
-    """Keeps the open streams running after a GOAWAY frame, as RFC 9113 requires (python-hyper/h2#1181)."""
-
-    def _receive_goaway_frame(self, frame: Any) -> tuple[list[Any], list[events.Event]]:
-        event = events.ConnectionTerminated()
-        event.error_code, event.last_stream_id = frame.error_code, frame.last_stream_id
-        return [], [event]
 
 
 class TlsSession:
@@ -119,7 +130,10 @@ class Http2:
         self.failure: Exception | None = None
         self.reads = 0
         """The number of times that bytes have arrived."""
-        self._greeting = b""
+        self._incoming = b""
+        self._outgoing = b""
+        """The frames to send. They precede those that `h2` has buffered."""
+        self._window = self._initial_window = _FIRST_WINDOW_BYTES
         self._tls = tls
         self._headers = (
             (b":authority", authority.encode()),
@@ -134,7 +148,7 @@ class Http2:
             validate_inbound_headers=False,  # An error message that ends with a space would break the connection.
             normalize_inbound_headers=False,
         )
-        self._h2 = _H2Connection(configuration)
+        self._h2 = H2Connection(configuration)
         settings = {
             SettingCodes.ENABLE_PUSH: 0,
             SettingCodes.INITIAL_WINDOW_SIZE: WINDOW_BYTES,
@@ -143,7 +157,7 @@ class Http2:
         self._h2.local_settings = Settings(client=True, initial_values=settings)
         self._h2.max_inbound_frame_size = HTTP2_FRAME_BYTES_MAX
         self._h2.initiate_connection()
-        self._h2.increment_flow_control_window(WINDOW_BYTES - self._h2.inbound_flow_control_window)
+        self._grant(0, WINDOW_BYTES - _FIRST_WINDOW_BYTES)
 
     @property
     def takes_rpcs(self) -> bool:
@@ -175,7 +189,7 @@ class Http2:
         message = rpc.inbox.popleft()
         rpc.unacknowledged += _PREFIX.size + len(message)
         if rpc.unacknowledged >= WINDOW_BYTES // 4 and rpc.status is None:
-            self._h2.increment_flow_control_window(rpc.unacknowledged, rpc.id)
+            self._grant(rpc.id, rpc.unacknowledged)
             rpc.unacknowledged = 0
         return message
 
@@ -200,10 +214,11 @@ class Http2:
 
     def data_to_send(self) -> bytes:
         """Return the bytes that must now be written to the socket."""
-        if self._tls is None:
-            return self._h2.data_to_send()
+        plain = b""
+        if self._tls is None or (self._tls.is_established and self.failure is None):
+            plain, self._outgoing = self._outgoing + self._h2.data_to_send(), b""
         try:
-            return self._tls.encrypt(self._h2.data_to_send() if self._tls.is_established and not self.failure else b"")
+            return plain if self._tls is None else self._tls.encrypt(plain)
         except ssl.SSLError as error:
             self.fail(error)
             return b""
@@ -216,54 +231,88 @@ class Http2:
             return
         self.reads += 1
         try:
-            plain = bytes(data) if self._tls is None else self._tls.decrypt(data)
-            if not self.is_ready:
-                self._greeting = (self._greeting + plain)[:4]
-                if self._greeting[3:] not in (b"", _SETTINGS):
-                    what = "speaks HTTP/1" if self._greeting == b"HTTP" else "does not speak HTTP/2"
-                    return self.fail(ConnectionError(f"the server {what}, so this is not a node's client address"))
-            for event in self._h2.receive_data(plain):
-                self._handle(event)
+            self._receive_frames(self._incoming + (data if self._tls is None else self._tls.decrypt(data)))
         except ssl.SSLError as error:
             self.fail(error)
         except H2Error as error:
             self.fail(ConnectionError(f"the response is not valid HTTP/2 ({type(error).__name__})"))
 
+    def _receive_frames(self, data: bytes) -> None:
+        """Process the complete frames in `data`, and keep the rest."""
+        if not self.is_ready and len(data) > 3 and data[3] != _SETTINGS:
+            what = "speaks HTTP/1" if data.startswith(b"HTTP") else "does not speak HTTP/2"
+            return self.fail(ConnectionError(f"the server {what}, so this is not a node's client address"))
+        start = 0
+        while len(data) - start >= _FRAME.size and self.failure is None:
+            size_and_kind, flags, stream = _FRAME.unpack_from(data, start)
+            size, kind = size_and_kind >> 8, size_and_kind & 0xFF
+            if size > HTTP2_FRAME_BYTES_MAX:
+                raise ProtocolError
+            if (end := start + _FRAME.size + size) > len(data):
+                break
+            if kind == _DATA:
+                self._receive_data(self.rpcs.get(stream & STREAM_ID_MAX), flags, data[end - size : end])
+            elif kind == _WINDOW_UPDATE:
+                self._receive_window(stream & STREAM_ID_MAX, data[end - size : end])
+            elif kind == _GOAWAY:
+                self._receive_goaway(data[end - size : end])
+            else:
+                for event in self._h2.receive_data(data[start:end]):
+                    self._handle(event)
+            start = end
+        self._incoming = data[start:]
+
+    def _receive_window(self, stream: int, payload: bytes) -> None:
+        if len(payload) != 4:
+            raise ProtocolError
+        if not stream:
+            self._window += int.from_bytes(payload) & STREAM_ID_MAX
+        elif (rpc := self.rpcs.get(stream)) is not None:
+            rpc.credit += int.from_bytes(payload) & STREAM_ID_MAX
+        self._resume_sending()
+
+    def _receive_goaway(self, payload: bytes) -> None:
+        if len(payload) < 8:
+            raise ProtocolError
+        self.is_draining, last_accepted = True, int.from_bytes(payload[:4]) & STREAM_ID_MAX
+        for rpc in [each for each in self.rpcs.values() if each.id > last_accepted]:
+            why = "the node is closing the connection"
+            self.end(rpc, to_wire(Status.UNAVAILABLE, why, surely_not_done=not rpc.has_response))
+
     def _handle(self, event: events.Event) -> None:
-        rpc = self.rpcs.get(getattr(event, "stream_id", 0))
-        if isinstance(event, events.DataReceived):
-            self._receive_data(rpc, event.data, event.flow_controlled_length)
-        elif isinstance(event, events.WindowUpdated | events.RemoteSettingsChanged):
-            self.is_ready = True
-            for each in [each for each in self.rpcs.values() if each.unsent]:
-                self._send_unsent(each)
-        elif isinstance(event, events.ConnectionTerminated):
-            self.is_draining = True
-            for each in [each for each in self.rpcs.values() if each.id > (event.last_stream_id or 0)]:
-                why = "the node is closing the connection"
-                self.end(each, to_wire(Status.UNAVAILABLE, why, surely_not_done=not each.has_response))
-        elif rpc is None:
+        if isinstance(event, events.RemoteSettingsChanged):
+            self.is_ready, self._initial_window = True, self._h2.remote_settings.initial_window_size
+            self._resume_sending()
+        elif (rpc := self.rpcs.get(getattr(event, "stream_id", 0))) is None:
             return
         elif isinstance(event, events.ResponseReceived | events.TrailersReceived):
             rpc.has_response = True
             if (status := status_of(event.headers)) is not None:
                 self.end(rpc, status)
         elif isinstance(event, events.StreamEnded):
-            self.end(rpc, to_wire(Status.UNAVAILABLE, "the node ended the stream without a status"))
+            self.end(rpc, _ended_without_status())
         elif isinstance(event, events.StreamReset):
             # REFUSED_STREAM does not prove that the call had no effect, because grpcio also uses it for UNAVAILABLE.
             why = f"the node reset the stream (HTTP/2 error {int(event.error_code)})"
             self.end(rpc, to_wire(Status.UNAVAILABLE, why))
 
-    def _receive_data(self, rpc: Rpc | None, data: bytes, counted: int) -> None:
-        """Divide the data of a call into messages. `counted` is its size for flow control, including any padding."""
-        self._unacknowledged += counted
+    def _receive_data(self, rpc: Rpc | None, flags: int, data: bytes) -> None:
+        self._unacknowledged += len(data)
         if self._unacknowledged >= WINDOW_BYTES // 4:
-            self._h2.increment_flow_control_window(self._unacknowledged)
+            self._grant(0, self._unacknowledged)
             self._unacknowledged = 0
         if rpc is None:
             return
-        rpc.unacknowledged += counted - len(data)
+        if flags & _PADDED:
+            if not data or data[0] >= len(data):
+                raise ProtocolError
+            rpc.unacknowledged += 1 + data[0]
+            data = data[1 : len(data) - data[0]]
+        self._divide_into_messages(rpc, data)
+        if flags & _END_STREAM:
+            self.end(rpc, _ended_without_status())
+
+    def _divide_into_messages(self, rpc: Rpc, data: bytes) -> None:
         partial = rpc.partial
         partial += data
         while len(partial) >= _PREFIX.size:
@@ -278,17 +327,32 @@ class Http2:
             rpc.inbox.append(bytes(partial[_PREFIX.size : end]))
             del partial[:end]
 
+    def _resume_sending(self) -> None:
+        for rpc in self.rpcs.values():
+            if rpc.unsent:
+                self._send_unsent(rpc)
+
     def _send_unsent(self, rpc: Rpc) -> None:
-        h2 = self._h2
-        if (stream := h2.streams.get(rpc.id)) is None or not stream.open:  # The event of its end is still to come.
-            return
-        while rpc.unsent and (size := min(h2.local_flow_control_window(rpc.id), h2.max_outbound_frame_size)) > 0:
-            if len(rpc.unsent) <= size:
-                data, rpc.unsent = rpc.unsent, b""
-            else:
-                whole = memoryview(rpc.unsent)
-                data, rpc.unsent = whole[:size], whole[size:]
-            h2.send_data(rpc.id, bytes(data), end_stream=rpc.ends_after_unsent and not rpc.unsent)
+        """Send as much of a call's data as the flow-control windows allow."""
+        frames: list[bytes | memoryview] = [self._outgoing, self._h2.data_to_send()]
+        size_max = self._h2.max_outbound_frame_size
+        while (size := min(len(rpc.unsent), self._window, self._initial_window + rpc.credit, size_max)) > 0:
+            whole = memoryview(rpc.unsent)
+            frames += _FRAME.pack(size << 8 | _DATA, 0, rpc.id), whole[:size]
+            rpc.unsent = whole[size:] or b""
+            rpc.credit -= size
+            self._window -= size
+        self._outgoing = b"".join(frames)
+        if rpc.ends_after_unsent and not rpc.unsent:
+            self._h2.end_stream(rpc.id)
+
+    def _grant(self, stream: int, size: int) -> None:
+        """Let the server send `size` more bytes on a stream, or on the connection if `stream` is 0."""
+        self._outgoing += self._h2.data_to_send() + _FRAME.pack(4 << 8 | _WINDOW_UPDATE, 0, stream) + size.to_bytes(4)
+
+
+def _ended_without_status() -> Error:
+    return to_wire(Status.UNAVAILABLE, "the node ended the stream without a status")
 
 
 def describe(cause: Exception) -> str:

@@ -68,12 +68,49 @@ def test_an_upload_waits_for_both_windows(http2):
 
 def test_unread_messages_stop_their_own_call_but_not_the_connection(http2):
     rpc, message = http2.start(EXCHANGE), framed(bytes(2**17 - 5))
+    http2.data_to_send()
     receive(http2, headers(rpc, RESPONSE), *[DataFrame(rpc.id, message)] * (WINDOW_BYTES // len(message)))
-    assert http2._h2.remote_flow_control_window(rpc.id) == 0
-    assert http2._h2.inbound_flow_control_window == WINDOW_BYTES
+    assert http2.data_to_send() == WindowUpdateFrame(0, WINDOW_BYTES // 4).serialize() * 4
     while rpc.inbox:
         http2.take(rpc)
-    assert http2._h2.remote_flow_control_window(rpc.id) == WINDOW_BYTES
+    assert http2.data_to_send() == WindowUpdateFrame(rpc.id, WINDOW_BYTES // 4).serialize() * 4
+
+
+def test_a_change_of_the_initial_window_applies_to_a_running_upload(http2):
+    rpc = http2.start(EXCHANGE)
+    receive(http2, SettingsFrame(0, {SettingsFrame.INITIAL_WINDOW_SIZE: 10}))
+    http2.send(rpc, bytes(95), is_last=True)
+    assert http2.data_to_send().endswith(DataFrame(rpc.id, framed(bytes(95))[:10]).serialize())
+    receive(http2, SettingsFrame(0, {SettingsFrame.INITIAL_WINDOW_SIZE: 0}), WindowUpdateFrame(rpc.id, 10))
+    assert len(rpc.unsent) == 90
+    receive(http2, SettingsFrame(0, {SettingsFrame.INITIAL_WINDOW_SIZE: 90}))
+    last = DataFrame(rpc.id, bytes(90)).serialize() + DataFrame(rpc.id, flags=["END_STREAM"]).serialize()
+    assert http2.data_to_send().endswith(last)
+
+
+def test_padded_data_that_arrives_byte_by_byte_yields_its_message(http2):
+    rpc = http2.start(EXCHANGE)
+    receive(http2, headers(rpc, RESPONSE))
+    for byte in DataFrame(rpc.id, framed(b"response"), pad_length=7, flags=["PADDED", "END_STREAM"]).serialize():
+        http2.receive(bytes([byte]))
+    assert list(rpc.inbox) == [b"response"]
+    assert "without a status" in rpc.status.message
+
+
+@pytest.mark.parametrize(
+    "frame",
+    [
+        pytest.param("000001 00 08 00000001 05", id="too much padding"),
+        pytest.param("000001 08 00 00000000 01", id="short window update"),
+        pytest.param("000001 07 00 00000000 01", id="short goaway"),
+        pytest.param("ffffff 00 00 00000001", id="oversized frame"),
+    ],
+)
+def test_a_malformed_frame_breaks_the_connection(http2, frame):
+    rpc = http2.start(EXCHANGE)
+    http2.receive(bytes.fromhex(frame))
+    assert "not valid HTTP/2" in rpc.status.message
+    assert not http2.takes_rpcs
 
 
 def test_an_oversized_response_fails_only_its_call(http2):
