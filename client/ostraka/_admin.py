@@ -32,6 +32,7 @@ from ostraka.transport import (
     STATUS,
     TRANSFER_LEADER,
     Method,
+    process,
 )
 from ostraka.v1 import cluster_pb2, lease_pb2, lock_pb2
 from ostraka.v1.exchange_pb2 import Command
@@ -42,7 +43,7 @@ RETRY_PAUSE_S: Final = 0.1
 Progress: TypeAlias = Callable[[cluster_pb2.NodesResponse], object]
 
 
-class AdminClient:
+class AdminClient(process.Local):
     """A client that has only the administrative methods. `Client` adds those for keys, watches and locks."""
 
     def __init__(self, caller: Caller, writer: Writer, clock: Clock, timeout: float) -> None:

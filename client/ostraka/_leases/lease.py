@@ -60,7 +60,7 @@ class Hold:
         return self.site.is_open is None or self.site.is_open()
 
 
-class Leasing:
+class Leasing(process.Local):
     """The services that all leases and locks of one client share: ids, writes, background renewal and loss reports."""
 
     def __init__(self, caller: Caller, batcher: Batcher, clock: Clock, ids: random.Random, timeout: float) -> None:

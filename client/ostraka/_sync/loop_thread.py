@@ -90,7 +90,7 @@ class Portal:
         weakref.finalize(self, link.start_closing).atexit = False  # `_close_all` closes it at exit, and waits.
 
 
-class _Link:
+class _Link(process.Local):
     """Connects one synchronous client to the background event loop thread, and tracks whether the client is closed.
 
     The loop thread references it from the first call until the client is closed.
@@ -221,7 +221,8 @@ class _Link:
             self._thread = _enter(self)
         if self._thread.current:
             raise RuntimeError(
-                "a blocking call from the client's own background thread would deadlock: call it from another thread"
+                "a blocking call from the client's own background thread would deadlock: call it from another thread, "
+                "and not from a finalizer such as __del__, which can run on any thread"
             )
         return self._thread
 

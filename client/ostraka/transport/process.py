@@ -19,7 +19,17 @@ import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from types import ModuleType
-from typing import Any, Final, Protocol
+from typing import Any, Final, NoReturn, Protocol
+
+
+class Local:
+    """An object that cannot be sent to another process."""
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(
+            "a client, and a lock or lease that belongs to it, cannot be pickled or copied: create the client at the "
+            "module level or in each process, and pass only keys, `lock.fence` or `lease.id`"
+        )
 
 
 class Restartable(Protocol):

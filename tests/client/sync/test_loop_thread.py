@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import pickle
 import signal
 import subprocess
 import sys
@@ -13,7 +14,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 
-from ostraka import Client, errors
+from ostraka import Client, aio, errors
 from ostraka._sync.loop_thread import THREAD_NAME, LoopThread
 from ostraka._sync.loop_thread import Call as LoopCall
 from ostraka.errors import Status
@@ -315,3 +316,11 @@ attempt(client)
 client.close()
 """
     assert printed(SETTING + program) == ["2", "close() was called on this client", "2"]
+
+
+@pytest.mark.parametrize("part", [lambda client: client, lambda client: client.lock("door"), lambda c: c.lease()])
+@pytest.mark.parametrize("kind", [Client, aio.Client])
+def test_pickling_names_the_remedy(kind, part):
+    client = kind("a1:1", _transport=FakeCluster())
+    with pytest.raises(TypeError, match=r"cannot be pickled.*in each process"):
+        pickle.dumps(part(client))
