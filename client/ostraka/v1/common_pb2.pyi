@@ -96,6 +96,8 @@ class _ReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Reason.ValueTy
     """A request to add, replace or remove a node is not possible in the cluster's current state. Nothing was changed, and
     the message gives the remedy.
     """
+    NOT_A_COUNTER: _Reason.ValueType  # 22
+    """An increment found a value that is not a 64-bit integer, or would overflow. Nothing was changed."""
 
 class Reason(_Reason, metaclass=_ReasonEnumTypeWrapper):
     """The cause of an error."""
@@ -143,6 +145,8 @@ CHANGE_REJECTED: Reason.ValueType  # 21
 """A request to add, replace or remove a node is not possible in the cluster's current state. Nothing was changed, and
 the message gives the remedy.
 """
+NOT_A_COUNTER: Reason.ValueType  # 22
+"""An increment found a value that is not a 64-bit integer, or would overflow. Nothing was changed."""
 Global___Reason: _TypeAlias = Reason  # noqa: Y015
 
 @_typing.final

@@ -134,6 +134,8 @@ class Command(_message.Message):
     TOKEN_FLOOR_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
     TXNS_FIELD_NUMBER: _builtins.int
+    UPDATE_FIELD_NUMBER: _builtins.int
+    TTL_FIELD_NUMBER: _builtins.int
     client: _builtins.int
     """The id of a registered client (see the Session service), which makes a write take effect at most once however often
     it is sent. 0 means no session.
@@ -222,6 +224,10 @@ class Command(_message.Message):
     def changes(self) -> _watch_pb2.ChangesRequest: ...
     @_builtins.property
     def txns(self) -> Global___TxnsRequest: ...
+    @_builtins.property
+    def update(self) -> _kv_pb2.UpdateRequest: ...
+    @_builtins.property
+    def ttl(self) -> _kv_pb2.TtlRequest: ...
     def __init__(
         self,
         *,
@@ -259,12 +265,14 @@ class Command(_message.Message):
         token_floor: _lock_pb2.TokenFloorRequest | None = ...,
         changes: _watch_pb2.ChangesRequest | None = ...,
         txns: Global___TxnsRequest | None = ...,
+        update: _kv_pb2.UpdateRequest | None = ...,
+        ttl: _kv_pb2.TtlRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "request", b"request", "resolve", b"resolve", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "txn", b"txn", "txns", b"txns", "wait", b"wait"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "request", b"request", "resolve", b"resolve", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "answered_below", b"answered_below", "attempt", b"attempt", "batch", b"batch", "changes", b"changes", "client", b"client", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "request", b"request", "resolve", b"resolve", "revoke", b"revoke", "sequence", b"sequence", "stage", b"stage", "token_floor", b"token_floor", "txn", b"txn", "txns", b"txns", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "answered_below", b"answered_below", "attempt", b"attempt", "batch", b"batch", "changes", b"changes", "client", b"client", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "fenced", b"fenced", "forget", b"forget", "get", b"get", "gets", b"gets", "grant", b"grant", "leased_put", b"leased_put", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "puts", b"puts", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "request", b"request", "resolve", b"resolve", "revoke", b"revoke", "sequence", b"sequence", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "range", "put", "delete", "txn", "compact", "register", "close", "puts", "gets", "leased_put", "fenced", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "wait", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "range", "put", "delete", "txn", "compact", "register", "close", "puts", "gets", "leased_put", "fenced", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "wait", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns", "update", "ttl"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -460,6 +468,8 @@ class Reply(_message.Message):
     TOKEN_FLOOR_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
     TXNS_FIELD_NUMBER: _builtins.int
+    UPDATE_FIELD_NUMBER: _builtins.int
+    TTL_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """The id of the call."""
     @_builtins.property
@@ -514,6 +524,10 @@ class Reply(_message.Message):
     def changes(self) -> _watch_pb2.ChangesResponse: ...
     @_builtins.property
     def txns(self) -> Global___TxnsResponse: ...
+    @_builtins.property
+    def update(self) -> _kv_pb2.UpdateResponse: ...
+    @_builtins.property
+    def ttl(self) -> _kv_pb2.TtlResponse: ...
     def __init__(
         self,
         *,
@@ -544,12 +558,14 @@ class Reply(_message.Message):
         token_floor: _lock_pb2.TokenFloorResponse | None = ...,
         changes: _watch_pb2.ChangesResponse | None = ...,
         txns: Global___TxnsResponse | None = ...,
+        update: _kv_pb2.UpdateResponse | None = ...,
+        ttl: _kv_pb2.TtlResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "error", b"error", "forget", b"forget", "get", b"get", "grant", b"grant", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "resolve", b"resolve", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "txn", b"txn", "txns", b"txns"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "error", b"error", "forget", b"forget", "get", b"get", "grant", b"grant", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "resolve", b"resolve", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "error", b"error", "forget", b"forget", "get", b"get", "grant", b"grant", "id", b"id", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "resolve", b"resolve", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "txn", b"txn", "txns", b"txns"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire", b"acquire", "batch", b"batch", "changes", b"changes", "close", b"close", "commit", b"commit", "compact", b"compact", "delete", b"delete", "error", b"error", "forget", b"forget", "get", b"get", "grant", b"grant", "id", b"id", "leases", b"leases", "locks", b"locks", "outcome", b"outcome", "proclaim", b"proclaim", "put", b"put", "range", b"range", "register", b"register", "release", b"release", "renew", b"renew", "resolve", b"resolve", "result", b"result", "revoke", b"revoke", "stage", b"stage", "token_floor", b"token_floor", "ttl", b"ttl", "txn", b"txn", "txns", b"txns", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["error", "get", "range", "put", "delete", "txn", "compact", "register", "close", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["error", "get", "range", "put", "delete", "txn", "compact", "register", "close", "grant", "renew", "revoke", "leases", "acquire", "release", "proclaim", "locks", "batch", "stage", "commit", "resolve", "outcome", "forget", "token_floor", "changes", "txns", "update", "ttl"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 

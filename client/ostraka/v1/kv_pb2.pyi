@@ -495,6 +495,167 @@ class LeasedPutRequest(_message.Message):
 Global___LeasedPutRequest: _TypeAlias = LeasedPutRequest  # noqa: Y015
 
 @_typing.final
+class UpdateRequest(_message.Message):
+    """Changes the value of a key, its expiry, or both. It counts as a put: it creates a revision and a watch event, even if
+    only the expiry changes.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Expiry:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _ExpiryEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[UpdateRequest._Expiry.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        KEEP: UpdateRequest._Expiry.ValueType  # 0
+        """The key stays attached to its lease, if it has one."""
+        SET: UpdateRequest._Expiry.ValueType  # 1
+        """The key expires after `ttl_ms`."""
+        SET_IF_NONE: UpdateRequest._Expiry.ValueType  # 2
+        """The same as SET if the key has no lease, and otherwise the same as KEEP."""
+        REMOVE: UpdateRequest._Expiry.ValueType  # 3
+        """The key becomes permanent."""
+
+    class Expiry(_Expiry, metaclass=_ExpiryEnumTypeWrapper):
+        """What happens to the key's expiry. A new expiry is a lease of its own, which ends with the key."""
+
+    KEEP: UpdateRequest.Expiry.ValueType  # 0
+    """The key stays attached to its lease, if it has one."""
+    SET: UpdateRequest.Expiry.ValueType  # 1
+    """The key expires after `ttl_ms`."""
+    SET_IF_NONE: UpdateRequest.Expiry.ValueType  # 2
+    """The same as SET if the key has no lease, and otherwise the same as KEEP."""
+    REMOVE: UpdateRequest.Expiry.ValueType  # 3
+    """The key becomes permanent."""
+
+    KEY_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    INCREMENT_FIELD_NUMBER: _builtins.int
+    EXPIRY_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    PREV_KV_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    value: _builtins.bytes
+    increment: _builtins.int
+    """Adds this to the value, which must be a signed 64-bit integer in ASCII decimal. A missing key counts as 0. Any
+    other value, or an overflow, fails with NOT_A_COUNTER.
+    """
+    expiry: Global___UpdateRequest.Expiry.ValueType
+    ttl_ms: _builtins.int
+    """The time to live for SET and SET_IF_NONE, from 100 ms to 366 days. Otherwise it must be 0."""
+    prev_kv: _builtins.bool
+    """Returns the previous key and value in the response."""
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        value: _builtins.bytes = ...,
+        increment: _builtins.int = ...,
+        expiry: Global___UpdateRequest.Expiry.ValueType = ...,
+        ttl_ms: _builtins.int = ...,
+        prev_kv: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "increment", b"increment", "value", b"value"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "expiry", b"expiry", "increment", b"increment", "key", b"key", "prev_kv", b"prev_kv", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_change: _TypeAlias = _typing.Literal["value", "increment"]  # noqa: Y015
+    _WhichOneofArgType_change: _TypeAlias = _typing.Literal["change", b"change"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_change) -> _WhichOneofReturnType_change | None: ...
+
+Global___UpdateRequest: _TypeAlias = UpdateRequest  # noqa: Y015
+
+@_typing.final
+class UpdateResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    PREV_KV_FIELD_NUMBER: _builtins.int
+    EXISTED_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    LEASE_FIELD_NUMBER: _builtins.int
+    existed: _builtins.bool
+    """Whether the key existed before the update."""
+    number: _builtins.int
+    """The value after an increment."""
+    lease: _builtins.int
+    """The id of the key's lease after the update, or 0 if it has none."""
+    @_builtins.property
+    def header(self) -> _common_pb2.ResponseHeader: ...
+    @_builtins.property
+    def prev_kv(self) -> _common_pb2.KeyValue:
+        """The key before the update. It is set if the request had `prev_kv` and the key existed."""
+
+    def __init__(
+        self,
+        *,
+        header: _common_pb2.ResponseHeader | None = ...,
+        prev_kv: _common_pb2.KeyValue | None = ...,
+        existed: _builtins.bool = ...,
+        number: _builtins.int = ...,
+        lease: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "prev_kv", b"prev_kv"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["existed", b"existed", "header", b"header", "lease", b"lease", "number", b"number", "prev_kv", b"prev_kv"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UpdateResponse: _TypeAlias = UpdateResponse  # noqa: Y015
+
+@_typing.final
+class TtlRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TtlRequest: _TypeAlias = TtlRequest  # noqa: Y015
+
+@_typing.final
+class TtlResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    EXISTS_FIELD_NUMBER: _builtins.int
+    LEASE_FIELD_NUMBER: _builtins.int
+    REMAINING_MS_FIELD_NUMBER: _builtins.int
+    exists: _builtins.bool
+    """Whether the key exists."""
+    lease: _builtins.int
+    """The id of the key's lease, or 0 if the key is permanent or does not exist."""
+    remaining_ms: _builtins.int
+    """The time until that lease expires unless it is renewed."""
+    @_builtins.property
+    def header(self) -> _common_pb2.ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: _common_pb2.ResponseHeader | None = ...,
+        exists: _builtins.bool = ...,
+        lease: _builtins.int = ...,
+        remaining_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exists", b"exists", "header", b"header", "lease", b"lease", "remaining_ms", b"remaining_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TtlResponse: _TypeAlias = TtlResponse  # noqa: Y015
+
+@_typing.final
 class DeleteRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -683,6 +844,7 @@ class Operation(_message.Message):
     DELETE_FIELD_NUMBER: _builtins.int
     TXN_FIELD_NUMBER: _builtins.int
     LEASED_PUT_FIELD_NUMBER: _builtins.int
+    UPDATE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def get(self) -> Global___GetRequest:
         """A read in a transaction must not set `strength`, `max_staleness_ms`, `min_revision` or `at_unix_ms`."""
@@ -701,6 +863,10 @@ class Operation(_message.Message):
     def leased_put(self) -> Global___LeasedPutRequest:
         """Its response is OperationResponse.put."""
 
+    @_builtins.property
+    def update(self) -> Global___UpdateRequest:
+        """It needs feature level 10."""
+
     def __init__(
         self,
         *,
@@ -710,12 +876,13 @@ class Operation(_message.Message):
         delete: Global___DeleteRequest | None = ...,
         txn: Global___TxnRequest | None = ...,
         leased_put: Global___LeasedPutRequest | None = ...,
+        update: Global___UpdateRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "get", b"get", "leased_put", b"leased_put", "put", b"put", "range", b"range", "request", b"request", "txn", b"txn"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "get", b"get", "leased_put", b"leased_put", "put", b"put", "range", b"range", "request", b"request", "txn", b"txn", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "get", b"get", "leased_put", b"leased_put", "put", b"put", "range", b"range", "request", b"request", "txn", b"txn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "get", b"get", "leased_put", b"leased_put", "put", b"put", "range", b"range", "request", b"request", "txn", b"txn", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "range", "put", "delete", "txn", "leased_put"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "range", "put", "delete", "txn", "leased_put", "update"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -760,6 +927,7 @@ class OperationResponse(_message.Message):
     PUT_FIELD_NUMBER: _builtins.int
     DELETE_FIELD_NUMBER: _builtins.int
     TXN_FIELD_NUMBER: _builtins.int
+    UPDATE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def get(self) -> Global___GetResponse: ...
     @_builtins.property
@@ -770,6 +938,8 @@ class OperationResponse(_message.Message):
     def delete(self) -> Global___DeleteResponse: ...
     @_builtins.property
     def txn(self) -> Global___TxnResponse: ...
+    @_builtins.property
+    def update(self) -> Global___UpdateResponse: ...
     def __init__(
         self,
         *,
@@ -778,12 +948,13 @@ class OperationResponse(_message.Message):
         put: Global___PutResponse | None = ...,
         delete: Global___DeleteResponse | None = ...,
         txn: Global___TxnResponse | None = ...,
+        update: Global___UpdateResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "get", b"get", "put", b"put", "range", b"range", "response", b"response", "txn", b"txn"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "get", b"get", "put", b"put", "range", b"range", "response", b"response", "txn", b"txn", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "get", b"get", "put", b"put", "range", b"range", "response", b"response", "txn", b"txn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "get", b"get", "put", b"put", "range", b"range", "response", b"response", "txn", b"txn", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["get", "range", "put", "delete", "txn"]  # noqa: Y015
+    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["get", "range", "put", "delete", "txn", "update"]  # noqa: Y015
     _WhichOneofArgType_response: _TypeAlias = _typing.Literal["response", b"response"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_response) -> _WhichOneofReturnType_response | None: ...
 

@@ -58,6 +58,16 @@ class KVStub(object):
                 request_serializer=ostraka_dot_v1_dot_kv__pb2.DeleteRequest.SerializeToString,
                 response_deserializer=ostraka_dot_v1_dot_kv__pb2.DeleteResponse.FromString,
                 _registered_method=True)
+        self.Update = channel.unary_unary(
+                '/ostraka.v1.KV/Update',
+                request_serializer=ostraka_dot_v1_dot_kv__pb2.UpdateRequest.SerializeToString,
+                response_deserializer=ostraka_dot_v1_dot_kv__pb2.UpdateResponse.FromString,
+                _registered_method=True)
+        self.Ttl = channel.unary_unary(
+                '/ostraka.v1.KV/Ttl',
+                request_serializer=ostraka_dot_v1_dot_kv__pb2.TtlRequest.SerializeToString,
+                response_deserializer=ostraka_dot_v1_dot_kv__pb2.TtlResponse.FromString,
+                _registered_method=True)
         self.Txn = channel.unary_unary(
                 '/ostraka.v1.KV/Txn',
                 request_serializer=ostraka_dot_v1_dot_kv__pb2.TxnRequest.SerializeToString,
@@ -106,6 +116,21 @@ class KVServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Update(self, request, context):
+        """Changes a key based on its current state: increments it, or sets its value or its expiry separately. It needs
+        feature level 10.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Ttl(self, request, context):
+        """Returns the time until a key expires. It needs feature level 10.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Txn(self, request, context):
         """Evaluates the compares, then executes either `then` or `otherwise`. The transaction is atomic and may span shards.
         All of its writes in one shard get the same revision.
@@ -143,6 +168,16 @@ def add_KVServicer_to_server(servicer, server):
                     servicer.Delete,
                     request_deserializer=ostraka_dot_v1_dot_kv__pb2.DeleteRequest.FromString,
                     response_serializer=ostraka_dot_v1_dot_kv__pb2.DeleteResponse.SerializeToString,
+            ),
+            'Update': grpc.unary_unary_rpc_method_handler(
+                    servicer.Update,
+                    request_deserializer=ostraka_dot_v1_dot_kv__pb2.UpdateRequest.FromString,
+                    response_serializer=ostraka_dot_v1_dot_kv__pb2.UpdateResponse.SerializeToString,
+            ),
+            'Ttl': grpc.unary_unary_rpc_method_handler(
+                    servicer.Ttl,
+                    request_deserializer=ostraka_dot_v1_dot_kv__pb2.TtlRequest.FromString,
+                    response_serializer=ostraka_dot_v1_dot_kv__pb2.TtlResponse.SerializeToString,
             ),
             'Txn': grpc.unary_unary_rpc_method_handler(
                     servicer.Txn,
@@ -267,6 +302,60 @@ class KV(object):
             '/ostraka.v1.KV/Delete',
             ostraka_dot_v1_dot_kv__pb2.DeleteRequest.SerializeToString,
             ostraka_dot_v1_dot_kv__pb2.DeleteResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Update(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ostraka.v1.KV/Update',
+            ostraka_dot_v1_dot_kv__pb2.UpdateRequest.SerializeToString,
+            ostraka_dot_v1_dot_kv__pb2.UpdateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Ttl(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/ostraka.v1.KV/Ttl',
+            ostraka_dot_v1_dot_kv__pb2.TtlRequest.SerializeToString,
+            ostraka_dot_v1_dot_kv__pb2.TtlResponse.FromString,
             options,
             channel_credentials,
             insecure,

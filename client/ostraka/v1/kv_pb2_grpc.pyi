@@ -47,6 +47,12 @@ class KVStub:
     """Deletes one key, or atomically deletes the keys in [key, range_end). It increments the revision unless there was
     nothing to delete.
     """
+    Update: _grpc.UnaryUnaryMultiCallable[_kv_pb2.UpdateRequest, _kv_pb2.UpdateResponse]
+    """Changes a key based on its current state: increments it, or sets its value or its expiry separately. It needs
+    feature level 10.
+    """
+    Ttl: _grpc.UnaryUnaryMultiCallable[_kv_pb2.TtlRequest, _kv_pb2.TtlResponse]
+    """Returns the time until a key expires. It needs feature level 10."""
     Txn: _grpc.UnaryUnaryMultiCallable[_kv_pb2.TxnRequest, _kv_pb2.TxnResponse]
     """Evaluates the compares, then executes either `then` or `otherwise`. The transaction is atomic and may span shards.
     All of its writes in one shard get the same revision.
@@ -73,6 +79,12 @@ class KVAsyncStub(KVStub):
     """Deletes one key, or atomically deletes the keys in [key, range_end). It increments the revision unless there was
     nothing to delete.
     """
+    Update: _aio.UnaryUnaryMultiCallable[_kv_pb2.UpdateRequest, _kv_pb2.UpdateResponse]  # type: ignore[assignment]
+    """Changes a key based on its current state: increments it, or sets its value or its expiry separately. It needs
+    feature level 10.
+    """
+    Ttl: _aio.UnaryUnaryMultiCallable[_kv_pb2.TtlRequest, _kv_pb2.TtlResponse]  # type: ignore[assignment]
+    """Returns the time until a key expires. It needs feature level 10."""
     Txn: _aio.UnaryUnaryMultiCallable[_kv_pb2.TxnRequest, _kv_pb2.TxnResponse]  # type: ignore[assignment]
     """Evaluates the compares, then executes either `then` or `otherwise`. The transaction is atomic and may span shards.
     All of its writes in one shard get the same revision.
@@ -120,6 +132,24 @@ class KVServicer(metaclass=_abc_1.ABCMeta):
         """Deletes one key, or atomically deletes the keys in [key, range_end). It increments the revision unless there was
         nothing to delete.
         """
+
+    @_abc_1.abstractmethod
+    def Update(
+        self,
+        request: _kv_pb2.UpdateRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_kv_pb2.UpdateResponse, _abc.Awaitable[_kv_pb2.UpdateResponse]]:
+        """Changes a key based on its current state: increments it, or sets its value or its expiry separately. It needs
+        feature level 10.
+        """
+
+    @_abc_1.abstractmethod
+    def Ttl(
+        self,
+        request: _kv_pb2.TtlRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_kv_pb2.TtlResponse, _abc.Awaitable[_kv_pb2.TtlResponse]]:
+        """Returns the time until a key expires. It needs feature level 10."""
 
     @_abc_1.abstractmethod
     def Txn(
