@@ -13,7 +13,7 @@ from ostraka._calls.caller import Caller
 from ostraka._calls.changes import ChangeWaiter
 from ostraka._calls.scatter import scatter
 from ostraka._calls.writer import Writer
-from ostraka._codec import SMALLEST_KEY, as_bytes, check_revision
+from ostraka._codec import SMALLEST_KEY, Bytes, Duration, as_bytes, check_revision, seconds_of
 from ostraka._routing.endpoints import checked
 from ostraka.balancing import Balancing
 from ostraka.clock import Clock
@@ -57,7 +57,7 @@ class AdminClient(process.Local):
         """A view of how this client distributes reads over the nodes. `snapshot()` returns statistics for each node."""
         return Balancing(lambda: self._caller.router.nodes.snapshot(self._clock.now()))
 
-    async def locks(self, prefix: bytes | str = b"", *, timeout: float | None = None) -> list[lock_pb2.LockInfo]:
+    async def locks(self, prefix: Bytes = b"", *, timeout: Duration | None = None) -> list[lock_pb2.LockInfo]:
         """List the locks that are held or were held recently.
 
         Args:
@@ -78,7 +78,7 @@ class AdminClient(process.Local):
                 return found
             request.after = page.locks[-1].name
 
-    async def raise_token_floor(self, floor: int, *, timeout: float | None = None) -> None:
+    async def raise_token_floor(self, floor: int, *, timeout: Duration | None = None) -> None:
         """Make all future fencing tokens greater than `floor`.
 
         Use it when this cluster replaces another one whose tokens are stored in other systems. The call is idempotent,
@@ -106,7 +106,7 @@ class AdminClient(process.Local):
         change = "the token floor was raised in only some shards (it is safe to repeat the call)"
         await scatter(raise_in_shard, lambda: starts, lambda _: change)
 
-    async def compact(self, revision: int | Position, *, timeout: float | None = None) -> None:
+    async def compact(self, revision: int | Position, *, timeout: Duration | None = None) -> None:
         """Discard the history before a revision. The revision itself stays readable.
 
         Args:
@@ -141,7 +141,7 @@ class AdminClient(process.Local):
         if skipped[0] and all(skipped):
             raise skipped[0]
 
-    async def leases(self, *, timeout: float | None = None) -> list[lease_pb2.LeaseInfo]:
+    async def leases(self, *, timeout: Duration | None = None) -> list[lease_pb2.LeaseInfo]:
         """List all leases in the cluster with their keys and remaining time, in order of their ids.
 
         `timeout` applies to each page of 1,000 leases.
@@ -157,7 +157,7 @@ class AdminClient(process.Local):
                 return found
             request.after = page.leases[-1].lease
 
-    async def status(self, endpoint: str, *, timeout: float | None = None) -> cluster_pb2.StatusResponse:
+    async def status(self, endpoint: str, *, timeout: Duration | None = None) -> cluster_pb2.StatusResponse:
         """Return the status that the node at `endpoint` ("host:port") reports about itself.
 
         Raises:
@@ -166,17 +166,17 @@ class AdminClient(process.Local):
         request, seconds = cluster_pb2.StatusRequest(), self._seconds(timeout)
         return await self._caller.call_node(checked(endpoint), STATUS, request, timeout=seconds)
 
-    async def members(self, *, timeout: float | None = None) -> cluster_pb2.MembersResponse:
+    async def members(self, *, timeout: Duration | None = None) -> cluster_pb2.MembersResponse:
         """Return the cluster's nodes and their replicas, as seen by the node that responds."""
         request, seconds = cluster_pb2.MembersRequest(), self._seconds(timeout)
         return await self._caller.call_any(MEMBERS, request, write=False, timeout=seconds)
 
-    async def shards(self, *, timeout: float | None = None) -> cluster_pb2.ShardsResponse:
+    async def shards(self, *, timeout: Duration | None = None) -> cluster_pb2.ShardsResponse:
         """Return the cluster's shards and their leaders, as seen by the node that responds."""
         request, seconds = cluster_pb2.ShardsRequest(), self._seconds(timeout)
         return await self._caller.call_any(SHARDS, request, write=False, timeout=seconds)
 
-    async def transfer_leader(self, shard: int, node: str, *, timeout: float | None = None) -> None:
+    async def transfer_leader(self, shard: int, node: str, *, timeout: Duration | None = None) -> None:
         """Make the node with the name `node` the leader of `shard`, and wait until it leads.
 
         Raises:
@@ -189,7 +189,7 @@ class AdminClient(process.Local):
         await self._caller.call_any(TRANSFER_LEADER, request, write=True, timeout=seconds)
 
     async def split(
-        self, key: bytes | str | None = None, *, shard: int | None = None, timeout: float | None = None
+        self, key: Bytes | None = None, *, shard: int | None = None, timeout: Duration | None = None
     ) -> cluster_pb2.SplitResponse:
         """Split a shard, and wait until the new shard has a leader. Pass either `key` or `shard`.
 
@@ -220,7 +220,7 @@ class AdminClient(process.Local):
                     raise
                 await self._caller.pause(self._clock.now() + RETRY_PAUSE_S)
 
-    async def finish_upgrade(self, *, without: str | Iterable[str] = (), timeout: float | None = None) -> int:
+    async def finish_upgrade(self, *, without: str | Iterable[str] = (), timeout: Duration | None = None) -> int:
         """Finish a rolling upgrade by enabling the new release's features. After this, no node can be downgraded.
 
         Args:
@@ -238,7 +238,7 @@ class AdminClient(process.Local):
         with _newer_rpc("finishing an upgrade"):
             return (await self._caller.call_any(FINISH_UPGRADE, request, write=True, timeout=seconds)).feature_level
 
-    async def nodes(self, *, timeout: float | None = None) -> cluster_pb2.NodesResponse:
+    async def nodes(self, *, timeout: Duration | None = None) -> cluster_pb2.NodesResponse:
         """Return every node with its state, and the progress of any change, as seen by the node that responds.
 
         Unlike `members`, the result includes the nodes that wait to be admitted and those that were recently removed.
@@ -257,8 +257,8 @@ class AdminClient(process.Local):
         dry_run: bool = False,
         wait: bool = True,
         progress: Progress | None = None,
-        wait_timeout: float | None = None,
-        timeout: float | None = None,
+        wait_timeout: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> cluster_pb2.ChangeResponse:
         """Admit a pending node, which is one that was started with `join`, and wait until it has copied the data.
 
@@ -295,8 +295,8 @@ class AdminClient(process.Local):
         dry_run: bool = False,
         wait: bool = True,
         progress: Progress | None = None,
-        wait_timeout: float | None = None,
-        timeout: float | None = None,
+        wait_timeout: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> cluster_pb2.ChangeResponse:
         """Admit a pending node, move the votes of an existing node to it, and wait until the old node is removed.
 
@@ -321,8 +321,8 @@ class AdminClient(process.Local):
         dry_run: bool = False,
         wait: bool = True,
         progress: Progress | None = None,
-        wait_timeout: float | None = None,
-        timeout: float | None = None,
+        wait_timeout: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> cluster_pb2.ChangeResponse:
         """Move the votes of nodes to the remaining nodes, and wait until they are removed.
 
@@ -346,8 +346,8 @@ class AdminClient(process.Local):
         change: cluster_pb2.ChangeResponse,
         *,
         progress: Progress | None = None,
-        wait_timeout: float | None = None,
-        timeout: float | None = None,
+        wait_timeout: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> cluster_pb2.NodesResponse:
         """Wait until a change is complete: its new nodes have the data, its old nodes are removed, and no move remains.
 
@@ -373,7 +373,7 @@ class AdminClient(process.Local):
                 return report
 
     def _waiter(
-        self, change: cluster_pb2.ChangeResponse, wait_timeout: float | None, timeout: float | None
+        self, change: cluster_pb2.ChangeResponse, wait_timeout: Duration | None, timeout: Duration | None
     ) -> ChangeWaiter:
         return ChangeWaiter(self._caller, self._clock, change, self._seconds(timeout), _wait_seconds(wait_timeout))
 
@@ -384,8 +384,8 @@ class AdminClient(process.Local):
         dry_run: bool,
         wait: bool,
         progress: Progress | None,
-        wait_timeout: float | None,
-        timeout: float | None,
+        wait_timeout: Duration | None,
+        timeout: Duration | None,
     ) -> cluster_pb2.ChangeResponse:
         """Record a change of the nodes, and wait for it if that is requested."""
         _wait_seconds(wait_timeout)  # Invalid arguments are rejected before anything changes.
@@ -435,7 +435,7 @@ class AdminClient(process.Local):
                 raise DeadlineExceeded(f"{why}: the position may come from another cluster")
             await self._caller.pause(self._clock.now() + RETRY_PAUSE_S)
 
-    def _seconds(self, timeout: float | None) -> float:
+    def _seconds(self, timeout: Duration | None) -> float:
         return self._timeout if timeout is None else _checked_timeout(timeout)
 
 
@@ -449,13 +449,15 @@ def _newer_rpc(action: str) -> Iterator[None]:
         raise _RpcNotUpgraded(why, detail=error.detail) from None
 
 
-def _checked_timeout(timeout: float) -> float:
+def _checked_timeout(duration: Duration) -> float:
+    timeout = seconds_of(duration)
     if not 0 < timeout < math.inf:
         raise ValueError(f"timeout must be positive and finite; got {timeout}")
     return timeout
 
 
-def _wait_seconds(wait_timeout: float | None) -> float:
+def _wait_seconds(wait_timeout: Duration | None) -> float:
+    wait_timeout = seconds_of(wait_timeout)
     if wait_timeout is not None and not wait_timeout > 0:
         raise ValueError(f"wait_timeout must be positive; got {wait_timeout}")
     return math.inf if wait_timeout is None else wait_timeout

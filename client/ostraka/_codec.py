@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from operator import attrgetter, index
-from typing import Any, Final, Literal, Protocol, SupportsIndex, cast
+from typing import Any, Final, Literal, Protocol, SupportsIndex, TypeAlias, cast, overload
 
 from ostraka.clock import SystemWallClock
 from ostraka.errors import Status, from_wire, to_wire
@@ -28,6 +28,11 @@ from ostraka.values import DeleteResult, KeyValue, PutResult
 
 SMALLEST_KEY: Final = b"\0"
 END_OF_KEYS: Final = b"\0"
+
+Bytes: TypeAlias = bytes | str | bytearray | memoryview
+"""The type of a key or value argument. A str is encoded as UTF-8, and a buffer is copied."""
+Duration: TypeAlias = float | timedelta
+"""The type of a duration argument. A number is in seconds."""
 
 SortBy = Literal["key", "version", "create", "mod", "value"]
 
@@ -63,7 +68,7 @@ class Leased(Protocol):
     def id(self) -> int: ...
 
 
-Fence = Fencing | tuple[bytes | str, int]
+Fence = Fencing | tuple[Bytes, int]
 """The type of a `fence=` argument: a held lock, or a pair of a lock's name and its fencing token."""
 
 
@@ -113,21 +118,50 @@ def owner_name(by: LockClient) -> str:
 
 
 def leased_put(
-    put: kv_pb2.PutRequest, lease: Leased | int | None, ttl: float | None, draw: Callable[[], int]
+    put: kv_pb2.PutRequest, lease: Leased | int | None, ttl: Duration | None, draw: Callable[[], int]
 ) -> kv_pb2.LeasedPutRequest:
     """Build a put of a key that is deleted when its lease ends, or after `ttl` seconds."""
     if ttl is None:
-        lease_id = lease if isinstance(lease, int) else getattr(lease, "id", None)
-        if not isinstance(lease_id, int):
-            raise TypeError(f"lease must be a lease from client.lease() or its id; got {lease!r:.100}")
-        return kv_pb2.LeasedPutRequest(put=put, lease=lease_id)
+        return kv_pb2.LeasedPutRequest(put=put, lease=lease_id(lease))
     return kv_pb2.LeasedPutRequest(put=put, lease=draw(), ttl_ms=ms_of(ttl_of(ttl)))
 
 
-def ttl_of(seconds: float, name: str = "ttl") -> float:
-    """Validate the TTL that was passed as the argument `name`. Raises ValueError or TypeError."""
+def lease_id(lease: object) -> int:
+    """Return the id in a `lease=` argument, which is a lease or its id. Raises TypeError."""
+    found = lease if isinstance(lease, int) else getattr(lease, "id", None)
+    if not isinstance(found, int):
+        raise TypeError(f"lease must be a lease from client.lease() or its id; got {lease!r:.100}")
+    return found
+
+
+def check_expiry(ttl: Duration | None, keep_ttl: bool, lease: object) -> None:
+    """Raise ValueError or TypeError if the options that determine when a key expires are invalid or contradictory."""
+    if ttl is not None and lease is not None:
+        raise ValueError("pass either ttl or lease, not both: a key with a lease expires when the lease ends")
+    if keep_ttl and (ttl is not None or lease is not None):
+        other = "lease" if ttl is None else "ttl"
+        raise ValueError(f"pass either keep_ttl or {other}, not both: {other} replaces the key's expiry")
+    if ttl is not None:
+        ttl_of(ttl)
+
+
+# -- durations
+
+
+@overload
+def seconds_of(duration: Duration) -> float: ...
+@overload
+def seconds_of(duration: None) -> None: ...
+def seconds_of(duration: Duration | None) -> float | None:
+    """Convert a timedelta to seconds. Any other argument is returned unchanged, for the caller to validate."""
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
+def ttl_of(ttl: Duration, name: str = "ttl") -> float:
+    """Return the TTL that was passed as the argument `name` in seconds. Raises ValueError or TypeError."""
+    seconds = seconds_of(ttl)
     if isinstance(seconds, bool) or not isinstance(seconds, (int, float)):
-        raise TypeError(f"{name} must be a number of seconds; got {seconds!r:.100}")
+        raise TypeError(f"{name} must be a number of seconds or a timedelta; got {seconds!r:.100}")
     if not 0.1 <= seconds <= 366 * 86400:
         raise ValueError(f"{name} must be between 0.1 seconds and 366 days; got {seconds:g}")
     return float(seconds)
@@ -141,15 +175,15 @@ def ms_of(seconds: float) -> int:
 # -- keys and ranges
 
 
-def as_bytes(text: bytes | str) -> bytes:
-    """Return a key or value as bytes, encoding str as UTF-8. Any other type raises TypeError."""
+def as_bytes(text: Bytes) -> bytes:
+    """Return a key or value as bytes, encoding str as UTF-8 and copying a buffer. Any other type raises TypeError."""
     if type(text) is bytes:
         return text
     if isinstance(text, str):
         return text.encode()
-    if isinstance(text, bytes):
+    if isinstance(text, bytes | bytearray | memoryview):
         return bytes(text)
-    raise TypeError(f"keys and values must be bytes or str, not {type(text).__name__}")
+    raise TypeError(f"keys and values must be bytes, str, bytearray or memoryview, not {type(text).__name__}")
 
 
 def next_key(key: bytes) -> bytes:
@@ -166,7 +200,7 @@ def prefix_end(prefix: bytes) -> bytes:
     return stem[:-1] + bytes((stem[-1] + 1,)) if stem else END_OF_KEYS
 
 
-def key_range(start: bytes | str | None, end: bytes | str | None, prefix: bytes | str | None) -> tuple[bytes, bytes]:
+def key_range(start: Bytes | None, end: Bytes | None, prefix: Bytes | None) -> tuple[bytes, bytes]:
     """Return (`key`, `range_end`) for [start, end) or for a prefix. A missing start or end is unbounded.
 
     Raises ValueError if a prefix is combined with a start or an end.
@@ -180,7 +214,7 @@ def key_range(start: bytes | str | None, end: bytes | str | None, prefix: bytes 
     return first or SMALLEST_KEY, END_OF_KEYS if end is None else as_bytes(end) or END_OF_KEYS
 
 
-def key_or_range(key: bytes | str | None, end: bytes | str | None, prefix: bytes | str | None) -> tuple[bytes, bytes]:
+def key_or_range(key: Bytes | None, end: Bytes | None, prefix: Bytes | None) -> tuple[bytes, bytes]:
     """Return (`key`, `range_end`) for one key, for [key, end) or for a prefix.
 
     Raises ValueError if none is given, or if the end is empty, which could mean either no keys or all keys.
@@ -225,7 +259,7 @@ class ReadOptions:
     revision: int | Position | None = None
     at: datetime | None = None
     serializable: bool = False
-    max_staleness: float | None = None
+    max_staleness: Duration | None = None
     min_revision: int | Position | None = None
 
     def __post_init__(self) -> None:
@@ -242,7 +276,7 @@ class ReadOptions:
             raise ValueError("pass either serializable= or max_staleness=, not both")
         for name, revision in (("revision", self.revision), ("min_revision", self.min_revision)):
             check_revision(name, revision)
-        if self.max_staleness is not None and not 0 <= self.max_staleness < math.inf:
+        if self.max_staleness is not None and not 0 <= seconds_of(self.max_staleness) < math.inf:
             raise ValueError(f"max_staleness must be finite and 0 or more seconds; got {self.max_staleness}")
 
     def put_into(self, request: GetRequest | RangeRequest) -> None:
@@ -251,7 +285,7 @@ class ReadOptions:
             request.strength = SERIALIZABLE
         if self.max_staleness is not None:
             request.strength = BOUNDED
-            request.max_staleness_ms = min(int(self.max_staleness * 1000), _STALENESS_MS_MAX)
+            request.max_staleness_ms = min(int(seconds_of(self.max_staleness) * 1000), _STALENESS_MS_MAX)
         if isinstance(self.revision, Position) and isinstance(request, RangeRequest):
             request.position.CopyFrom(self.revision.wire)
         elif self.revision is not None:
@@ -366,10 +400,10 @@ def get_result(response: GetResponse) -> KeyValue | None:
     return key_value(response.kv) if response.HasField("kv") else None
 
 
-def put_result(response: PutResponse) -> PutResult:
+def put_result(response: PutResponse | kv_pb2.UpdateResponse, lease: int = 0) -> PutResult:
     """Convert the response to a put into a `PutResult`: its revision, and the previous value if it was requested."""
     prev = key_value(response.prev_kv) if response.HasField("prev_kv") else None
-    return PutResult(response.header.revision, prev)
+    return PutResult(response.header.revision, prev, lease=lease)
 
 
 def delete_result(response: DeleteResponse) -> DeleteResult:

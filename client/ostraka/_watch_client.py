@@ -9,6 +9,7 @@ from typing import Literal
 from ostraka._admin import AdminClient
 from ostraka._calls.caller import Caller
 from ostraka._calls.writer import Writer
+from ostraka._codec import Bytes, Duration
 from ostraka.cache import Cache
 from ostraka.clock import Clock
 from ostraka.position import Position
@@ -17,7 +18,7 @@ from ostraka.watches import Subscription, Watch, Watching, watch_request
 
 
 class WatchClient(AdminClient):
-    """A client that can also follow the changes to keys. `Client` extends it with the methods for keys and locks."""
+    """A client that can also follow the changes to keys. `KeyClient` extends it with the methods for keys."""
 
     def __init__(self, caller: Caller, writer: Writer, clock: Clock, timeout: float) -> None:
         super().__init__(caller, writer, clock, timeout)
@@ -25,16 +26,16 @@ class WatchClient(AdminClient):
 
     def watch(
         self,
-        key: bytes | str | None = None,
-        end: bytes | str | None = None,
+        key: Bytes | None = None,
+        end: Bytes | None = None,
         *,
-        prefix: bytes | str | None = None,
+        prefix: Bytes | None = None,
         after: int | Position | None = None,
         until: int | Position | None = None,
         initial: bool = False,
         prev_kv: bool = False,
         only: Literal["put", "delete"] | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> Watch:
         """Watch one key, the keys in [key, end), or all keys with a prefix.
 
@@ -75,16 +76,16 @@ class WatchClient(AdminClient):
 
     def on_change(
         self,
-        key: bytes | str | None = None,
-        end: bytes | str | None = None,
+        key: Bytes | None = None,
+        end: Bytes | None = None,
         *,
-        prefix: bytes | str | None = None,
+        prefix: Bytes | None = None,
         after: int | Position | None = None,
         initial: bool = False,
         prev_kv: bool = False,
         only: Literal["put", "delete"] | None = None,
         on_error: Callable[[Exception], object] | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> Callable[[Callable[[Event], object]], Subscription]:
         """Decorate a function so that it is called in the background with each event of a watch.
 
@@ -108,11 +109,11 @@ class WatchClient(AdminClient):
 
     def cache(
         self,
-        key: bytes | str | None = None,
-        end: bytes | str | None = None,
+        key: Bytes | None = None,
+        end: Bytes | None = None,
         *,
-        prefix: bytes | str | None = None,
-        timeout: float | None = None,
+        prefix: Bytes | None = None,
+        timeout: Duration | None = None,
     ) -> Cache:
         """Load one key, a range or a prefix into a read-only mapping that a watch keeps up to date.
 

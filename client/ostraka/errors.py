@@ -306,6 +306,14 @@ class NoSuchLease(Permanent):
     refusal = True
 
 
+class NotACounter(Permanent):
+    """An increment found a value that is not a signed 64-bit decimal integer, or its result would overflow."""
+
+    what = "not a counter"
+    remedy = "Nothing was changed. Put an integer such as 0 into the key, or delete the key."
+    refusal = True
+
+
 class LockError(Permanent, ValueError):
     """A lock was not acquired, or was used by a caller that does not hold it."""
 
@@ -375,6 +383,7 @@ TABLE: Final[tuple[tuple[pb.Reason.ValueType | None, Status | None, type[Ostraka
     (pb.ANSWER_LOST, None, AnswerLost),
     (pb.NOT_UPGRADED, None, NotUpgraded),
     (pb.NO_SUCH_LEASE, None, NoSuchLease),
+    (pb.NOT_A_COUNTER, None, NotACounter),
     (pb.FENCED, None, Fenced),
     (pb.CLAIMED, Status.ABORTED, Aborted),
     (pb.CHANGE_REJECTED, None, ChangeRejected),

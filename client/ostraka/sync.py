@@ -34,7 +34,7 @@ from ostraka.values import Event, KeyValue
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from ostraka._codec import Fence
+    from ostraka._codec import Bytes, Duration, Fence
 
 Parameters = ParamSpec("Parameters")
 Owner = TypeVar("Owner")
@@ -199,7 +199,7 @@ class Client(Wrapper[aio.Client], ClientFactories):
         function: Callable[[Transaction], Result],
         *,
         fence: Fence | Iterable[Fence] | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> Result:
         return transact(self._portal, self._inner._attempts(fence, timeout), function)
 
@@ -225,8 +225,8 @@ class Client(Wrapper[aio.Client], ClientFactories):
         change: cluster_pb2.ChangeResponse,
         *,
         progress: Progress | None = None,
-        wait_timeout: float | None = None,
-        timeout: float | None = None,
+        wait_timeout: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> cluster_pb2.NodesResponse:
         waiter = self._inner._waiter(change, wait_timeout, timeout)
         while True:
@@ -239,16 +239,16 @@ class Client(Wrapper[aio.Client], ClientFactories):
     @documented_like(aio.Client.on_change)
     def on_change(
         self,
-        key: bytes | str | None = None,
-        end: bytes | str | None = None,
+        key: Bytes | None = None,
+        end: Bytes | None = None,
         *,
-        prefix: bytes | str | None = None,
+        prefix: Bytes | None = None,
         after: int | Position | None = None,
         initial: bool = False,
         prev_kv: bool = False,
         only: Literal["put", "delete"] | None = None,
         on_error: Callable[[Exception], object] | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> Callable[[Callable[[Event], object]], Subscription]:
         watch = functools.partial(
             self._inner.watch, key, end, prefix=prefix, after=after, initial=initial, prev_kv=prev_kv, only=only
@@ -260,6 +260,9 @@ class Client(Wrapper[aio.Client], ClientFactories):
     read = blocking_method(aio.Client.read, is_short=True)
     put = blocking_method(aio.Client.put, is_short=True)
     delete = blocking_method(aio.Client.delete, is_short=True)
+    increment = blocking_method(aio.Client.increment, is_short=True)
+    expire = blocking_method(aio.Client.expire, is_short=True)
+    ttl = blocking_method(aio.Client.ttl, is_short=True)
     range = _iterating(aio.Client.range)
     count = blocking_method(aio.Client.count, is_short=True)
     txn = blocking_method(aio.Client.txn, is_short=True)

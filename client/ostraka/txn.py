@@ -18,23 +18,30 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
 from dataclasses import KW_ONLY, dataclass
-from typing import Any, Final, Generic, NoReturn, TypeVar
+from operator import index
+from typing import Any, Final, Generic, NoReturn, SupportsIndex, TypeVar
 
 from ostraka._codec import (
+    Bytes,
+    Duration,
     Fence,
     Leased,
     ReadOptions,
     SortBy,
     as_bytes,
+    check_expiry,
     delete_result,
     get_result,
     key_or_range,
     key_range,
     key_values,
+    lease_id,
+    ms_of,
     name_and_token,
     position_range,
     put_order_and_filters,
     put_result,
+    ttl_of,
 )
 from ostraka.errors import TooLarge
 from ostraka.parsing.numbers import UINT64_LIMIT
@@ -47,7 +54,9 @@ __all__ = [
     "Compare",
     "Count",
     "Delete",
+    "Expire",
     "Get",
+    "Increment",
     "Operation",
     "Put",
     "Range",
@@ -64,9 +73,11 @@ __all__ = [
     "version",
 ]
 
-Bytes = bytes | str
 T = TypeVar("T")
 Done = TypeVar("Done", covariant=True)
+
+_Update: Final = kv_pb2.UpdateRequest
+_COUNTER_LIMIT: Final = 1 << 63
 
 _ENCODABLE_DEPTH: Final = 32
 _ENCODABLE_OPERATIONS: Final = 200_000
@@ -236,7 +247,10 @@ class Operation(ABC, Generic[Done]):
 
 @dataclass(frozen=True, eq=False)
 class Put(Operation[PutResult]):
-    """Sets a key. The result is a `PutResult`, which includes the previous value if `prev` is true."""
+    """Sets a key. The result is a `PutResult`, which includes the previous value if `prev` is true.
+
+    Pass at most one of `lease`, `ttl` and `keep_ttl`. Without any of them, the key becomes permanent.
+    """
 
     key: Bytes
     value: Bytes
@@ -244,20 +258,101 @@ class Put(Operation[PutResult]):
     prev: bool = False
     lease: Leased | int | None = None
     """The lease to attach the key to, or its id. The key is deleted when that lease ends."""
+    ttl: Duration | None = None
+    """Delete the key after this many seconds. It needs feature level 10."""
+    keep_ttl: bool = False
+    """Keep the key's expiry or lease, if it has one. It needs feature level 10."""
 
     writes = True
 
+    def __post_init__(self) -> None:
+        if self.ttl is not None or self.keep_ttl:
+            check_expiry(self.ttl, self.keep_ttl, self.lease)
+
     def put_into(self, operation: kv_pb2.Operation) -> None:
+        if self.ttl is not None or self.keep_ttl:
+            update = operation.update
+            update.key, update.value, update.prev_kv = as_bytes(self.key), as_bytes(self.value), self.prev
+            _put_expiry(update, _Update.SET, self.ttl)
+            return
         request = operation.put if self.lease is None else operation.leased_put.put
         request.key, request.value, request.prev_kv = as_bytes(self.key), as_bytes(self.value), self.prev
         if self.lease is not None:
-            operation.leased_put.lease = self.lease if isinstance(self.lease, int) else self.lease.id
+            operation.leased_put.lease = lease_id(self.lease)
 
     def result(self, response: kv_pb2.OperationResponse) -> PutResult:
-        return put_result(response.put)
+        if self.ttl is not None or self.keep_ttl:
+            return put_result(response.update, response.update.lease)
+        return put_result(response.put, 0 if self.lease is None else lease_id(self.lease))
 
     def _single_key(self) -> Bytes | None:
         return self.key if self.lease is None else None  # The lease may first have to be copied to the key's shard.
+
+
+@dataclass(frozen=True, eq=False)
+class Increment(Operation[int]):
+    """Adds `by` to a counter, as `Client.increment` does. The result is the new value. It needs feature level 10.
+
+    If the key's value is not an integer, or the sum overflows, the whole transaction raises `NotACounter`.
+    """
+
+    key: Bytes
+    by: int = 1
+    _: KW_ONLY
+    ttl: Duration | None = None
+    """Delete the key after this many seconds, unless it already has an expiry or a lease."""
+
+    writes = True
+
+    def __post_init__(self) -> None:
+        if isinstance(self.by, bool) or not isinstance(self.by, SupportsIndex):
+            raise TypeError(f"by must be an int, not {_kind(self.by)}")
+        if not -_COUNTER_LIMIT <= index(self.by) < _COUNTER_LIMIT:
+            raise ValueError("by must be between -2**63 and 2**63 - 1")
+        if self.ttl is not None:
+            ttl_of(self.ttl)
+
+    def put_into(self, operation: kv_pb2.Operation | Command) -> None:
+        update = operation.update
+        update.key, update.increment = as_bytes(self.key), index(self.by)
+        _put_expiry(update, _Update.SET_IF_NONE, self.ttl)
+
+    def result(self, response: kv_pb2.OperationResponse) -> int:
+        return response.update.number
+
+    def _single_key(self) -> Bytes:
+        return self.key
+
+
+@dataclass(frozen=True, eq=False)
+class Expire(Operation[bool]):
+    """Replaces a key's expiry, as `Client.expire` does. The result says whether the key exists.
+
+    A `ttl` of None makes the key permanent. It needs feature level 10.
+    """
+
+    key: Bytes
+    ttl: Duration | None
+
+    writes = True
+
+    def put_into(self, operation: kv_pb2.Operation | Command) -> None:
+        update = operation.update
+        update.key, update.expiry = as_bytes(self.key), _Update.REMOVE
+        _put_expiry(update, _Update.SET, self.ttl)
+
+    def result(self, response: kv_pb2.OperationResponse) -> bool:
+        return response.update.existed
+
+    def _single_key(self) -> Bytes:
+        return self.key
+
+
+def _put_expiry(
+    update: kv_pb2.UpdateRequest, expiry: kv_pb2.UpdateRequest.Expiry.ValueType, ttl: Duration | None
+) -> None:
+    if ttl is not None:
+        update.expiry, update.ttl_ms = expiry, ms_of(ttl_of(ttl))
 
 
 @dataclass(frozen=True, eq=False)
@@ -302,13 +397,15 @@ class Range(Operation[RangeResult]):
     mod_revisions: tuple[int | None, int | None] = (None, None)
     create_revisions: tuple[int | None, int | None] = (None, None)
     revision: int | None = None
+    without_count: bool = False
+    """Leave the result's `count` at 0. Counting visits every key of the range, even with a `limit`."""
 
     def put_into(self, operation: kv_pb2.Operation) -> None:
         if self.limit is not None and self.limit < 1:
             raise ValueError(f"limit must be at least 1 in a transaction; got {self.limit}")
         request = operation.range
         request.key, request.range_end = key_range(self.start, self.end, self.prefix)
-        request.limit, request.keys_only = self.limit or 0, self.keys_only
+        request.limit, request.keys_only, request.without_count = self.limit or 0, self.keys_only, self.without_count
         put_order_and_filters(request, self.sort_by, self.descending, self.mod_revisions, self.create_revisions)
         _put_revision(self.revision, request)
 
@@ -403,7 +500,9 @@ class Txn(Operation[TxnResult]):
         for operation in operations:
             if type(operation) is not Put:  # The common case needs no isinstance, which is slow for abstract classes.
                 if not isinstance(operation, Operation):
-                    raise TypeError(f"expected a Put, Get, Range, Count, Delete or Txn, not {_kind(operation)}")
+                    raise TypeError(
+                        f"expected a Put, Get, Range, Count, Delete or another operation, not {_kind(operation)}"
+                    )
                 if isinstance(operation, Txn):
                     self._depth, self._size = max(self._depth, 1 + operation._depth), self._size + operation._size
             self.writes |= operation.writes

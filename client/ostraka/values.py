@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple, Protocol, TypeVar, cast
 
@@ -28,6 +29,15 @@ class KeyValue(NamedTuple):
     version: int
     """The number of puts since the key was created. It is 1 for a new key."""
 
+    @property
+    def text(self) -> str:
+        """The value decoded as UTF-8. Raises UnicodeDecodeError, which is a ValueError, if it is not valid UTF-8."""
+        return _text(self.key, self.value)
+
+    def json(self) -> Any:
+        """Return the value parsed as JSON. Raises ValueError if it is not valid JSON in UTF-8."""
+        return _json(self.key, self.value)
+
 
 class Event(NamedTuple):
     """A change to one key, as delivered by a watch."""
@@ -50,6 +60,33 @@ class Event(NamedTuple):
     initial: bool = False
     """True if the event is part of the state at the start of the watch, instead of a change."""
 
+    @property
+    def text(self) -> str:
+        """The new value decoded as UTF-8, as in `KeyValue.text`. It is empty for a delete."""
+        return _text(self.key, self.value)
+
+    def json(self) -> Any:
+        """Return the new value parsed as JSON, as in `KeyValue.json`. Raises ValueError for a delete."""
+        if self.kind == "delete":
+            raise ValueError(f"key {self.key!r:.100} was deleted, so its event has no value: check `kind` first")
+        return _json(self.key, self.value)
+
+
+def _text(key: bytes, value: bytes) -> str:
+    try:
+        return value.decode()
+    except UnicodeDecodeError as error:
+        error.reason += f" in the value of key {key!r:.100}; use `value` for binary data"
+        raise
+
+
+def _json(key: bytes, value: bytes) -> Any:
+    try:
+        return json.loads(_text(key, value).removeprefix("\N{BYTE ORDER MARK}"))
+    except json.JSONDecodeError as error:
+        message = f"the value of key {key!r:.100} is not valid JSON: {error.msg}"
+        raise json.JSONDecodeError(message, error.doc, error.pos) from None
+
 
 @dataclass(frozen=True, slots=True)
 class Read:
@@ -69,7 +106,7 @@ class Read:
 
 @dataclass(frozen=True, slots=True)
 class PutResult:
-    """The result of a put that was applied."""
+    """The result of a put. It is true unless the put had a condition that was false."""
 
     revision: int
     """The revision that the put created in its shard.
@@ -78,12 +115,23 @@ class PutResult:
     or `fence` has a lower key in that shard.
     """
     prev: KeyValue | None = None
-    """The previous value, if `prev=True` was passed and the key existed."""
+    """The previous value, if `prev=True` was passed and the key existed. It is the current value if not `applied`."""
+    applied: bool = field(default=True, kw_only=True)
+    """False if a condition such as `if_absent` was false. `revision` is then the shard's current revision."""
+    lease: int = field(default=0, kw_only=True, compare=False)
+    """The id of the key's lease after the put, including one that `ttl` created, or 0 if the key is permanent."""
+
+    def __bool__(self) -> bool:
+        """Return `applied`, so that `if client.put(..., if_absent=True)` tests the condition."""
+        return self.applied
+
+    def __repr__(self) -> str:
+        return f"PutResult(revision={self.revision}, prev={self.prev!r}{_unless_applied(self.applied)})"
 
 
 @dataclass(frozen=True, slots=True)
 class DeleteResult:
-    """The result of a delete that was applied, even if no key matched."""
+    """The result of a delete. It is true, even if no key matched, unless the delete had a condition that was false."""
 
     revision: int
     """The shard's revision after the delete.
@@ -93,7 +141,21 @@ class DeleteResult:
     deleted: int
     """The number of keys that were deleted."""
     prev: tuple[KeyValue, ...] = ()
-    """The deleted keys in key order, if `prev=True` was passed."""
+    """The deleted keys in key order, if `prev=True` was passed. It holds the current value if not `applied`."""
+    applied: bool = field(default=True, kw_only=True)
+    """False if a condition such as `if_value` was false."""
+
+    def __bool__(self) -> bool:
+        """Return `applied`, so that `if client.delete(..., if_value=...)` tests the condition."""
+        return self.applied
+
+    def __repr__(self) -> str:
+        fields = f"revision={self.revision}, deleted={self.deleted}, prev={self.prev!r}"
+        return f"DeleteResult({fields}{_unless_applied(self.applied)})"
+
+
+def _unless_applied(applied: bool) -> str:
+    return "" if applied else ", applied=False"
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +166,7 @@ class RangeResult:
     more: bool
     """True if the range contains more keys than the operation's `limit` allowed it to return."""
     count: int
-    """The number of keys in the range, regardless of limit and filters."""
+    """The number of keys in the range, regardless of limit and filters. It is 0 with `without_count`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,4 +197,4 @@ class TxnResult:
 
 
 Result = KeyValue | RangeResult | PutResult | DeleteResult | TxnResult | int | None
-"""The result of a Get, Range, Put, Delete, Txn or Count. None is the result of a Get that found no key."""
+"""The result of an operation in a transaction. None is the result of a Get that found no key."""

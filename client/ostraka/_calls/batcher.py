@@ -119,6 +119,11 @@ class Batcher:
             return await self._writer.write(command, key, remaining)
         raise from_wire(reply.error, write=True, origin="in a batch")
 
+    def update(self, command: Command, key: bytes, timeout: float) -> Coroutine[Any, Any, Reply]:
+        """Return a coroutine that executes an `UpdateRequest`."""
+        is_accepted = key and self._caller.router.feature_level >= TXN_BATCHES_LEVEL
+        return (self if is_accepted else self._writer).write(command, key or SMALLEST_KEY, timeout)
+
     async def txn(self, command: Command, keys: Sequence[bytes], timeout: float) -> TxnResponse:
         """Execute a transaction that writes, and that accesses only the single keys and locks `keys`."""
         router, key = self._caller.router, min(keys)
