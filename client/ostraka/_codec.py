@@ -183,7 +183,7 @@ def as_bytes(text: Bytes) -> bytes:
         return text.encode()
     if isinstance(text, bytes | bytearray | memoryview):
         return bytes(text)
-    raise TypeError(f"keys and values must be bytes, str, bytearray or memoryview, not {type(text).__name__}")
+    raise TypeError(f"keys and values must be bytes or str, not {type(text).__name__}")
 
 
 def next_key(key: bytes) -> bytes:

@@ -207,6 +207,13 @@ class SessionExpired(Retryable):
     refusal = True
 
 
+class QueueEmpty(Retryable):
+    """No job became available within the timeout of `Queue.take`."""
+
+    what = "queue empty"
+    remedy = "No job was taken. Call take() again, or pass a longer timeout."
+
+
 class InvalidRequest(Permanent):
     """The request is malformed, for example because a key is empty."""
 
@@ -333,6 +340,13 @@ class LockNotOwnedError(LockError):
 
     what = "lock not owned"
     remedy = "Stop the work that the lock protected. Writes that use it as a fence are rejected."
+
+
+class JobLost(Permanent):
+    """A worker no longer holds its job, so its acknowledgement was rejected."""
+
+    what = "job lost"
+    remedy = "Nothing was changed. Stop working on the job, because the queue delivers it to another worker."
 
 
 class Unsupported(Permanent):
