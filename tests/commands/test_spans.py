@@ -78,6 +78,8 @@ ONE_KEY = {
     "gets": gets(b"k"),
     "txn": txn(then=[put(b"k")]),
     "leased_put": leased(b"k"),
+    "update": Command(update={"key": b"k"}),
+    "ttl": Command(ttl={"key": b"k"}),
     "fenced": fenced(b"k", put=PutRequest(key=b"k")),
     "batch": batch(put(b"k")),
     "grant": Command(grant=GrantRequest(key=b"k", lease=5)),

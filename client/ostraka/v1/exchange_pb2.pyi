@@ -284,7 +284,8 @@ class BatchRequest(_message.Message):
     malformed command fails the whole batch. All share the client and sequence of the enclosing Command.
 
     A batch may contain grant, renew, revoke, acquire, release and proclaim. It may also contain put, leased_put and
-    delete of a single key, fenced or not, as long as they do not set `prev_kv`.
+    delete of a single key, fenced or not, as long as they do not set `prev_kv`. From feature level 10 on, it may contain
+    an update that does not set `prev_kv`.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

@@ -21,6 +21,7 @@ _REJECTIONS = {
     Reason.EXPIRED: Condition.SESSION_EXPIRED,
     Reason.NO_SUCH_LEASE: Condition.NO_SUCH_LEASE,
     Reason.FENCED: Condition.FENCED,
+    Reason.NOT_A_COUNTER: Condition.NOT_A_COUNTER,
     Reason.WRONG_SHARD: Condition.WRONG_SHARD,
     Reason.CLAIMED: Condition.CLAIMED,
     Reason.NOT_LEADER: Condition.COORDINATOR_CHANGED,

@@ -8,11 +8,12 @@ from typing import Any
 
 from ostraka.v1.common_pb2 import ResponseHeader
 from ostraka.v1.exchange_pb2 import Reply
+from ostraka.v1.kv_pb2 import TtlRequest
 from ostraka.v1.lease_pb2 import LeaseInfo, LeasesRequest
 from ostraka.v1.lock_pb2 import LockInfo, LockOwner, LocksRequest, WaitRequest
 from ostraka_server.commands.spec import CommandSpec
-from ostraka_server.commands.table import ACQUIRE, GRANT, LEASES, LOCKS, PROCLAIM, RELEASE, RENEW, REVOKE, WAIT
-from ostraka_server.machine import Contender, Lessor, Lock, lock_status
+from ostraka_server.commands.table import ACQUIRE, GRANT, LEASES, LOCKS, PROCLAIM, RELEASE, RENEW, REVOKE, TTL, WAIT
+from ostraka_server.machine import Contender, Lessor, Lock, Machine, lock_status
 from ostraka_server.machine.lease.leases import Lease
 
 PAGE_MAX = 1000
@@ -48,8 +49,8 @@ def fill_numbers(reply: Reply, spec: CommandSpec[Any], request: Any, numbers: Se
     return header
 
 
-def _read_leases(reply: Reply, request: LeasesRequest, lessor: Lessor, time_ms: int) -> ResponseHeader:
-    leases, limit = lessor.leases, _limit(request.limit)
+def _read_leases(reply: Reply, request: LeasesRequest, machine: Machine, time_ms: int) -> ResponseHeader:
+    leases, limit = machine.lessor.leases, _limit(request.limit)
     found = filter(None, (leases.get(request.lease),)) if request.lease else leases.after(request.after)
     page = list(islice(found, limit + 1))
     reply.leases.more = len(page) > limit
@@ -58,28 +59,38 @@ def _read_leases(reply: Reply, request: LeasesRequest, lessor: Lessor, time_ms: 
     return reply.leases.header
 
 
-def _read_locks(reply: Reply, request: LocksRequest, lessor: Lessor, time_ms: int) -> ResponseHeader:
-    locks, limit = lessor.locks, _limit(request.limit)
+def _read_locks(reply: Reply, request: LocksRequest, machine: Machine, time_ms: int) -> ResponseHeader:
+    locks, limit = machine.lessor.locks, _limit(request.limit)
     is_listing = request.prefix or not request.name
     found = locks.all(request.name, request.after) if is_listing else filter(None, (locks.get(request.name),))
     page = list(islice(found, limit + 1))
     reply.locks.more = len(page) > limit
     for lock in page[:limit]:
-        _fill_lock(reply.locks.locks.add(), lock, lessor, time_ms)
+        _fill_lock(reply.locks.locks.add(), lock, machine.lessor, time_ms)
     return reply.locks.header
 
 
-def _read_lock_status(reply: Reply, request: WaitRequest, lessor: Lessor, time_ms: int) -> ResponseHeader:
+def _read_lock_status(reply: Reply, request: WaitRequest, machine: Machine, time_ms: int) -> ResponseHeader:
+    lessor = machine.lessor
     response, status = reply.acquire, lock_status(lessor, request.name, request.owner)
     response.token, response.position, response.owner = status.token, status.position, request.owner
     response.remaining_ms = max(0, status.remaining_ms - (time_ms - lessor.leases.time_ms)) if status.token else 0
     return response.header
 
 
-LEASE_READERS: Mapping[CommandSpec[Any], Callable[[Reply, Any, Lessor, int], ResponseHeader]] = {
+def _read_ttl(reply: Reply, request: TtlRequest, machine: Machine, time_ms: int) -> ResponseHeader:
+    response, lease = reply.ttl, machine.lessor.leases.of(request.key)
+    response.exists = lease is not None or machine.get(request.key) is not None
+    if lease is not None:
+        response.lease, response.remaining_ms = lease.id, max(0, lease.deadline_ms - time_ms)
+    return response.header
+
+
+LEASE_READERS: Mapping[CommandSpec[Any], Callable[[Reply, Any, Machine, int], ResponseHeader]] = {
     LEASES: _read_leases,
     LOCKS: _read_locks,
     WAIT: _read_lock_status,
+    TTL: _read_ttl,
 }
 """The handlers of the reads of leases and locks.
 

@@ -16,7 +16,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from ostraka_server.calls.call import Call
-from ostraka_server.commands.table import ACQUIRE, LEASED_PUT, SPECS, STAGE
+from ostraka_server.commands.table import ACQUIRE, LEASED_PUT, SPECS, STAGE, UPDATE
 from ostraka_server.levels import Level
 
 
@@ -36,6 +36,7 @@ _CROSS_SHARD = _COMMANDS[STAGE]
 GUARDED: Final[Mapping[str, Feature]] = {
     **{f"ostraka.v1.Command.{spec.name}": feature for spec, feature in _COMMANDS.items()},
     "ostraka.v1.Operation.leased_put": _COMMANDS[LEASED_PUT],
+    "ostraka.v1.Operation.update": _COMMANDS[UPDATE],
     "ostraka.v1.Compare.held": _COMMANDS[ACQUIRE],
     "ostraka.v1.Compare.unchanged_since": Feature(
         Level.TRANSACTIONS, "a transaction that writes after reading a range", writes_only=True

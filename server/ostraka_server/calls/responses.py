@@ -54,7 +54,7 @@ class ReplyBuilder:
         reply = Reply()
         if isinstance(result, results.PutResult) and result.prev is None:
             header = reply.put.header  # This is the common case.
-        elif isinstance(result, results.PutResult | results.DeleteResult | results.TxnResult):
+        elif isinstance(result, results.PutResult | results.UpdateResult | results.DeleteResult | results.TxnResult):
             header = fill_response(reply, result)
         elif isinstance(result, results.CompactResult):
             header = reply.compact.header
@@ -92,7 +92,7 @@ class ReplyBuilder:
         """Build the reply to a read of leases or locks. `time_ms` is the time on the clock for leases, if known."""
         reply = Reply()
         time_ms = max(time_ms, machine.lessor.leases.time_ms)
-        header = LEASE_READERS[call.spec](reply, call.request, machine.lessor, time_ms)
+        header = LEASE_READERS[call.spec](reply, call.request, machine, time_ms)
         if call.spec is WAIT:
             reply.acquire.waited_ms = int((now - call.received_at) * 1000)
         self._fill_header(header, ballot_round, machine.revision)

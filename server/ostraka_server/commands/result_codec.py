@@ -26,6 +26,7 @@ from ostraka_server.commands.results import (
     Rejected,
     Result,
     TxnResult,
+    UpdateResult,
 )
 from ostraka_server.values import Row
 from ostraka_server.wire.record_pb2 import Answer
@@ -78,6 +79,12 @@ def fill_response(to: Reply | OperationResponse, result: OperationResult) -> Res
         header = to.put.header
         if result.prev is not None:
             fill_row(to.put.prev_kv, result.prev)
+    elif isinstance(result, UpdateResult):
+        update = to.update
+        header = update.header
+        _, prev, update.existed, update.number, update.lease = result
+        if prev is not None:
+            fill_row(update.prev_kv, prev)
     elif isinstance(result, DeleteResult):
         header, to.delete.deleted = to.delete.header, result.deleted
         fill_rows(to.delete.prev_kvs, result.prev)
@@ -109,6 +116,11 @@ def encode_result(to: Answer, result: Result | OperationResult) -> None:
         to.put.revision = result.revision
         if result.prev is not None:
             fill_row(to.put.prev, result.prev)
+    elif isinstance(result, UpdateResult):
+        update = to.update
+        update.revision, prev, update.existed, update.number, update.lease = result
+        if prev is not None:
+            fill_row(update.prev, prev)
     elif isinstance(result, DeleteResult):
         to.delete.revision, to.delete.deleted = result.revision, result.deleted
         fill_rows(to.delete.prev, result.prev)
@@ -158,6 +170,10 @@ def decode_result(answer: Answer) -> Result | OperationResult:
     match answer.WhichOneof("result"):
         case "put":
             return PutResult(answer.put.revision, _row(answer.put.prev) if answer.put.HasField("prev") else None)
+        case "update":
+            update = answer.update
+            prev = _row(update.prev) if update.HasField("prev") else None
+            return UpdateResult(update.revision, prev, update.existed, update.number, update.lease)
         case "delete":
             return DeleteResult(answer.delete.revision, answer.delete.deleted, _rows(answer.delete.prev))
         case "txn":
@@ -176,7 +192,10 @@ def decode_result(answer: Answer) -> Result | OperationResult:
             return NumbersResult(answer.numbers.revision, tuple(answer.numbers.numbers))
         case "batch":
             parts = [
-                cast("PutResult | DeleteResult | NumbersResult | TxnResult | Rejected", decode_result(each))
+                cast(
+                    "PutResult | UpdateResult | DeleteResult | NumbersResult | TxnResult | Rejected",
+                    decode_result(each),
+                )
                 for each in answer.batch.results
             ]
             return BatchResult(answer.batch.revision, parts)

@@ -18,6 +18,18 @@ class PutResult(NamedTuple):
     prev: Row | None
 
 
+class UpdateResult(NamedTuple):
+    """The result of an update. `revision` is unchanged if it did nothing. `prev` is filled only on request."""
+
+    revision: int
+    prev: Row | None
+    existed: bool
+    number: int
+    """The value after an increment, or else 0."""
+    lease: int
+    """The id of the key's lease after the update, or 0."""
+
+
 class DeleteResult(NamedTuple):
     """The result of a delete. `revision` is unchanged if nothing was deleted. `prev` is filled only on request."""
 
@@ -49,7 +61,7 @@ class BatchResult(NamedTuple):
     """The result of each command or transaction in a batch."""
 
     revision: int
-    results: Sequence[PutResult | DeleteResult | NumbersResult | TxnResult | Rejected]
+    results: Sequence[PutResult | UpdateResult | DeleteResult | NumbersResult | TxnResult | Rejected]
 
 
 class StagedResult(NamedTuple):
@@ -136,9 +148,10 @@ class TxnResult(NamedTuple):
     results: Sequence[OperationResult]
 
 
-OperationResult = ReadResult | PutResult | DeleteResult | TxnResult
+OperationResult = ReadResult | PutResult | UpdateResult | DeleteResult | TxnResult
 Result = (
     PutResult
+    | UpdateResult
     | DeleteResult
     | TxnResult
     | CompactResult
@@ -191,7 +204,7 @@ def without_leases(result: Any) -> Any:
 
 
 def _rows_in(result: Result | OperationResult) -> Sequence[Row]:
-    if isinstance(result, PutResult):
+    if isinstance(result, PutResult | UpdateResult):
         return () if result.prev is None else (result.prev,)
     if isinstance(result, DeleteResult):
         return result.prev

@@ -83,6 +83,10 @@ def _if_named(namespace: Namespace, name: bytes, **access: bool) -> Iterator[Spa
 # Keys
 
 
+def of_ttl(request: kv.TtlRequest) -> Iterator[Span]:
+    return _if_named(KEYS, request.key, reads=True, isolated=True)
+
+
 def of_get(request: kv.GetRequest) -> Iterator[Span]:
     return _if_named(KEYS, request.key, reads=True, isolated=not (request.revision or request.at_unix_ms))
 
@@ -104,6 +108,11 @@ def of_put(request: kv.PutRequest) -> Iterator[Span]:
 def of_leased_put(request: kv.LeasedPutRequest) -> Iterator[Span]:
     yield _single(LEASES, request.lease.to_bytes(8), reads=True, isolated=True)
     yield from of_put(request.put)
+
+
+def of_update(request: kv.UpdateRequest) -> Iterator[Span]:
+    """Yield the key of an update. The claim (intent) on a key also keeps its current lease from ending."""
+    return _if_named(KEYS, request.key, reads=True, writes=True, isolated=True)
 
 
 def of_delete(request: kv.DeleteRequest) -> Iterator[Span]:
@@ -236,7 +245,9 @@ def declared_bounds(request: StageRequest | CommitRequest | ResolveRequest | loc
 # Shortcuts for the most frequent requests, which equal `bounds_of` or `written_keys_of` their spans.
 
 
-def key_only_bounds(request: kv.GetRequest | kv.PutRequest | ChangesRequest) -> Bounds | None:
+def key_only_bounds(
+    request: kv.GetRequest | kv.PutRequest | kv.UpdateRequest | kv.TtlRequest | ChangesRequest,
+) -> Bounds | None:
     key = request.key
     return Bounds(key, key + b"\0") if key else None
 
@@ -271,6 +282,7 @@ _OPERATIONS: Mapping[str, Callable[[Any], Iterable[Span]]] = {
     "range": of_range,
     "put": of_put,
     "leased_put": of_leased_put,
+    "update": of_update,
     "delete": of_delete,
     "txn": of_transaction,
 }

@@ -102,6 +102,29 @@ PUTS = CommandSpec(
     size=lambda request: len(request.keys),
     counted_as="put",
 )
+UPDATE = CommandSpec(
+    "update",
+    kv.UpdateRequest,
+    spans=spans.of_update,
+    custom_bounds=spans.key_only_bounds,
+    custom_written_keys=lambda request: (request.key,),
+    check=validation.check_update,
+    check_limits=validation.limit_put,
+    level=Level.UPDATES,
+    feature="incrementing a key, or keeping or changing its expiry",
+    batchable=lambda request: not request.prev_kv,
+)
+TTL = CommandSpec(
+    "ttl",
+    kv.TtlRequest,
+    spans=spans.of_ttl,
+    custom_bounds=spans.key_only_bounds,
+    check=validation.check_key,
+    check_limits=validation.limit_key,
+    level=Level.UPDATES,
+    feature="reading a key's time to live",
+    read_only=always,
+)
 DELETE = CommandSpec(
     "delete",
     kv.DeleteRequest,
@@ -247,11 +270,7 @@ def _limit_fenced(request: lock.FencedRequest, limits: Limits) -> Rejected | Non
 
 
 def _members(request: BatchRequest) -> Iterator[Request]:
-    """Yield the requests in a batch, except those that the release of level 9 does not know.
-
-    Such a request makes the batch invalid, but its keys must not change which error the replicas report.
-    """
-    return (each for each in map(request_in, request.commands) if each[0].level <= Level.LEASES)
+    return map(request_in, request.commands[:])
 
 
 def _batch_spans(request: BatchRequest) -> Iterator[spans.Span]:

@@ -15,8 +15,18 @@ from collections.abc import Callable, Iterator, Sequence
 from operator import attrgetter, eq, gt, lt, ne
 from typing import Any, NamedTuple
 
-from ostraka.v1.kv_pb2 import Compare, DeleteRequest, GetRequest, Operation, PutRequest, RangeRequest, TxnRequest
+from ostraka.v1.kv_pb2 import (
+    Compare,
+    DeleteRequest,
+    GetRequest,
+    Operation,
+    PutRequest,
+    RangeRequest,
+    TxnRequest,
+    UpdateRequest,
+)
 from ostraka_server.commands.bounds import key_bounds
+from ostraka_server.commands.expiry import has_valid_expiry
 
 TXN_DEPTH_MAX = 8
 """The maximum nesting depth of transactions, counting the outermost one."""
@@ -29,7 +39,7 @@ OPERATORS: dict[Compare.Operator.ValueType, Callable[[Any, Any], bool]] = {
 }
 """The compare operators. Each takes the stored value first and the target second."""
 
-Piece = Compare | GetRequest | RangeRequest | PutRequest | DeleteRequest
+Piece = Compare | GetRequest | RangeRequest | PutRequest | UpdateRequest | DeleteRequest
 """The elements of a transaction that refer to keys."""
 
 _READ_OPTIONS = ("strength", "max_staleness_ms", "min_revision", "at_unix_ms")
@@ -80,6 +90,8 @@ def keys_if_simple(request: TxnRequest) -> list[bytes] | None:
                 written.append(operation.delete.key)
             elif kind == "leased_put" and operation.leased_put.lease and not operation.leased_put.ttl_ms:
                 written.append(operation.leased_put.put.key)
+            elif kind == "update" and has_valid_expiry(operation.update):
+                written.append(operation.update.key)
             else:
                 return None
         if len(written) > 1 and len(set(written)) < len(written):
@@ -99,7 +111,7 @@ def is_read_only(request: TxnRequest) -> bool:
     """Return whether neither branch contains a write."""
     for operation in request.then[:] + request.otherwise[:]:
         kind = operation.WhichOneof("request")
-        if kind in ("put", "delete", "leased_put") or (kind == "txn" and not is_read_only(operation.txn)):
+        if kind in ("put", "delete", "leased_put", "update") or (kind == "txn" and not is_read_only(operation.txn)):
             return False
     return True
 
@@ -219,6 +231,8 @@ def _writes_of(operation: Operation) -> _Writes:
         return _Writes({operation.put.key}, [])
     if kind == "leased_put":
         return _Writes({operation.leased_put.put.key}, [])
+    if kind == "update":
+        return _Writes({operation.update.key}, [])
     if kind == "delete":
         return _Writes(set(), [key_bounds(operation.delete.key, operation.delete.range_end)])
     return _writes_of_either(operation.txn) if kind == "txn" else _Writes(set(), [])

@@ -20,6 +20,13 @@ from ostraka.v1.session_pb2 import CloseRequest, RegisterRequest
 from ostraka.v1.transaction_pb2 import Part
 from ostraka.v1.watch_pb2 import ChangesRequest
 from ostraka_server.commands.bounds import FROM_KEY_ON
+from ostraka_server.commands.expiry import (
+    EXPIRIES_WITH_TTL,
+    EXPIRIES_WITHOUT_TTL,
+    TTL_MS_MAX,
+    TTL_MS_MIN,
+    has_valid_expiry,
+)
 from ostraka_server.commands.results import Rejected
 from ostraka_server.commands.txn_validation import OPERATORS, Piece, keys_if_simple, operations, pieces, problem_of
 
@@ -31,9 +38,6 @@ FENCES_MAX = 16
 
 LOCK_VALUE_BYTES_MAX = 4096
 """The maximum size of a lock's value, and of the description of its client."""
-
-TTL_MS_MIN = 100
-TTL_MS_MAX = 366 * 24 * 3600 * 1000
 
 TOKEN_FLOOR_LIMIT = 1 << 63
 """The exclusive limit on the minimum that a client may set for fencing tokens. It keeps later tokens within 64 bits."""
@@ -133,6 +137,16 @@ def check_puts(request: kv.PutsRequest) -> Rejected | None:
     return invalid(f"the request must have one value for each key; got {keys} keys and {values} values")
 
 
+def check_update(request: kv.UpdateRequest) -> Rejected | None:
+    if has_valid_expiry(request):
+        return None if request.key else check_key(request)
+    if request.expiry in EXPIRIES_WITH_TTL:
+        return _check_ttl(request.ttl_ms)
+    if request.expiry in EXPIRIES_WITHOUT_TTL:
+        return invalid("ttl_ms is set, but expiry is KEEP or REMOVE: use SET or SET_IF_NONE, or leave ttl_ms at 0")
+    return invalid(f"expiry {request.expiry} is not a valid value: use KEEP, SET, SET_IF_NONE or REMOVE")
+
+
 def check_transaction(request: kv.TxnRequest) -> Rejected | None:
     if keys_if_simple(request) is not None:
         return None
@@ -171,6 +185,7 @@ _PIECE_CHECKS: Mapping[type, Callable[[Any], Rejected | None]] = {
     kv.GetRequest: check_get,
     kv.RangeRequest: check_range,
     kv.PutRequest: check_key,
+    kv.UpdateRequest: check_update,
     kv.DeleteRequest: check_bounds,
 }
 
@@ -278,7 +293,7 @@ def limit_name(request: _HasName, limits: Limits) -> Rejected | None:
     return _limit_bytes(len(request.name), 0, limits)
 
 
-def limit_put(request: kv.PutRequest, limits: Limits) -> Rejected | None:
+def limit_put(request: kv.PutRequest | kv.UpdateRequest, limits: Limits) -> Rejected | None:
     return _limit_bytes(len(request.key), len(request.value), limits)
 
 
@@ -355,6 +370,7 @@ _PIECE_LIMITS: Mapping[type, Callable[[Any, Limits], Rejected | None]] = {
     kv.GetRequest: limit_key,
     kv.RangeRequest: limit_range,
     kv.PutRequest: limit_put,
+    kv.UpdateRequest: limit_put,
     kv.DeleteRequest: limit_range,
 }
 

@@ -73,6 +73,11 @@ def of_lease(lease: int, *, writes: bool) -> Claim:
     return _single(_LEASE, lease.to_bytes(8), writes=writes)
 
 
+def leases_in(claims: Iterable[Claim]) -> Iterator[int]:
+    """Yield the id of each lease among the claims (intents)."""
+    return (int.from_bytes(each.start[1:]) for each in claims if each.start.startswith(_LEASE))
+
+
 def claims_in(spans: Iterable[Span]) -> Iterator[Claim]:
     """Yield a claim (intent) for each accessed range in `spans` that must be isolated from cross-shard transactions."""
     for namespace, start, end, _, writes, isolated in spans:

@@ -12,7 +12,15 @@ from google.protobuf.message import DecodeError
 
 from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import BatchRequest, Command
-from ostraka.v1.kv_pb2 import CompactRequest, DeleteRequest, LeasedPutRequest, PutRequest, PutsRequest, TxnRequest
+from ostraka.v1.kv_pb2 import (
+    CompactRequest,
+    DeleteRequest,
+    LeasedPutRequest,
+    PutRequest,
+    PutsRequest,
+    TxnRequest,
+    UpdateRequest,
+)
 from ostraka.v1.lock_pb2 import FencedRequest
 from ostraka.v1.session_pb2 import CloseRequest, RegisterRequest
 from ostraka_server.commands import table
@@ -25,6 +33,7 @@ from ostraka_server.commands.results import (
     Rejected,
     Result,
     TxnResult,
+    UpdateResult,
     without_leases,
 )
 from ostraka_server.commands.spec import CommandSpec, CrossShard
@@ -45,11 +54,13 @@ from ostraka_server.machine.mvcc.history import History
 from ostraka_server.machine.mvcc.layers import Layers, RowsAt
 from ostraka_server.machine.mvcc.revision_times import RevisionTimes
 from ostraka_server.machine.mvcc.rows import Base, Rows, row_put
+from ostraka_server.machine.older_levels import clear_newer_fields
 from ostraka_server.machine.records import Records
 from ostraka_server.machine.sessions import Session, Sessions, is_final
 from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.machine.txn.participant import CLAIMED, Participant
 from ostraka_server.machine.txn.staging import Staging
+from ostraka_server.machine.updates import evaluate
 from ostraka_server.values import Delta, MachineState, Row
 from ostraka_server.wire.entry_pb2 import Split
 
@@ -98,6 +109,7 @@ class Machine:
             table.PUT: self._put,
             table.PUTS: self._put_many,
             table.LEASED_PUT: self._put_leased,
+            table.UPDATE: self._update,
             table.DELETE: self._delete,
             table.TXN: revising(participant.transact),
             table.TXNS: revising(participant.transact_each),
@@ -189,7 +201,7 @@ class Machine:
             self.staging.finish_split()
         if self._level >= Level.TRANSACTIONS:
             self.staging.observe_ballot(ballot)
-            self._participant.slot = slot
+            self._participant.slot, self._participant.level = slot, self._level
         if group_ms:
             self._revision = self.lessor.advance_time(group_ms, before, digest)
         results = [self._execute(data, digest) for data in commands]
@@ -219,6 +231,8 @@ class Machine:
             result = Rejected(common_pb2.INVALID, "the command is not a valid protobuf message")
         else:
             spec, request = table.request_in(command)
+            if self._level < Level.UPDATES:
+                clear_newer_fields(spec, request)
             if command.client:
                 result = self._perform_once(command, spec, request, digest)
             else:
@@ -310,8 +324,27 @@ class Machine:
         if isinstance(lease, Rejected):
             return lease
         result = self._write(request.put, digest, lease.id)
-        self.lessor.attach(request.put, lease, digest)
+        self.lessor.attach(request.put.key, request.put.value, lease, digest)
         return result
+
+    def _update(self, request: UpdateRequest, digest: StateDigest) -> UpdateResult | Rejected:
+        key = request.key
+        prev = self._layers.get(key)
+        outcome = evaluate(request, prev, self.lessor, self._revision)
+        if outcome is None:
+            return UpdateResult(self._revision, None, False, 0, 0)
+        if isinstance(outcome, Rejected):
+            return outcome
+        value, number, lease = outcome
+        self._revision = revision = self._revision + 1
+        row = row_put(key, value, prev, revision, 0 if lease is None else lease.id)
+        self._layers.put(row, prev)
+        digest.put(row)
+        if lease is None:
+            self.lessor.leases.detach((key,))
+        else:
+            self.lessor.attach(key, value, lease, digest)
+        return UpdateResult(revision, prev if request.prev_kv else None, prev is not None, number, row.lease)
 
     def _put_many(self, request: PutsRequest, digest: StateDigest) -> PutResult:
         rows = self._layers.put_many(request.keys, request.values, self._revision)

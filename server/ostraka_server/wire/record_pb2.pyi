@@ -263,6 +263,7 @@ class Answer(_message.Message):
     NUMBERS_FIELD_NUMBER: _builtins.int
     BATCH_FIELD_NUMBER: _builtins.int
     COMMIT_FIELD_NUMBER: _builtins.int
+    UPDATE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def put(self) -> Global___PutAnswer: ...
     @_builtins.property
@@ -293,6 +294,10 @@ class Answer(_message.Message):
     def commit(self) -> Global___CommitAnswer:
         """It requires feature level 9."""
 
+    @_builtins.property
+    def update(self) -> Global___UpdateAnswer:
+        """It requires feature level 10."""
+
     def __init__(
         self,
         *,
@@ -307,12 +312,13 @@ class Answer(_message.Message):
         numbers: Global___NumbersAnswer | None = ...,
         batch: Global___BatchAnswer | None = ...,
         commit: Global___CommitAnswer | None = ...,
+        update: Global___UpdateAnswer | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "commit", b"commit", "compact", b"compact", "delete", b"delete", "lost", b"lost", "numbers", b"numbers", "put", b"put", "range", b"range", "refused", b"refused", "result", b"result", "row", b"row", "txn", b"txn"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "commit", b"commit", "compact", b"compact", "delete", b"delete", "lost", b"lost", "numbers", b"numbers", "put", b"put", "range", b"range", "refused", b"refused", "result", b"result", "row", b"row", "txn", b"txn", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "commit", b"commit", "compact", b"compact", "delete", b"delete", "lost", b"lost", "numbers", b"numbers", "put", b"put", "range", b"range", "refused", b"refused", "result", b"result", "row", b"row", "txn", b"txn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "commit", b"commit", "compact", b"compact", "delete", b"delete", "lost", b"lost", "numbers", b"numbers", "put", b"put", "range", b"range", "refused", b"refused", "result", b"result", "row", b"row", "txn", b"txn", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["put", "delete", "txn", "row", "range", "compact", "refused", "lost", "numbers", "batch", "commit"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["put", "delete", "txn", "row", "range", "compact", "refused", "lost", "numbers", "batch", "commit", "update"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 
@@ -340,6 +346,38 @@ class PutAnswer(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PutAnswer: _TypeAlias = PutAnswer  # noqa: Y015
+
+@_typing.final
+class UpdateAnswer(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REVISION_FIELD_NUMBER: _builtins.int
+    PREV_FIELD_NUMBER: _builtins.int
+    EXISTED_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    LEASE_FIELD_NUMBER: _builtins.int
+    revision: _builtins.int
+    existed: _builtins.bool
+    number: _builtins.int
+    lease: _builtins.int
+    @_builtins.property
+    def prev(self) -> _common_pb2.KeyValue: ...
+    def __init__(
+        self,
+        *,
+        revision: _builtins.int = ...,
+        prev: _common_pb2.KeyValue | None = ...,
+        existed: _builtins.bool = ...,
+        number: _builtins.int = ...,
+        lease: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["prev", b"prev"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["existed", b"existed", "lease", b"lease", "number", b"number", "prev", b"prev", "revision", b"revision"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UpdateAnswer: _TypeAlias = UpdateAnswer  # noqa: Y015
 
 @_typing.final
 class DeleteAnswer(_message.Message):

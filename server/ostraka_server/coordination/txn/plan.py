@@ -144,8 +144,8 @@ class Plan:
 
     def merge(self, responses: Sequence[Sequence[OperationResponse]], whole: TxnResponse) -> None:
         """Fill in the response to the transaction from the responses of each shard."""
-        for staged in responses[1:]:
-            _clear_staged_revision(staged)
+        for part, staged in zip(self.parts[1:], responses[1:], strict=True):
+            _clear_staged_revision(part.operations, staged)
         _nest(self._request, iter(self.guesses), self._merge_operations(responses), whole)
 
     def _flatten(self, request: TxnRequest, guesses: Iterator[bool]) -> None:
@@ -263,12 +263,16 @@ def _has_a_key(compare: Compare, keys: Slice) -> Compare:
     return Compare(key=share.key, range_end=share.range_end, operator=Compare.GREATER, version=0)
 
 
-def _clear_staged_revision(responses: Sequence[OperationResponse]) -> None:
+def _clear_staged_revision(operations: Sequence[Operation], responses: Sequence[OperationResponse]) -> None:
     """Report the revision of a prepared shard's writes as 0, because they get one only when they are applied."""
     staged = 0
-    for each in responses:
+    for operation, each in zip(operations, responses, strict=True):
         if each.HasField("put"):
             staged, each.put.header.revision = each.put.header.revision, 0
+        elif each.HasField("update"):
+            if each.update.existed or operation.update.HasField("change"):
+                staged = each.update.header.revision
+            each.update.header.revision = 0
         elif each.HasField("delete"):
             each.delete.header.revision = 0
         elif staged:

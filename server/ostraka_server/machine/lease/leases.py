@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from heapq import heapify, heappop, heappush, heapreplace
 
-from ostraka_server.commands.validation import TTL_MS_MAX
+from ostraka_server.commands.expiry import TTL_MS_MAX
 from ostraka_server.machine.claims import Claim, of_key, of_lease, of_lock
 from ostraka_server.machine.records import MalformedRecord, decoded, named
 from ostraka_server.wire.record_pb2 import GroupTime, Leased
@@ -167,6 +167,10 @@ class Leases:
         found = self._table.get(lease)
         return found if found is not None and found.deadline_ms > self.time_ms else None
 
+    def of(self, key: bytes) -> Lease | None:
+        """Return the lease that a key is attached to, even if it has expired, or None."""
+        return self._table.get(self.attached.get(key, 0))
+
     def is_free(self, lease: int) -> bool:
         """Return whether a new lease may use this id."""
         return lease not in self._table
@@ -180,8 +184,12 @@ class Leases:
 
         `of_key` marks a lease that a put creates; its key must be attached immediately.
         """
-        self._touched[lease] = None
-        return self._add(Lease(lease, ttl_ms, self.time_ms + ttl_ms, lock, of_key=of_key))
+        return self.insert(Lease(lease, ttl_ms, self.time_ms + ttl_ms, lock, of_key=of_key))
+
+    def insert(self, lease: Lease) -> Lease:
+        """Add a new lease, whose id must be unused, to the table."""
+        self._touched[lease.id] = None
+        return self._add(lease)
 
     def renew(self, lease: Lease, ttl_ms: int = 0, *, add: bool = False) -> int:
         """Reset the lease to its TTL, set a new TTL, or add time. Return the remaining milliseconds."""
@@ -228,6 +236,12 @@ class Leases:
                 self._touched_keys[key] = None
                 if holder.of_key and not (holder.keys or lease in spared or self._is_claimed(lease)):
                     self.end(holder)
+
+    def end_if_unused(self, lease: int) -> None:
+        """End a lease that a put created if it has no keys, and no transaction is about to attach one."""
+        found = self._table.get(lease)
+        if found is not None and found.of_key and not (found.keys or self._is_claimed(lease)):
+            self.end(found)
 
     def share(self, lease: int, other: int, *, had_lock: bool) -> None:
         """Record that a split has moved some keys of the lease, or its lock, to shard `other`, where it also lives."""

@@ -7,6 +7,8 @@ lock is released under a single revision.
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Sequence
+from hashlib import blake2b
+from struct import Struct
 from typing import Any, NamedTuple
 
 from ostraka.v1 import common_pb2
@@ -32,6 +34,8 @@ ENDED_MAX = 1000
 
 POSTPONED_MS = 100
 """An expired lease is extended by this much, repeatedly, while a cross-shard transaction depends on it."""
+
+_ID_SEED = Struct("<IQQ")
 
 Applied = tuple[NumbersResult | Rejected, int]
 """The result of a lease or lock command, and the shard's revision after that command."""
@@ -121,6 +125,41 @@ class Lessor:
         size = deleted_bytes(request.put.key, request.put.value)
         return _TOO_MANY_KEYS if lease.size + more + size > DELETE_BYTES_MAX else lease
 
+    def kept_lease_for(self, key: bytes, value: bytes, pending: Sequence[tuple[PutRequest, Lease]]) -> Lease | Rejected:
+        """Return the lease of a key that gets a new value, or an error if the lease cannot hold a longer value.
+
+        `pending` has the earlier puts of the same transaction that attach a key to a lease.
+        """
+        lease = self.leases.of(key)
+        assert lease is not None, "a row with a lease id is attached to that lease"
+        growth = deleted_bytes(key, value) - lease.keys[key]
+        if growth <= 0:
+            return lease
+        for put, other in pending:
+            if other is lease:
+                growth += deleted_bytes(put.key, put.value) - lease.keys.get(put.key, 0)
+        return _TOO_MANY_KEYS if lease.size + growth > DELETE_BYTES_MAX else lease
+
+    def new_lease_for(
+        self, key: bytes, ttl_ms: int, revision: int, pending: Sequence[tuple[PutRequest, Lease]]
+    ) -> Lease | Rejected:
+        """Return a new lease for a key's expiry, or an error if the shard has too many leases.
+
+        The lease is not granted until it is passed to `attach`. Its id is a 63-bit hash, so that it is as unlikely to
+        be reused as a random one. See `kept_lease_for` for `pending`.
+        """
+        leases = self.leases
+        taken = {lease.id for _, lease in pending if leases.is_free(lease.id)}
+        if len(leases) + len(taken) >= LEASES_MAX:
+            replaced = leases.of(key)
+            if replaced is None or not replaced.of_key or len(replaced.keys) > 1:
+                return _TOO_MANY_LEASES
+        seed, lease = _ID_SEED.pack(self._key_range.group, revision, leases.time_ms) + key, 0
+        while not lease or lease in taken or not leases.is_free(lease):
+            seed = blake2b(seed, digest_size=8).digest()
+            lease = int.from_bytes(seed) >> 1
+        return Lease(lease, ttl_ms, leases.time_ms + ttl_ms, of_key=True)
+
     def check_fences(self, request: FencedRequest) -> Rejected | None:
         """Return an error for the first (lock, fencing token) pair that is not currently held, or else None."""
         for fence in request.fences:
@@ -138,12 +177,14 @@ class Lessor:
             return None if lock is None or lock.holder is None else self.leases.get(lock.holder.owner)
         return self.leases.get(request.lease) if spec is REVOKE else None
 
-    def attach(self, put: PutRequest, lease: Lease, digest: StateDigest, spared: Container[int] = ()) -> None:
-        """Attach a key that was just put to a lease.
+    def attach(self, key: bytes, value: bytes, lease: Lease, digest: StateDigest, spared: Container[int] = ()) -> None:
+        """Attach a key that was just put to a lease, and grant the lease if it is new.
 
         The leases in `spared` do not end even if they lose their last key.
         """
-        self.leases.attach(put.key, lease, deleted_bytes(put.key, put.value), spared)
+        if self.leases.is_free(lease.id):
+            self.leases.insert(lease)
+        self.leases.attach(key, lease, deleted_bytes(key, value), spared)
         digest.lease(lease.id, lease.deadline_ms)
 
     # Commands

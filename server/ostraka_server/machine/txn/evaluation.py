@@ -20,6 +20,7 @@ from ostraka.v1.kv_pb2 import (
     PutRequest,
     RangeRequest,
     TxnRequest,
+    UpdateRequest,
 )
 from ostraka.v1.transaction_pb2 import Part
 from ostraka_server.commands.bounds import key_bounds
@@ -31,6 +32,7 @@ from ostraka_server.commands.results import (
     ReadResult,
     Rejected,
     TxnResult,
+    UpdateResult,
 )
 from ostraka_server.commands.txn_validation import OPERATORS
 from ostraka_server.machine.lease.lessor import Lessor
@@ -38,6 +40,7 @@ from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, ToDelete, del
 from ostraka_server.machine.mvcc.range_scan import BudgetExceeded, RangeScan, ScanBudget, response_bytes
 from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.machine.txn.workspace import Workspace
+from ostraka_server.machine.updates import evaluate
 from ostraka_server.values import Row
 
 TXN_RESPONSE_BYTES_MAX = 3 << 20
@@ -114,6 +117,24 @@ def execute_part(part: Part, workspace: Workspace, rows_at: _RowsAt, lessor: Les
         return error.rejected
     except BudgetExceeded:
         return _TOO_MUCH
+
+
+def staged_writes(part: Part, workspace: Workspace) -> list[Operation]:
+    """Return the writes of a part that was executed in `workspace`, for `apply_staged`.
+
+    An update becomes a put of its outcome, so applying it cannot fail or differ from its response.
+    """
+    writes = []
+    for operation in part.operations:
+        kind = operation.WhichOneof("request")
+        if kind in ("put", "delete", "leased_put"):
+            writes.append(operation)
+        elif kind == "update" and (row := workspace.get(operation.update.key)) is not None:
+            put = PutRequest(key=row.key, value=row.value)
+            writes.append(
+                Operation(leased_put=LeasedPutRequest(put=put, lease=row.lease)) if row.lease else Operation(put=put)
+            )
+    return writes
 
 
 def apply_staged(writes: Iterable[Operation], workspace: Workspace, lessor: Lessor) -> None:
@@ -198,6 +219,8 @@ class _Execution:
             return self._delete(operation.delete)
         if kind == "leased_put":
             return self._put_leased(operation.leased_put)
+        if kind == "update":
+            return self._update(operation.update)
         assert kind == "txn", "validation must have rejected this malformed transaction"
         return self.run()
 
@@ -232,6 +255,24 @@ class _Execution:
             raise _Abort(lease)
         self._workspace.leased.append((request.put, lease))
         return self._put(request.put, lease.id)
+
+    def _update(self, request: UpdateRequest) -> UpdateResult:
+        workspace, key = self._workspace, request.key
+        outcome = evaluate(request, workspace.get(key), self._lessor, workspace.revision, workspace.leased)
+        if outcome is None:
+            return UpdateResult(workspace.revision, None, False, 0, 0)
+        if isinstance(outcome, Rejected):
+            raise _Abort(outcome)
+        value, number, lease = outcome
+        if lease is not None:
+            if workspace.staged_leases:
+                lease = workspace.staged_leases.get(key, lease)
+            workspace.leased.append((PutRequest(key=key, value=value), lease))
+        lease_id = 0 if lease is None else lease.id
+        prev = workspace.put(key, value, lease_id)
+        if prev is not None and request.prev_kv:
+            self._spend(response_bytes(prev))
+        return UpdateResult(workspace.revision, prev if request.prev_kv else None, prev is not None, number, lease_id)
 
     def _delete(self, request: DeleteRequest) -> DeleteResult:
         found = rows_to_delete(self._workspace, request, self._deletes_left)

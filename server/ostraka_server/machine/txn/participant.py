@@ -25,12 +25,20 @@ from ostraka_server.commands.results import (
 from ostraka_server.commands.spans import of_part, of_transaction
 from ostraka_server.commands.txn_validation import keys_if_simple
 from ostraka_server.commands.validation import check_part
-from ostraka_server.machine.claims import claims_in
+from ostraka_server.levels import Level
+from ostraka_server.machine.claims import Claim, claims_in, leases_in, of_lease
+from ostraka_server.machine.lease.leases import Lease
 from ostraka_server.machine.lease.lessor import Lessor
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.machine.state_digest import StateDigest
-from ostraka_server.machine.txn.evaluation import TXN_RESPONSE_BYTES_MAX, apply_staged, execute, execute_part
+from ostraka_server.machine.txn.evaluation import (
+    TXN_RESPONSE_BYTES_MAX,
+    apply_staged,
+    execute,
+    execute_part,
+    staged_writes,
+)
 from ostraka_server.machine.txn.staging import Stage, Staging, name_of
 from ostraka_server.machine.txn.workspace import Workspace
 
@@ -44,8 +52,6 @@ It is well below `SESSION_ANSWER_BYTES_MAX`, so that one large response does not
 """
 
 _NOT_SIMPLE = Rejected(common_pb2.INVALID, "the transaction cannot be part of a batch: send it separately")
-
-_WRITES = frozenset(("put", "delete", "leased_put"))
 
 
 class Participant:
@@ -61,6 +67,8 @@ class Participant:
         self._rows_at = rows_at
         self.slot = 0
         """The slot of the entry that is being applied."""
+        self.level: int = Level.FIRST
+        """The shard's feature level at that entry."""
 
     def read(self, request: TxnRequest, revision: int) -> TxnResult | Rejected:
         """Execute a read-only transaction."""
@@ -101,7 +109,7 @@ class Participant:
             return workspace.revision
         named = {lease.id for _, lease in workspace.leased}
         for put, lease in workspace.leased:
-            self._lessor.attach(put, lease, digest, spared=named)
+            self._lessor.attach(put.key, put.value, lease, digest, spared=named)
         leased = {put.key for put, _ in workspace.leased}
         self._lessor.leases.detach(key for key in workspace.changed if key not in leased)
         return workspace.revision
@@ -114,18 +122,40 @@ class Participant:
         if claims and claims.conflict_with(wanted, ignoring=name_of(attempt)):
             return CLAIMED, revision
         workspace = Workspace(self._layers, revision)
+        duplicate = next(
+            (each for each in self._staging.of(attempt) if (each.group, each.slot) == (self._group, self.slot)), None
+        )
+        if duplicate is not None:  # The coordinator may use either response, so both must report the same leases.
+            workspace.staged_leases = self._leases_of(duplicate)
         done = execute_part(part, workspace, self._rows_at, self._lessor)
         if isinstance(done, Rejected):
             return done, revision
         if done.results is None:
             return StagedResult(revision, 0, 0, done.held, ()), revision
         revision = workspace.revision  # A replica that has reached this revision knows the claims, so its reads wait.
-        writes = [each for each in part.operations if each.WhichOneof("request") in _WRITES]
-        stage = Stage(attempt, self._group, self.slot, wanted, writes)
-        if stage.name not in self._staging.stages:  # Otherwise this entry has a duplicate of the message.
+        stage = duplicate
+        if stage is None:
+            claimed = (*wanted, *self._grant_new_leases(workspace, digest))
+            stage = Stage(attempt, self._group, self.slot, claimed, staged_writes(part, workspace))
             self._staging.stage(stage)
         digest.stage(b"staged", stage.name)
         return StagedResult(revision, self._group, self.slot, done.held, done.results), revision
+
+    def _grant_new_leases(self, workspace: Workspace, digest: StateDigest) -> list[Claim]:
+        """Grant the leases that the updates of a part create, and return the claims (intents) that keep them alive.
+
+        The client may renew such a lease as soon as it has the response, which can be before the part is resolved.
+        """
+        leases = self._lessor.leases
+        new = [leases.insert(lease) for _, lease in workspace.leased if leases.is_free(lease.id)]
+        for lease in new:
+            digest.lease(lease.id, lease.deadline_ms)
+        return [of_lease(lease.id, writes=False) for lease in new]
+
+    def _leases_of(self, stage: Stage) -> dict[bytes, Lease]:
+        """Return the lease to which a staged part attaches each of its leased keys."""
+        puts = (each.leased_put for each in stage.writes)
+        return {each.put.key: lease for each in puts if (lease := self._lessor.leases.get(each.lease)) is not None}
 
     def commit(self, request: CommitRequest, revision: int, digest: StateDigest) -> Applied:
         attempt = request.attempt
@@ -157,6 +187,9 @@ class Participant:
                 revision = self._write(workspace, digest)
             digest.stage(b"ended", stage.name)
             self._staging.end(stage)
+            if self.level >= Level.UPDATES:
+                for lease in leases_in(stage.claimed):
+                    self._lessor.leases.end_if_unused(lease)
         return Done(revision), revision
 
     def report_outcome(self, request: OutcomeRequest, revision: int, digest: StateDigest) -> Applied:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import chain
 
@@ -35,6 +35,8 @@ class Workspace(Rows):
         """The transaction's buffered puts and deletes, in execution order."""
         self.leased: list[tuple[PutRequest, Lease]] = []
         """The transaction's puts that name a lease, each with the lease to which its key is attached on commit."""
+        self.staged_leases: Mapping[bytes, Lease] | None = None
+        """The leases by key that a duplicate of this part of a cross-shard transaction has chosen already, if any."""
 
     @property
     def changed(self) -> Iterable[bytes]:

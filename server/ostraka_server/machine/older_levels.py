@@ -1,0 +1,41 @@
+"""Makes a request look as it does to the releases below feature level 10, which skip the fields that they do not know.
+
+A leader of such a release can propose a request with newer fields inside it. Every replica must then reject the request
+for the same reason as that leader does, whatever keys the newer fields name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from ostraka.v1.kv_pb2 import Operation
+from ostraka_server.commands import table
+from ostraka_server.commands.spec import CommandSpec
+from ostraka_server.levels import Level
+
+
+def clear_newer_fields(spec: CommandSpec[Any], request: Any) -> None:
+    """Clear the operations and batch members of feature level 10 in a request, at any depth."""
+    if spec is table.TXN:
+        _clear_updates((*request.then, *request.otherwise))
+    elif spec is table.STAGE or spec is table.COMMIT:
+        _clear_updates(request.part.operations)
+    elif spec is table.FENCED:
+        clear_newer_fields(*table.request_in(request))
+    elif spec is table.BATCH:
+        for command in request.commands:
+            member, inner = table.request_in(command)
+            if member.level > Level.LEASES:
+                command.ClearField(member.name)
+            else:
+                clear_newer_fields(member, inner)
+
+
+def _clear_updates(operations: Iterable[Operation]) -> None:
+    for operation in operations:
+        kind = operation.WhichOneof("request")
+        if kind == "update":
+            operation.ClearField("update")
+        elif kind == "txn":
+            clear_newer_fields(table.TXN, operation.txn)

@@ -1,0 +1,75 @@
+"""Computes what an `UpdateRequest` does to a key, without changing any state.
+
+Commands, transactions and the parts of cross-shard transactions all use `evaluate`, and then write its outcome like a
+put. The rules are in "Updates" in DESIGN.md, and are part of the entry format.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from ostraka.v1 import common_pb2
+from ostraka.v1.kv_pb2 import PutRequest, UpdateRequest
+from ostraka_server.commands.results import Rejected
+from ostraka_server.machine.lease.leases import Lease
+from ostraka_server.machine.lease.lessor import Lessor
+from ostraka_server.values import Row
+
+COUNTER_MIN, COUNTER_MAX = -(1 << 63), (1 << 63) - 1
+
+_SET, _SET_IF_NONE, _REMOVE = UpdateRequest.SET, UpdateRequest.SET_IF_NONE, UpdateRequest.REMOVE
+
+_is_decimal = re.compile(rb"0|-?[1-9][0-9]{0,18}").fullmatch
+"""Matches the canonical form of an integer of up to 19 digits. It reads at most 21 bytes of a value."""
+
+_QUOTED_BYTES_MAX = 100
+"""The length to which a key is shortened in an error message, which a session may have to save."""
+
+Outcome = tuple[bytes, int, Lease | None]
+"""A key's new value, the result of the increment (or 0), and the key's lease, which may not be granted yet."""
+
+
+def evaluate(
+    request: UpdateRequest,
+    prev: Row | None,
+    lessor: Lessor,
+    revision: int,
+    pending: Sequence[tuple[PutRequest, Lease]] = (),
+) -> Outcome | Rejected | None:
+    """Return the outcome of a well-formed update, an error, or None if the update has nothing to change.
+
+    `prev` is the key's current row, and `revision` the shard's. `pending` has the earlier puts of the same transaction
+    that attach a key to a lease.
+    """
+    change, number = request.WhichOneof("change"), 0
+    if change == "increment":
+        if prev is not None and not (
+            _is_decimal(prev.value) and COUNTER_MIN <= (number := int(prev.value)) <= COUNTER_MAX
+        ):
+            return _not_a_counter(request.key, "its value is not a 64-bit decimal integer: put one, or delete the key")
+        number += request.increment
+        if not COUNTER_MIN <= number <= COUNTER_MAX:
+            return _not_a_counter(
+                request.key, f"the result, {number}, would overflow a signed 64-bit integer: reset the key"
+            )
+        value = b"%d" % number
+    elif change == "value":
+        value = request.value
+    elif prev is None:
+        return None
+    else:
+        value = prev.value
+    expiry, is_leased = request.expiry, prev is not None and prev.lease
+    if expiry == _SET or (expiry == _SET_IF_NONE and not is_leased):
+        lease = lessor.new_lease_for(request.key, request.ttl_ms, revision, pending)
+    elif is_leased and expiry != _REMOVE:
+        lease = lessor.kept_lease_for(request.key, value, pending)
+    else:
+        return value, number, None
+    return lease if isinstance(lease, Rejected) else (value, number, lease)
+
+
+def _not_a_counter(key: bytes, why: str) -> Rejected:
+    name = repr(key[:_QUOTED_BYTES_MAX]) + ("..." if len(key) > _QUOTED_BYTES_MAX else "")
+    return Rejected(common_pb2.NOT_A_COUNTER, f"key {name} cannot be incremented, because {why}")
