@@ -1,1 +1,1 @@
-"""The local cluster of `ostraka dev`: its ports and files, and the supervision of its nodes."""
+"""The local cluster of `ostraka dev` and `ostraka.testing`: its ports, its files and its processes."""

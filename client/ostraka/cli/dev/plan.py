@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -48,6 +49,11 @@ class Node:
         return self.directory / "node.toml"
 
     @property
+    def command(self) -> list[str]:
+        """The command line that runs the node."""
+        return [sys.executable, "-m", "ostraka_server", "--config", str(self.config_file)]
+
+    @property
     def log_file(self) -> Path:
         """The file that receives the node's standard output and standard error."""
         return self.directory / "node.log"
@@ -74,13 +80,16 @@ def plan_named(names: Sequence[str], data_dir: Path, base_port: int, certs: Path
 
     With base port P, node i uses the ports P+i, P+100+i and P+2000+i. If P is 0, free ports are chosen.
     """
-    if base_port:
-        client_ports = (base_port + int(name[1:]) for name in names)
-        ports = [(port, port + REPLICA_PORTS, port + HTTP_PORTS) for port in client_ports]
-    else:
-        free = find_free(3 * len(names))
-        ports = list(zip(free[0::3], free[1::3], free[2::3], strict=True))
-    return [Node(name, data_dir / name, *three, certs) for name, three in zip(names, ports, strict=True)]
+    if not base_port:
+        return plan_on(names, data_dir, find_free(3 * len(names)), certs)
+    ports = [base_port + int(name[1:]) + offset for name in names for offset in (0, REPLICA_PORTS, HTTP_PORTS)]
+    return plan_on(names, data_dir, ports, certs)
+
+
+def plan_on(names: Sequence[str], data_dir: Path, ports: Sequence[int], certs: Path | None = None) -> list[Node]:
+    """Plan the nodes with these names in `data_dir`. Each node takes three consecutive items of `ports`."""
+    triples = zip(ports[0::3], ports[1::3], ports[2::3], strict=True)
+    return [Node(name, data_dir / name, *three, certs) for name, three in zip(names, triples, strict=True)]
 
 
 def next_name(names: Sequence[str], data_dir: Path) -> str:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import islice
 from pathlib import Path
 from random import Random
@@ -24,8 +24,29 @@ def find_free(count: int) -> list[int]:
     An outgoing connection therefore cannot take a node's port while the node restarts. Another process can still bind a
     port before the node does; the node then reports the error.
     """
-    candidates = Random().sample(range(_PORTS_FROM, _ephemeral_from()), k=1000)
-    return list(islice(filter(_is_free, candidates), count))
+    with reserved(count) as ports:
+        return ports
+
+
+@contextmanager
+def reserved(count: int) -> Iterator[list[int]]:
+    """Yield free ports, as `find_free` does, that no other cluster chooses until the block ends.
+
+    A TCP port is reserved by binding the UDP port with the same number. That does not hinder the node, works across
+    processes, covers the time in which the node is down, and ends when this process exits.
+    """
+    with ExitStack() as held:
+
+        def reserve(port: int) -> bool:
+            marker = held.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+            try:
+                marker.bind((HOST, port))
+            except OSError:
+                return False
+            return _is_free(port)
+
+        candidates = Random().sample(range(_PORTS_FROM, _ephemeral_from()), k=1000)
+        yield list(islice(filter(reserve, candidates), count))
 
 
 def _ephemeral_from() -> int:

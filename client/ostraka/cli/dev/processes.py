@@ -11,59 +11,19 @@ import os
 import select
 import signal
 import subprocess
-import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
-from pathlib import Path
 
 from ostraka.cli.dev.control import Request, listening, receive
 from ostraka.cli.dev.files import ClusterFiles
+from ostraka.cli.dev.launcher import Launcher, log_tail
 from ostraka.cli.dev.plan import Node
 from ostraka.cli.dev.supervisor import Action, Log, Probe, Ready, Send, Start, Supervisor, Wipe
 from ostraka.clock import Clock
 
 _SIGNALS = (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
-_LOG_TAIL_BYTES = 2000
-_LOG_TAIL_LINES = 8
 _REMOVED_CODE, _REMOVED_TEXT = 4, "was removed from the cluster"
 """A removed node exits with this code, which has other causes too, and ends its log with this text."""
-
-# The watchdog ignores SIGHUP, which the kernel sends to an orphaned process group that contains a stopped process.
-_WATCHDOG = """
-import os, signal
-signal.signal(signal.SIGHUP, signal.SIG_IGN)
-os.read(0, 1)
-os.killpg(os.getpid(), signal.SIGKILL)
-"""
-
-
-class Watchdog:
-    """A process that kills the nodes when their supervisor, `ostraka dev`, exits, even if it exits through SIGKILL.
-
-    The nodes join its group, so no orphaned node keeps its ports and directory. The watchdog reads from a pipe whose
-    only writer is the supervisor. It sends SIGKILL because a node cannot ignore that signal and loses no data.
-    """
-
-    def __init__(self) -> None:
-        self._processes: list[subprocess.Popen[bytes]] = []
-
-    def group(self) -> int:
-        """Return the ID of the watchdog's process group, which the nodes join.
-
-        A watchdog is started if none is running.
-        """
-        if not self._processes or self._processes[-1].poll() is not None:
-            command = [sys.executable, "-I", "-S", "-c", _WATCHDOG]
-            self._processes.append(
-                subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, process_group=0)
-            )
-        return self._processes[-1].pid
-
-    def close(self) -> None:
-        """Stop the watchdog. Call this once the nodes have exited."""
-        for process in self._processes:
-            process.kill()
-            process.communicate()
 
 
 class Processes:
@@ -95,14 +55,14 @@ class Processes:
         self._clock = clock
         self._supervisor = Supervisor(self._nodes)
         self._children: dict[str, subprocess.Popen[bytes]] = {}
-        self._watchdog = Watchdog()
+        self._launcher = Launcher()
 
     def run(self) -> int:
         """Run the cluster's node processes until all have exited, and return the exit code of `ostraka dev`.
 
         This method must be called in the main thread.
         """
-        with _signal_pipe() as signals, listening(self._files.data_dir) as control, closing(self._watchdog):
+        with _signal_pipe() as signals, listening(self._files.data_dir) as control, closing(self._launcher):
             try:
                 while True:
                     for action in self._supervisor.actions(self._clock.now()):
@@ -128,19 +88,10 @@ class Processes:
             case Log(node, text, with_log):
                 self._log(f"{node} {text}")
                 if with_log:
-                    self._log(f"last lines of {self._nodes[node].log_file}:\n{_tail(self._nodes[node].log_file)}")
+                    self._log(f"last lines of {self._nodes[node].log_file}:\n{log_tail(self._nodes[node].log_file)}")
 
     def _start(self, node: Node) -> None:
-        with node.log_file.open("ab") as log_file:
-            self._children[node.name] = subprocess.Popen(
-                self._command(node),
-                env=self._environment,
-                stdin=subprocess.DEVNULL,
-                stdout=log_file,
-                stderr=subprocess.STDOUT,
-                # Ctrl-C in the terminal must reach only the supervisor, which then stops its children gracefully.
-                process_group=self._watchdog.group(),
-            )
+        self._children[node.name] = self._launcher.start(self._command(node), self._environment, node.log_file)
         self._supervisor.started(node.name, self._clock.now())
         self._report_pids()
 
@@ -162,7 +113,7 @@ class Processes:
                 if (
                     code == _REMOVED_CODE
                     and len(self._nodes) > 1
-                    and _REMOVED_TEXT in _tail(self._nodes[node].log_file)
+                    and _REMOVED_TEXT in log_tail(self._nodes[node].log_file)
                 ):
                     self._files.forget(self._nodes.pop(node))
                     self._supervisor.removed(node)
@@ -203,10 +154,3 @@ def _signal_pipe() -> Iterator[int]:
             undo.callback(signal.signal, number, signal.signal(number, lambda *_: None))
         undo.callback(signal.pthread_sigmask, signal.SIG_SETMASK, signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS))
         yield reader
-
-
-def _tail(file: Path) -> str:
-    with file.open("rb") as log_file:
-        log_file.seek(-min(_LOG_TAIL_BYTES, file.stat().st_size), os.SEEK_END)
-        lines = log_file.read().decode(errors="replace").splitlines()
-    return "\n".join(f"  {line}" for line in lines[-_LOG_TAIL_LINES:]) or "  (the log is empty)"

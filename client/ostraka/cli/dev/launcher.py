@@ -1,0 +1,83 @@
+"""Starts node processes that cannot outlive the process that started them, and reads their logs."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+_LINE_BYTES = 250
+"""The average length of a log line that `log_tail` allows for."""
+
+# The watchdog ignores SIGHUP, which the kernel sends to an orphaned process group that contains a stopped process.
+# It also checks its parent, because a forked copy of the parent keeps the pipe open. To delete a directory, it forks a
+# process that leaves the group. The deletion is repeated because a dying node may still create a file.
+_WATCHDOG = """
+import os, select, signal, sys
+signal.signal(signal.SIGHUP, signal.SIG_IGN)
+group, (parent, *directories) = os.getpid(), sys.argv[1:]
+while os.getppid() == int(parent) and not select.select([0], [], [], 1)[0]:
+    pass
+if directories:
+    if os.fork():
+        os.wait()
+    else:
+        os.setsid()
+os.killpg(group, signal.SIGKILL)
+import shutil
+for _ in range(5):
+    shutil.rmtree(directories[0], ignore_errors=True)
+    select.select([], [], [], 0.1)
+"""
+
+
+class Launcher:
+    """Starts nodes under a watchdog process, which kills them when this process exits, even through SIGKILL.
+
+    The nodes join the watchdog's process group, so no orphaned node keeps its ports and directory, and Ctrl-C in the
+    terminal does not reach them. The watchdog sends SIGKILL because a node cannot ignore that signal and loses no data.
+    If `temporary` is given, the watchdog then deletes that directory.
+    """
+
+    def __init__(self, temporary: Path | None = None) -> None:
+        self._arguments = [str(os.getpid()), *([] if temporary is None else [str(temporary)])]
+        self._watchdogs: list[subprocess.Popen[bytes]] = []
+        if temporary is not None:  # The directory needs the watchdog before any node does.
+            self._group()
+
+    def start(self, command: Sequence[str], environment: Mapping[str, str], log_file: Path) -> subprocess.Popen[bytes]:
+        """Start a node's process, and append its output to `log_file`."""
+        with log_file.open("ab") as output:
+            return subprocess.Popen(
+                command,
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=subprocess.STDOUT,
+                process_group=self._group(),
+            )
+
+    def close(self) -> None:
+        """Stop the watchdog without letting it act. Call this once the nodes have exited."""
+        for process in self._watchdogs:
+            process.kill()
+            process.communicate()
+
+    def _group(self) -> int:
+        """Return the ID of the watchdog's process group. A watchdog is started if none is running."""
+        if not self._watchdogs or self._watchdogs[-1].poll() is not None:
+            command = [sys.executable, "-I", "-S", "-c", _WATCHDOG, *self._arguments]
+            self._watchdogs.append(
+                subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, process_group=0)
+            )
+        return self._watchdogs[-1].pid
+
+
+def log_tail(file: Path, lines: int = 8) -> str:
+    """Return the last lines of a log, indented."""
+    with file.open("rb") as log_file:
+        log_file.seek(-min(lines * _LINE_BYTES, file.stat().st_size), os.SEEK_END)
+        text = log_file.read().decode(errors="replace")
+    return "\n".join(f"  {line}" for line in text.splitlines()[-lines:]) or "  (the log is empty)"
