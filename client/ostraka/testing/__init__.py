@@ -1,0 +1,37 @@
+"""A throwaway cluster with fault injection, for testing programs that use Ostraka. It requires the `server` extra.
+
+    from ostraka.testing import Cluster
+
+    with Cluster() as cluster:
+        client = cluster.client()
+        client.put("greeting", "hello")
+        cluster.leader().kill()
+        assert client.get("greeting").value == b"hello"
+
+pytest finds the fixtures `ostraka_cluster`, `ostraka_client` and `ostraka_aio_client` without any configuration.
+Exported names are imported on first use, because pytest imports this package in every run.
+"""
+
+from __future__ import annotations
+
+import importlib
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from ostraka.testing.cluster import Cluster
+    from ostraka.testing.errors import ClusterError
+    from ostraka.testing.node import Node
+
+__all__ = ["Cluster", "ClusterError", "Node"]
+
+_MODULES = {"Cluster": "cluster", "ClusterError": "errors", "Node": "node"}
+
+
+def __getattr__(name: str) -> object:
+    if name not in _MODULES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
+
+
+def __dir__() -> list[str]:
+    return __all__

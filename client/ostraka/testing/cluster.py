@@ -1,0 +1,353 @@
+"""A throwaway cluster of real node processes. The rules are in DESIGN.md."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+import sys
+import tempfile
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import ExitStack
+from pathlib import Path
+from threading import Event
+from types import TracebackType
+from typing import Any, Final, Self, TypeVar
+
+from ostraka import aio
+from ostraka._codec import Fencing, Leased, as_bytes
+from ostraka.cli.dev import plan
+from ostraka.cli.dev.launcher import Launcher
+from ostraka.cli.dev.ports import in_use, reserved
+from ostraka.cli.extras import missing, unable_to_run_nodes
+from ostraka.clock import BootClock
+from ostraka.errors import OstrakaError
+from ostraka.sync import Client
+from ostraka.testing._cleanup import remove_some
+from ostraka.testing.errors import ClusterError
+from ostraka.testing.node import Node
+from ostraka.v1.cluster_pb2 import Shard, StatusResponse
+
+Result = TypeVar("Result")
+
+NODES_MAX: Final = 9
+START_ATTEMPTS: Final = 3
+POLL_S: Final = 0.03
+STATUS_TIMEOUT_S: Final = 1.0
+
+SETTINGS: Final = {
+    "paxos.heartbeat_ms": 75,
+    "paxos.election_timeout_ms": 300,
+    "log.segment_bytes": "9MiB",
+    "limits.disk_reserve_bytes": "16MiB",
+}
+"""The settings that differ from a node's defaults. They shorten elections and reduce the disk space that is needed."""
+
+_FIXED_SETTINGS: Final = ("cluster", "node", "data_dir", "members", "join", "split_at", "listen_", "advertise_", "tls.")
+"""The prefixes of the settings that a test cannot change."""
+
+
+class _NotYet(Exception):
+    """The condition that is being waited for does not hold. The message gives the reason."""
+
+
+class Cluster:
+    """A cluster of node processes on free loopback ports, with its data in a temporary directory.
+
+    Closing the cluster, or leaving its `with` block, kills the nodes and deletes the directory. The same happens if
+    this process exits or is killed. An exception that leaves the block gets the nodes' logs as a note.
+
+    All methods block, and can also be called from a coroutine. Inject faults from one thread at a time.
+
+    Example:
+        with Cluster(split_at=["m"]) as cluster:
+            client = cluster.client()
+            cluster.leader("orders/17").kill()
+            client.put("orders/17", "paid")
+    """
+
+    def __init__(
+        self,
+        nodes: int = 3,
+        *,
+        split_at: Iterable[str] = (),
+        settings: Mapping[str, str | int | bool] | None = None,
+        timeout: float = 60.0,
+    ) -> None:
+        """Start the cluster, and wait until it is healthy.
+
+        Args:
+            nodes: The number of nodes, from 1 to 9. One node starts fastest, and three tolerate one fault.
+            split_at: The keys at which further shards start.
+            settings: Settings for every node, such as {"limits.value_bytes_max": "1KiB"}.
+            timeout: The time limit in seconds of the start, and of each method that waits for the cluster.
+
+        Raises:
+            ClusterError: The `server` extra is not installed, or the cluster did not start.
+            ValueError: An argument is invalid.
+        """
+        self._split_at = [split_at] if isinstance(split_at, str) else list(split_at)
+        if not isinstance(nodes, int) or not 1 <= nodes <= NODES_MAX:
+            raise ValueError(f"nodes must be between 1 and {NODES_MAX}; got {nodes!r}")
+        if not all(key and isinstance(key, str) for key in self._split_at):
+            raise ValueError(f"split_at must contain only non-empty strings; got {self._split_at!r}")
+        if not timeout > 0:
+            raise ValueError(f"timeout must be positive; got {timeout!r}")
+        environment = _environment({**SETTINGS, **(settings or {})})
+        if problem := unable_to_run_nodes() if sys.platform == "win32" else missing(["server"]):
+            raise ClusterError(f"ostraka.testing cannot run nodes: {problem}")
+        self._timeout = timeout
+        self._clock = BootClock()
+        self._pid = os.getpid()
+        self._clients = ExitStack()
+        self._is_closed = False
+        for attempts_left in reversed(range(START_ATTEMPTS)):
+            ports: list[int] = []
+            try:
+                with ExitStack() as undo:
+                    ports = undo.enter_context(reserved(3 * nodes))
+                    self._start(ports, environment, undo)
+                    self._undo = undo.pop_all()
+                    return
+            except ClusterError:
+                if not (attempts_left and in_use(ports)):  # Another program may have bound a port before the node did.
+                    raise
+
+    def _start(self, ports: list[int], environment: Mapping[str, str], undo: ExitStack) -> None:
+        directory = Path(tempfile.gettempdir(), f"ostraka-testing-{secrets.token_hex(8)}").absolute()
+        launcher = Launcher(temporary=directory)
+        undo.callback(launcher.close)
+        undo.callback(shutil.rmtree, directory, ignore_errors=True)
+        directory.mkdir(mode=0o700)
+        planned = plan.plan_on([f"n{number + 1}" for number in range(len(ports) // 3)], directory, ports)
+        self._nodes: list[Node] = []
+        for each in planned:
+            each.directory.mkdir()
+            each.config_file.write_text(plan.node_toml(each, planned, "test", self._split_at), "utf-8")
+            self._nodes.append(Node(each, launcher, environment))
+            undo.callback(self._nodes[-1]._close)
+        self._admin = undo.enter_context(Client(self.endpoints, timeout=self._timeout))
+        self._layout = _layout(self._wait("the cluster did not start", self._healthy_shards))
+
+    def __repr__(self) -> str:
+        return f"<ostraka.testing.Cluster at {self.endpoints}>"
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        try:
+            if error is not None and not isinstance(error, KeyboardInterrupt | SystemExit | GeneratorExit):
+                self._add_logs(error)
+        finally:
+            self.close()
+
+    def close(self) -> None:
+        """Close the blocking clients, kill the nodes and delete their data. In a forked process, do nothing."""
+        if self._pid == os.getpid() and not self._is_closed:
+            self._is_closed = True
+            with self._undo:
+                self._clients.close()
+
+    @property
+    def endpoints(self) -> str:
+        """The addresses of all nodes, separated by commas, as `Client` and OSTRAKA_ENDPOINTS accept them."""
+        return ",".join(node.endpoint for node in self._nodes)
+
+    @property
+    def nodes(self) -> tuple[Node, ...]:
+        """All nodes, including those that are killed or paused."""
+        return tuple(self._nodes)
+
+    def client(self, **options: Any) -> Client:
+        """Return a new blocking client, which `reset` and `close` close. `options` are passed to `ostraka.Client`."""
+        self._check_open()
+        return self._clients.enter_context(Client(self.endpoints, **options))
+
+    def aio_client(self, **options: Any) -> aio.Client:
+        """Return a new asyncio client. Use it in `async with`, because only its own event loop can close it.
+
+        `options` are passed to `ostraka.aio.Client`.
+        """
+        self._check_open()
+        return aio.Client(self.endpoints, **options)
+
+    def logs(self) -> str:
+        """Return the state of each node and the last lines of its log."""
+        return "\n".join(f"log of {node.name} ({node.state}):\n{node.log()}" for node in self._nodes)
+
+    # -- faults
+
+    def leader(self, key: bytes | str = b"") -> Node:
+        """Return the node that leads the shard of a key or lock name. If an election is in progress, wait for it.
+
+        Args:
+            key: Any key of the shard. The default selects the first shard.
+
+        Raises:
+            ClusterError: No majority of the nodes is running, or no leader was elected in time.
+        """
+        wanted = as_bytes(key)
+
+        def find() -> Node:
+            statuses = self._statuses()
+            shard = max((each for each in self._shards() if each.start <= wanted), key=lambda each: each.start)
+            return _agreed_leader(shard.shard, statuses)
+
+        return self._wait(f"the shard of {key!r} has no leader", find)
+
+    def expire_lease(self, lease: Leased | int) -> None:
+        """End a lease now, as if its TTL had passed. Its keys are deleted, and its owner notices at the next renewal.
+
+        Args:
+            lease: A lease of any client, or its id.
+
+        Raises:
+            ClusterError: The lease does not exist, or no majority of the nodes is running.
+        """
+        lease_id = lease if isinstance(lease, int) else lease.id
+        self._check_available(f"lease {lease_id} cannot be expired")
+        if not (lease_id and self._admin.lease(id=lease_id).revoke()):
+            raise ClusterError(f"lease {lease_id} cannot be expired, because it was not granted or has already ended")
+
+    def break_lock(self, lock: Fencing | bytes | str) -> None:
+        """Take a lock away from its holder, as if the holder had stalled for longer than the lock's timeout.
+
+        The next waiter gets the lock, and the holder's fenced writes fail. The holder notices at its next renewal.
+
+        Args:
+            lock: The name of a lock or an election, or a held lock, or anything else that `fence=` accepts as one.
+
+        Raises:
+            ClusterError: Nobody holds the lock, or no majority of the nodes is running.
+        """
+        name = lock if isinstance(lock, bytes | str) else lock.fence[0]
+        self._check_available(f"lock {name!r} cannot be broken")
+        if not self._admin.lock(name).release_by_force("broken by a test"):
+            raise ClusterError(f"lock {name!r} cannot be broken, because nobody holds it")
+
+    # -- recovery
+
+    def wait_until_healthy(self) -> None:
+        """Wait until every running node is ready and every shard has a leader. Killed and paused nodes are ignored.
+
+        Raises:
+            ClusterError: A node has crashed, no majority of the nodes is running, or the time limit has passed.
+        """
+        self._wait("the cluster is not healthy", self._healthy_shards)
+
+    def heal(self) -> None:
+        """Resume the paused nodes, restart the dead ones, and call `wait_until_healthy`."""
+        for node in self._nodes:
+            if node.state == "paused":
+                node.resume()
+            elif node.state != "running":
+                node.restart()
+        self.wait_until_healthy()
+
+    def reset(self) -> None:
+        """Prepare for another test: heal the cluster, close its blocking clients, and remove keys, leases and locks.
+
+        Revisions and fencing tokens keep increasing, and the history of the keys remains.
+
+        Raises:
+            ClusterError: The shards or nodes have changed, the cluster is not healthy, or a client keeps writing.
+        """
+
+        def empty() -> None:
+            if remove_some(self._admin):
+                raise _NotYet("keys or leases remain, possibly because a client is still writing")
+
+        self.heal()
+        self._clients.close()
+        if _layout(self._wait("the cluster cannot be reset", self._shards)) != self._layout:
+            raise ClusterError("the cluster cannot be reset, because its shards or nodes have changed: start a new one")
+        self._wait("the cluster cannot be reset", empty)
+        for node in self._nodes:
+            node._record("the cluster was reset; earlier lines belong to earlier tests")
+
+    def _wait(self, failure: str, attempt: Callable[[], Result]) -> Result:
+        """Repeat `attempt` until it returns. Raise ClusterError with the logs when it cannot succeed in time."""
+        deadline = self._clock.now() + self._timeout
+        while True:
+            self._check_available(failure)
+            try:
+                return attempt()
+            except (_NotYet, OstrakaError) as reason:
+                if self._clock.now() >= deadline:
+                    raise self._add_logs(ClusterError(f"{failure} after {self._timeout:g} s: {reason}")) from None
+            Event().wait(POLL_S)
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise ClusterError("the cluster is closed: use it only inside its `with` block or its test")
+
+    def _check_available(self, failure: str) -> None:
+        self._check_open()
+        if crashed := [node.name for node in self._nodes if node.state == "crashed"]:
+            raise self._add_logs(ClusterError(f"{failure}, because {', '.join(crashed)} exited unexpectedly"))
+        if 2 * (running := sum(node.state == "running" for node in self._nodes)) <= len(self._nodes):
+            raise ClusterError(
+                f"{failure}, because only {running} of {len(self._nodes)} nodes are running: resume or restart a node"
+            )
+
+    def _add_logs(self, error: BaseException) -> BaseException:
+        if not any(note.startswith(repr(self)) for note in getattr(error, "__notes__", ())):
+            error.add_note(f"{self!r}\n{self.logs()}")
+        return error
+
+    def _statuses(self) -> dict[Node, StatusResponse]:
+        running = (node for node in self._nodes if node.state == "running")
+        return {node: self._admin.status(node.endpoint, timeout=STATUS_TIMEOUT_S) for node in running}
+
+    def _shards(self) -> list[Shard]:
+        shards = list(self._admin.shards(timeout=STATUS_TIMEOUT_S).shards)
+        if absent := {b"", *map(as_bytes, self._split_at)} - {shard.start for shard in shards}:
+            raise _NotYet(f"no shard starts at {min(absent)!r}")
+        return shards
+
+    def _healthy_shards(self) -> list[Shard]:
+        statuses = self._statuses()
+        for node, status in statuses.items():
+            if not status.ready:
+                raise _NotYet(f"{node.name} is not ready")
+            if any(replica.feature_level < status.feature_level for replica in status.replicas):
+                raise _NotYet(f"{node.name} has not enabled all features")
+        shards = self._shards()
+        for number in (0, *(shard.shard for shard in shards)):  # The system group has the number 0.
+            _agreed_leader(number, statuses)
+        return shards
+
+
+def _agreed_leader(shard: int, statuses: Mapping[Node, StatusResponse]) -> Node:
+    """Return the running node that all running nodes report as the leader of a shard."""
+    reported = {
+        next((replica.leader_node for replica in status.replicas if replica.shard == shard), "")
+        for status in statuses.values()
+    }
+    for node in statuses:
+        if reported == {node.name}:
+            return node
+    raise _NotYet(f"the nodes do not agree on a running leader of shard {shard}")
+
+
+def _layout(shards: Iterable[Shard]) -> dict[bytes, set[str]]:
+    return {shard.start: set(shard.replica_nodes) for shard in shards}
+
+
+def _environment(settings: Mapping[str, object]) -> dict[str, str]:
+    """Return the environment of the nodes. It has `settings`, and none of this process's OSTRAKA_ variables."""
+    variables = {name: text for name, text in os.environ.items() if not name.startswith("OSTRAKA_")}
+    variables["PYTHONSAFEPATH"] = "1"  # A module in the working directory must not replace one that a node imports.
+    for key, value in settings.items():
+        variable = _variable(key)
+        if variable.startswith(tuple(map(_variable, _FIXED_SETTINGS))):
+            raise ValueError(f"the test cluster chooses the setting {key!r} itself: remove it from settings")
+        variables[variable] = str(value).lower() if isinstance(value, bool) else str(value)
+    return variables
+
+
+def _variable(setting: str) -> str:
+    return "OSTRAKA_" + setting.replace(".", "_").upper()
