@@ -37,6 +37,7 @@ GUARDED: Final[Mapping[str, Feature]] = {
     **{f"ostraka.v1.Command.{spec.name}": feature for spec, feature in _COMMANDS.items()},
     "ostraka.v1.Operation.leased_put": _COMMANDS[LEASED_PUT],
     "ostraka.v1.Operation.update": _COMMANDS[UPDATE],
+    "ostraka.v1.OperationResponse.update": _COMMANDS[UPDATE],  # A commit carries the responses of other shards.
     "ostraka.v1.Compare.held": _COMMANDS[ACQUIRE],
     "ostraka.v1.Compare.unchanged_since": Feature(
         Level.TRANSACTIONS, "a transaction that writes after reading a range", writes_only=True

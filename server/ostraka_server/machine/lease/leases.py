@@ -238,9 +238,12 @@ class Leases:
                     self.end(holder)
 
     def end_if_unused(self, lease: int) -> None:
-        """End a lease that a put created if it has no keys, and no transaction is about to attach one."""
+        """End a lease that a put created if it has no keys, and no transaction is about to attach one.
+
+        A lease that a split has shared is left to expire, because its client may be renewing it in both shards.
+        """
         found = self._table.get(lease)
-        if found is not None and found.of_key and not (found.keys or self._is_claimed(lease)):
+        if found is not None and found.of_key and not (found.keys or found.also or self._is_claimed(lease)):
             self.end(found)
 
     def share(self, lease: int, other: int, *, had_lock: bool) -> None:

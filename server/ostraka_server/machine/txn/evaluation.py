@@ -264,6 +264,10 @@ class _Execution:
         if isinstance(outcome, Rejected):
             raise _Abort(outcome)
         value, number, lease = outcome
+        if not request.HasField("change"):  # The value is written again, and the request's size does not bound it.
+            self._deletes_left -= len(value)
+            if self._deletes_left < 0:
+                raise _Abort(_TOO_MUCH_KEPT)
         if lease is not None:
             if workspace.staged_leases:
                 lease = workspace.staged_leases.get(key, lease)
@@ -308,6 +312,13 @@ _TOO_MUCH = Rejected(
     common_pb2.TOO_LARGE,
     f"the ranges and compares of the transaction would scan more than TXN_ROWS_MAX ({TXN_ROWS_MAX}) rows: use "
     "smaller ranges, set without_count if you do not need the count, or read outside the transaction",
+)
+
+
+_TOO_MUCH_KEPT = Rejected(
+    common_pb2.TOO_LARGE,
+    f"the values that the transaction deletes, or whose expiry it changes, exceed DELETE_BYTES_MAX ({DELETE_BYTES_MAX} "
+    "bytes): change fewer keys in one transaction",
 )
 
 
